@@ -28,6 +28,12 @@ def seed_name(topic: str, number: int = 0) -> str:
     return f"{topic}@{number}@archive" if number else f"{topic}@archive"
 
 
+def list_needed_seeds(deployment: DeploymentRecord, topic: str) -> set[str]:
+    """Return the names of a topic's seeds that unfinished rebuilds begin with."""
+    parts = [part for rebuild in deployment.rebuilds.values() if rebuild.is_unfinished for part in rebuild.by_topic()]
+    return {seed_name(topic, part.seed) for part in parts if part.topic == topic and (part.seed or part.archive)}
+
+
 def operator_owners(plan: TopicPlan) -> dict[str, str]:
     """Return the pipeline or rekeyed topic whose rebuild replaces an operator's state, by the operator's name."""
     owners: dict[str, str] = {}
@@ -72,7 +78,11 @@ class StageRebuilds:
             for rebuild in deployment.rebuilds[owner].by_topic()
             if rebuild.topic == plan.topic and partition < len(rebuild.end_offsets)
         }
+        self._seeded = {self._owners[name]: one for name, one in self._rereading.items() if one.archive or one.seed}
         for step in plan.steps:
+            of_table = self._rereading.get(step.source or "")
+            if of_table is not None and of_table.differs_from_log:
+                self._seeded.setdefault(step.name, of_table)
             rebuild = self._rereading.get(step.name)
             if rebuild is not None and rebuild.seed and step.source in self._skipped_by_views:
                 # Its first rows are the table's. Like the table, it removes erased ones when it reads their mark.
@@ -143,14 +153,13 @@ class StageRebuilds:
             snapshot = {**(snapshot or seed), "components": components, "revision": -1}
         if names := sorted(name for name, rebuild in self._find_unseeded(snapshot).items() if rebuild.seed):
             hint = f"run `fluvial apply --rebuild {','.join(names)}`. Until then, views keep their rows"
-            raise MissingOffsetsError((), hint, names, f"the checkpoint of {self._place} is lost or damaged")
+            raise MissingOffsetsError((), hint, names, f"its state of {self._place} is lost or damaged, or it is new")
         return snapshot
 
     def _find_unseeded(self, snapshot: Mapping[str, Any] | None) -> dict[str, Rebuild]:
-        seeded = {self._owners[name]: one for name, one in self._rereading.items() if one.archive or one.seed}
-        stored = self.current_components(snapshot) if snapshot and seeded else {}
+        stored = self.current_components(snapshot) if snapshot and self._seeded else {}
         stored_owners = {self._owners.get(name) for name in stored}
-        return {owner: rebuild for owner, rebuild in seeded.items() if owner not in stored_owners}
+        return {owner: rebuild for owner, rebuild in self._seeded.items() if owner not in stored_owners}
 
     def skip_same_events(self, table: str, view: str, first_offset: int) -> bool:
         """Return whether a table and a view ignore the same erased records from an offset on."""

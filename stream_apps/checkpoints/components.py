@@ -122,7 +122,7 @@ class ComponentFollower:
             needed_keys |= {key for key, offset in stored.keys.items() if offset > last_manifest}
             for key, listed in stored.manifests.items():
                 if self._name in listed.manifest.arrays:
-                    component = StoredComponent(stored.place, self._without_others(listed), stored.keys[key])
+                    component = StoredComponent(stored.place, select_component(listed, self._name), stored.keys[key])
                     by_source.setdefault(stored.place.partition, []).append(component)
         is_complete = True
         partition.components = {}
@@ -136,11 +136,12 @@ class ComponentFollower:
         partition.records = {key: record for key, record in partition.records.items() if key in needed_keys}
         return is_complete
 
-    def _without_others(self, listed: StoredManifest) -> StoredManifest:
-        manifest = listed.manifest
-        values = {**manifest.values, "components": {self._name: manifest.values["components"][self._name]}}
-        arrays = {self._name: manifest.arrays[self._name]}
-        return replace(listed, manifest=replace(manifest, values=values, arrays=arrays))
+
+def select_component(listed: StoredManifest, name: str) -> StoredManifest:
+    """Return a manifest without its other components."""
+    manifest = listed.manifest
+    values = {**manifest.values, "components": {name: manifest.values["components"][name]}}
+    return replace(listed, manifest=replace(manifest, values=values, arrays={name: manifest.arrays[name]}))
 
 
 def _is_chunk(record: StoredRecord) -> bool:

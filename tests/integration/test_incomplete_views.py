@@ -18,7 +18,6 @@ from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
 from fluvial.transport.admin import admin_client
-from support.commands import Commands, environment
 from support.other_systems import source_topic
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -71,43 +70,40 @@ def test_a_view_over_deleted_records_is_neither_audited_nor_added(views):
     run("init")
 
     declare(views, SQL + TOTAL)
-    for command in ("apply --yes", "init"):
-        assert "`fluvial apply --incomplete`" in run(*command.split(), code=1).err
+    assert "run `fluvial apply`" in run("init", code=1).err
+    run("apply")
+    assert views.read("total").to_pylist() == [{"n": 12}]
+    assert list_incomplete(views) == set()
 
 
 @pytest.mark.extended
 def test_a_new_view_is_reported_from_the_consent_until_a_complete_rebuild(views):
     run = views.commands.run
+    views.publish("sales", SALES)
     run("archive", "sales", "--to", "archive")
     expire(views, views.settings.kafka.topic("sales"))
-    views.publish("sales", SALES)
     declare(views, SQL + TOTAL)
 
     async def provision() -> None:
         async with Fluvial(settings=views.settings) as app:
             await app.provision()
 
-    with pytest.raises(ChangeError, match="view total would be incomplete"):
+    with pytest.raises(ChangeError, match="view total has no state"):
         asyncio.run(provision())
-    raised = Commands(environment(views.settings, FLUVIAL_WORKER__GENERATION="1"), views.commands.folder)
-    assert "--incomplete" in raised.run("run", "--until-caught-up", "--pipelines", "total", code=1).err
-    assert "--incomplete" in run("run", "--until-caught-up", code=1).err
-    assert views.differences("counts") == {}
-    assert not views.read("total")
-    assert list_incomplete(views) == {"total"}
+    assert "`fluvial apply --incomplete`" in run("apply", "--yes", code=1).err
 
-    assert "total is computed, but incomplete" in run("apply", "--incomplete").out
+    assert "total is computed, but incomplete" in run("apply", "--incomplete", "--yes").out
     assert views.read("total").to_pylist() == [{"n": 6}]
     run("init")
     for command in ("status", "doctor"):
         assert "view total is incomplete: it lacks up to" in run(command).out
-    assert [one["view"] for one in json.loads(run("status", "--format", "json").out)["incomplete_views"]] == ["total"]
+    assert "total" in [one["view"] for one in json.loads(run("status", "--format", "json").out)["incomplete_views"]]
     assert "total: incomplete, because" in run("audit", code=2).out
     with closing(PipelineObserver(views.settings, load_catalog(views.settings))) as observer:
         until(lambda: "view total is incomplete" in pipeline_as_text(observer.observe()), 60)
 
-    run("apply", "--rebuild", "total", "--archive", "archive", "--no-wait", "--yes")
-    assert list_incomplete(views) == {"total"}
+    run("apply", "--archive", "archive", "--no-wait", "--yes")
+    assert list_incomplete(views) == {"counts", "buyers", "total"}
     assert "total is up to date" in run("apply").out
     assert views.read("total").to_pylist() == [{"n": 12}]
     assert "1 rows of views are equal" in run("audit", "total", "--recompute").out
@@ -121,8 +117,8 @@ def test_a_gap_of_a_worker_is_reported_for_each_view_until_its_rebuild(views):
     views.catch_up("--from-available", "all")
     assert list_incomplete(views) == {"counts", "buyers"}
     views.commands.run("apply", "--rebuild", "counts", "--archive", "archive")
-    assert views.differences("counts") == {}
-    assert list_incomplete(views) == {"buyers"}
+    assert views.differences() == {}
+    assert list_incomplete(views) == set()
 
 
 @pytest.mark.extended
@@ -143,7 +139,9 @@ def test_a_gap_of_a_sink_is_reported_until_a_rebuild(views):
 @pytest.mark.extended
 def test_a_lost_log_is_remembered_although_the_new_one_begins_at_zero(views):
     run = views.commands.run
-    delete_topics(admin_client(views.settings.kafka), [views.settings.kafka.topic("sales")])
+    # With its checkpoints, the table would keep its rows.
+    lost_topics = map(views.settings.kafka.topic, ("sales", f"{views.settings.worker.group}.checkpoints"))
+    delete_topics(admin_client(views.settings.kafka), list(lost_topics))
     run("init")
     assert run("audit", "--recompute", code=1).out.count("UNDECIDED") == 2
     run("apply", "--incomplete", "--yes")

@@ -82,7 +82,7 @@ def test_a_left_out_view_catches_up_unless_its_records_are_gone(shops):
     views.catch_up()
     assert shops.plan() == {}
     assert shops.plan("--drop-removed")["sizes"]["losses"]
-    assert "would discard the state of sizes" in views.commands.run("worker", "--generation", "1", code=1).err
+    assert "would discard the state of table:sales" in views.commands.run("worker", "--generation", "1", code=1).err
     shops.declare(SQL)
     shops.sell(20)
     views.commands.run("apply")
@@ -104,6 +104,8 @@ def test_a_left_out_view_catches_up_unless_its_records_are_gone(shops):
     assert sum(views.read("sizes")["sales"].to_pylist()) == shops.sales - 20
     assert views.differences("shops,visited") == {}
     assert {line.pipeline for line in read_ledger(views.settings, views.catalog) if line.skipped} == {"sizes"}
+    views.commands.run("apply", "--rebuild", "sizes")
+    assert views.differences() == {}
 
 
 def test_damaged_checkpoints_hold_back_only_their_views(shops):
@@ -126,5 +128,5 @@ def test_damaged_checkpoints_hold_back_only_their_views(shops):
     assert views.read("visited") == rows
     assert views.differences("shops,sizes") == {}
 
-    views.commands.run("apply", "--rebuild", "visited", "--incomplete", "--yes")
-    assert views.read("visited")["visits"].to_pylist() == [1] * 7
+    views.commands.run("apply", "--rebuild", "visited")
+    assert views.differences() == {}

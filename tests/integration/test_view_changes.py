@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 import duckdb
 import pytest
 from confluent_kafka import TopicPartition
-from confluent_kafka.admin import NewPartitions
 
 from fluvial.diagnostics import failpoints
 from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
@@ -113,6 +112,7 @@ def test_a_view_that_an_earlier_version_has_planned_is_rebuilt(cluster_settings,
         with monkeypatch.context() as earlier_version:
             earlier_version.setattr("fluvial.stream_apps.views.plan.planner.summarize", lambda builder, node: node)
             views.catch_up()
+        shop.expire("sales")
         shop.sell([("b", "rum", 16)])
         assert "after an upgrade" in shop.plan()["items"]["reasons"][0]
         shop.run("apply", "--yes")
@@ -129,7 +129,6 @@ def test_another_duckdb_neither_continues_nor_discards_views(shop, monkeypatch):
         other_installation.setattr(duckdb, "__version__", "2.0.99")
         assert remedy in shop.run("run", "--until-caught-up", code=1)
         assert [remedy in change["reasons"][0] for change in shop.plan().values()] == [True, True]
-        assert "--incomplete" in shop.run("apply", "--yes", code=1)
     assert shop.plan() == {}
     shop.views.catch_up()
     assert shop.views.differences() == {}
@@ -137,6 +136,7 @@ def test_another_duckdb_neither_continues_nor_discards_views(shop, monkeypatch):
 
 @pytest.mark.extended
 def test_apply_rebuilds_views_for_another_duckdb(shop, monkeypatch):
+    shop.expire("sales")
     monkeypatch.setattr(duckdb, "__version__", "2.0.98")
     shop.sell([("b", "rum", 16)])
     assert "2.0.98 is installed" in shop.run("apply", "--yes")
@@ -176,31 +176,21 @@ def test_views_are_added_changed_upstream_and_removed_while_services_run(shop):
 
 
 @pytest.mark.extended
-def test_complete_rows_are_only_replaced_from_an_archive_or_on_request(shop):
-    shop.run("archive", "sales", "--to", "archive")
+def test_views_are_added_and_changed_after_their_events_are_deleted(shop):
     shop.expire("sales")
     shop.sell([("b", "tea", 16)])
-    shop.views.catch_up()
-    complete = shop.rows("items")
-    assert "undecided, because Kafka has deleted" in shop.run("audit", "--recompute", code=2)
-    shop.run("audit", "--recompute", FLUVIAL_WORKER__ARCHIVE="archive")
-    assert "cannot raise the generation" in shop.run("run", "--until-caught-up", code=1, FLUVIAL_WORKER__GENERATION="1")
+    former_rows = shop.rows("items")
+    assert "run `fluvial apply`" in shop.run("run", "--until-caught-up", code=1, FLUVIAL_WORKER__GENERATION="1")
 
     shop.declare(items=ITEMS + " HAVING total > 2", days=DAYS)
-    plan = shop.plan()
-    assert "that Kafka has deleted" in plan["items"]["losses"][0]
-    assert plan["days"]["effects"][-1].startswith("lack up to")
-    assert "nothing was changed" in shop.run("apply", "--yes", code=1)
-    shop.run("apply", "--archive", "archive", code=1, **{failpoints.VARIABLE: "apply.after-seed=raise"})
-    assert shop.rows("items") == complete
-    shop.run("apply", "--archive", "archive")
-    assert shop.rows("items") == [("tea", 21), (None, 8)]
-    assert shop.rows("days", "who", "sales") == [("adelheid", 2), ("b", 2), ("d", 1)]
-
-    shop.run("apply", "--incomplete", "--yes", FLUVIAL_WORKER__GENERATION="1")
-    assert shop.rows("items") == [("tea", 16)]
-    assert shop.rows("days", "who", "sales") == [("b", 1)]
-    assert "INCOMPLETE" in shop.run("audit", "--recompute", code=2, FLUVIAL_WORKER__GENERATION="1")
+    for step in ("after-seed", "after-start"):
+        shop.run("apply", code=1, **{failpoints.VARIABLE: f"apply.{step}=raise"})
+        assert shop.rows("items") == former_rows
+    for generation in ("0", "1"):
+        shop.run("apply", FLUVIAL_WORKER__GENERATION=generation)
+        assert shop.rows("items") == [("tea", 21), (None, 8)]
+        assert shop.rows("days", "who", "sales") == [("adelheid", 2), ("b", 2), ("d", 1)]
+    shop.run("audit", "--recompute", FLUVIAL_WORKER__GENERATION="1")
 
 
 @pytest.mark.extended
@@ -224,26 +214,15 @@ def test_columns_of_a_table_change_unless_its_records_become_unreadable(shop):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("shop", [sql_of(items=ITEMS, days=DAYS)], indirect=True, ids=["two views"])
-def test_another_record_key_a_lost_table_and_added_partitions_are_noticed(shop):
-    by_time = "SELECT event_time, count(*) FROM sales GROUP BY ALL"
-    shop.declare(TABLES.replace("key = 'buyer'", "key = 'event_time'"), times=by_time)
-    assert "not in the partitions of the new key" in shop.run("apply", "--yes", code=1)
-    shop.declare(items=ITEMS, days=DAYS)
-
+def test_a_lost_table_and_another_record_key_are_noticed(shop):
+    shop.expire("sales")
     shop.views.session.execute("TRUNCATE days")
     assert "lacks rows that were written" in shop.plan()["days"]["reasons"][0]
-    admin = admin_client(shop.views.settings.kafka)
-    admin.create_partitions([NewPartitions(shop.topic("sales"), 5)])[shop.topic("sales")].result(30)
-    plan = until(lambda: "items" in (changes := shop.plan()) and changes, 60)
-    assert not plan["items"]["needs"]
-    assert "key column allows null" in plan["days"]["needs"][0]
 
-    shop.sell(SALES)
-    shop.run("apply", "--incomplete", "--yes")
-    assert shop.views.differences().keys() == {"days"}
-    assert "events in several partitions, so rows of days" in shop.run("audit", code=1)
-    shop.declare(TABLES.replace("buyer VARCHAR NOT NULL", "buyer VARCHAR"), items=ITEMS, days=DAYS)
-    shop.run("apply", "--yes")
+    shop.sell([(buyer, "tea", 1) for buyer in "abcdef"])
+    tables = TABLES.replace("key = 'buyer'", "key = 'item'").replace(", identity = 'buyer, event_time'", "")
+    shop.declare(tables, items=ITEMS, days=DAYS)
+    assert "record key changes from (buyer) to (item)" in shop.run("apply", "--yes")
     assert shop.views.differences() == {}
 
 
@@ -336,6 +315,7 @@ def test_views_are_rebuilt_erased_and_audited_while_events_arrive(shop):
         while not is_over.wait(0.3):
             shop.sell([("b", "tea", 1), ("d", "tea", 1)])
 
+    shop.expire("sales")
     with shop.views.commands.started("run"), ThreadPoolExecutor(1) as pool:
         selling = pool.submit(keep_selling)
         try:

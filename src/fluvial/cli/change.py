@@ -36,7 +36,7 @@ RebuildOption = Annotated[
     str,
     typer.Option(
         metavar="NAMES",
-        help="Also rebuild these unchanged pipelines, views or copies of external topics, comma separated.",
+        help="Also rebuild these unchanged pipelines, views, tables or copies of external topics, comma separated.",
     ),
 ]
 KeepCopiesOption = Annotated[
@@ -44,7 +44,7 @@ KeepCopiesOption = Annotated[
     typer.Option("--keep-copies", help="Apply changes of external topics only to records that are not copied yet."),
 ]
 DropRemovedOption = Annotated[
-    bool, typer.Option("--drop-removed", help="Drop the tables and the state of removed pipelines and views.")
+    bool, typer.Option("--drop-removed", help="Drop the rows and the state of removed pipelines, views and tables.")
 ]
 
 
@@ -153,7 +153,7 @@ def _plan(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catal
         workers = KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members
         options = replace(options, workers_lack_archive=bool(workers) or not options.waits)
     catalog = load_catalog(settings)
-    return settings, catalog, plan_changes(settings, catalog, options)
+    return settings, catalog, plan_changes(settings, catalog, replace(options, fills_tables=bool(archive)))
 
 
 def _print_plan(changes: "ChangePlan") -> None:

@@ -19,7 +19,7 @@ from fluvial.operations.provision.tables import DDL_SECONDS
 from fluvial.operations.provision.topics import delete_topics, ensure_topics, topic_specs
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import ChangePlan
-from fluvial.operations.rebuild.deployed import Deployed, delete_checkpoints, read_deployed
+from fluvial.operations.rebuild.deployed import Deployed, delete_checkpoints, delete_unused_seeds, read_deployed
 from fluvial.operations.rebuild.progress import RebuildProgress
 from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner
@@ -36,6 +36,7 @@ from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.storage.cassandra.names import protect_name
 from fluvial.storage.log.bounds import read_logs
 from fluvial.storage.log.sources import TopicSource
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing, remove_unused_files
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.rebuild.newest_rows import read_newest_of_several
 from fluvial.stream_apps.pipelines.rebuild.old_rows import OldRows
@@ -43,8 +44,8 @@ from fluvial.stream_apps.pipelines.rebuild.replays import EarlierReplay, needs_w
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, plan_steps
 from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
 from fluvial.stream_apps.pipelines.replay.run import ReplayRun
-from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import RebuildInput, Status, deployment_topic, read_deployment, store_deployment
 from fluvial.transport.groups import GroupProgress
@@ -74,6 +75,8 @@ class Application:
         self._admin = admin_client(settings.kafka, {"log_level": 4})
         self._services = Services(settings, catalog, report)
         self._applied = Applied()
+        removed = [change.name for change in plan.changes if change.action == "remove"]
+        self._removed_tables = [name for name in removed if name.startswith(TABLE_PREFIX)]
         self._new_copies = {
             change.topic.name: Recopying(settings, catalog, change.topic, change.new_copy, report)
             for change in plan.copies
@@ -91,10 +94,12 @@ class Application:
         needs_restart = bool(self._plan.notes) or any(
             change.action not in ("finish", "configure") for change in self._plan.changes
         )
+        self._store_seeds()
         for change in self._plan.copies:
             if change.new_copy is None:
                 keep_copy(self._settings, self._catalog, change.topic)
-        if self._names_with_status("paused") or self._plan.dropped_tables or self._plan.lost_topics:
+        removes_anything = self._plan.dropped_tables or self._plan.lost_topics or self._removed_tables
+        if self._names_with_status("paused") or removes_anything:
             self._pause()
             self._alter()
             self._fill_new_copies()
@@ -119,10 +124,12 @@ class Application:
         """
         steps = self._with_status("log")
         views = self._views_with_status("log")
-        if not steps and not views:
+        tables = self._tables_with_status("log")
+        if not steps and not views and not tables:
+            self._clean_up()
             return self._applied
         pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, PlannedPipeline)]
-        self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, [*steps, *views]))
+        self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, [*steps, *tables, *views]))
         replays = {step.name: self._replays_to_repeat(step, pipeline) for step, pipeline in pipelines}
         needs_rows = {step.name for step, pipeline in pipelines if replays[step.name] and needs_written_rows(pipeline)}
         # The other replays come first, so that readers never see the rows that they replace.
@@ -140,10 +147,30 @@ class Application:
         if alert_views := [view for view in views if view.declared.alert]:
             self._hand_over_alerts(alert_views)
         self._wait_for_sinks()
-        delete_checkpoints(self._settings, list(map(seed_name, self._archived_topics(self._names_with_status("log")))))
         self._advance("log", "done")
         self._record()
+        self._clean_up()
         return self._applied
+
+    # --- stored tables
+
+    def _store_seeds(self) -> None:
+        if not self._plan.recipes:
+            return
+        from fluvial.run.table_seeding import store_seeds  # loads DuckDB
+
+        s = self._settings
+        ensure_topics(self._admin, topic_specs(self._catalog, s.kafka, s.worker.group))  # they may be lost
+        self._deployment = store_seeds(s, self._catalog, self._plan, self._report)
+
+    def _clean_up(self) -> None:
+        """Delete unused seeds, and the files of dropped tables. Each run does so, in case another was interrupted."""
+        delete_unused_seeds(self._settings, read_deployment(self._settings))
+        for name, rebuild in self._deployment.rebuilds.items():
+            if name.startswith(TABLE_PREFIX) and rebuild.status == "removed":
+                open_checkpoints_for_writing(self._settings).drop_listed_table(name.removeprefix(TABLE_PREFIX))
+        if self._removed_tables:
+            asyncio.run(remove_unused_files(self._settings))
 
     # --- the record
 
@@ -156,10 +183,15 @@ class Application:
         views = self._catalog.select_views(self._settings.worker.pipelines)
         return [view for view in views if view.name in rebuilds and rebuilds[view.name].status == status]
 
+    def _tables_with_status(self, status: Status) -> list[TableStep]:
+        rebuilds = self._deployment.rebuilds
+        tables = map(TableStep, self._catalog.select_tables(self._settings.worker.pipelines))
+        return [table for table in tables if table.name in rebuilds and rebuilds[table.name].status == status]
+
     def _names_with_status(self, status: Status) -> list[str]:
-        return [step.name for step in self._with_status(status)] + [
-            view.name for view in self._views_with_status(status)
-        ]
+        names = [step.name for step in self._with_status(status)]
+        names += [table.name for table in self._tables_with_status(status)]
+        return names + [view.name for view in self._views_with_status(status)]
 
     def _archived_topics(self, names: Iterable[str]) -> list[str]:
         return sorted(

@@ -1,10 +1,9 @@
-"""Begin rebuilds with the archive: process its records like a worker, and store the state for the workers to continue."""
+"""Begin rebuilds of pipelines with the archive: process it like a worker, and store the state for the workers."""
 
 import asyncio
 import time
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
@@ -24,12 +23,12 @@ from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.pipelines.lookups.loading import load_started_lookups
 from fluvial.stream_apps.pipelines.plan.steps import JoinInputStep
 from fluvial.stream_apps.publishing import publish_output
-from fluvial.stream_apps.rebuilds import seed_name, view_generations
+from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import Rebuild
-from fluvial.transport.erased import read_erased, read_skipped_by_views
+from fluvial.transport.erased import read_erased
 from fluvial.transport.publisher import Publisher
 
 # An interrupted run repeats at most this much work.
@@ -58,10 +57,6 @@ class Seeding:
         self._partitions = partition_counts(settings.kafka, {topic, checkpoints, *rekeyed, *self._plan.output_topics})
         self._writers = topic_encoders({topic: self._plan}, rekeyed, catalog, registry)
         self._store = open_checkpoints(settings)
-        if self._plan.views:
-            from fluvial.stream_apps.views.storage.segments import cache_segment  # loads DuckDB
-
-            self._store.segments.keep = partial(cache_segment, settings.worker)
         self._factory = StageFactory(
             settings.worker,
             {topic: self._plan},
@@ -69,9 +64,6 @@ class Seeding:
             self._partitions,
             deployed.deployment,
             erased_for_rebuilds=read_erased(settings.kafka, [topic]),
-            skipped_by_views=read_skipped_by_views(
-                settings.kafka, [topic], view_generations([self._plan], deployed.deployment)
-            ),
             lookups=load_started_lookups(settings, registry, self._plan.pipelines, deployed.deployment),
         )
 

@@ -88,10 +88,12 @@ class Rebuild:
         archive: where the records before the log are read; the workers continue with the resulting state, the seed.
         deletes_from: in the end, rows of older generations that start at this time (epoch ms) or later are deleted.
         keeps_below: rows of lower generations are never deleted, because their events were in a log that is lost.
+            A stored table has such rows unless it is 0.
         lost_log: the horizon that such a log has left. Later rebuilds do not reach further back.
         earlier_digests: of the declarations and rules that it replaces.
         rules: the digests of its alert rules, by name.
         combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
+            A stored table has moved their rows.
         is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
         right: of a join, what is read of its right topic; ``topic`` is the left one.
         tables: of a view or stored table, what is read of each table; ``topic`` is empty.
@@ -138,6 +140,11 @@ class Rebuild:
     def as_removed(self) -> "Rebuild":
         """Return what is left of it when nothing is computed any more."""
         return replace(self, status="removed", topic="", archive="", is_held=False, right=None, tables=())
+
+    @property
+    def differs_from_log(self) -> bool:
+        """Whether a stored table has rows that do not follow from the log of their partition, even if that is whole."""
+        return bool(self.keeps_below or self.combines_partitions)
 
     @property
     def is_unfinished(self) -> bool:

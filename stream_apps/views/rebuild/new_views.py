@@ -1,4 +1,4 @@
-"""Refuse new views over shortened logs outside `fluvial apply`, which alone reads archives and records accepted losses."""
+"""Refuse new views over shortened logs outside `fluvial apply`, which alone lets them begin with the stored tables."""
 
 import logging
 
@@ -9,7 +9,9 @@ from fluvial.operations.rebuild.deployed import Deployed, read_deployed
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.transport.admin import KafkaAdmin, partitions_of
+from fluvial.transport.deployment import read_deployment
 
 log = logging.getLogger(__name__)
 
@@ -23,7 +25,7 @@ def check_new_views(settings: Settings, catalog: Catalog) -> None:
     views = catalog.select_views(settings.worker.pipelines)
     topics = {topic for view in views for topic in view.table_topics.values()}
     try:
-        if not topics or not _has_shortened_log(settings, topics):
+        if not topics or not (_has_shortened_log(settings, topics) or read_deployment(settings).rebuilds):
             return
         deployed = read_deployed(settings, topics)
     except FluvialError as error:  # this user may not be allowed to read checkpoints
@@ -40,12 +42,12 @@ def require_whole_logs(view: PlannedView, deployed: Deployed) -> None:
     Raises:
         ChangeError: Kafka has deleted some.
     """
-    for topic in view.table_topics.values():
-        if deleted_count := sum(deployed.log(topic).first_offsets):
+    for name, topic in view.table_topics.items():
+        rebuild = deployed.deployment.rebuilds.get(TABLE_PREFIX + name)
+        if any(deployed.log(topic).first_offsets) or (rebuild is not None and rebuild.differs_from_log):
             raise ChangeError(
-                f"view {view.name} would be incomplete: it has no state, "
-                f"and Kafka has deleted {deleted_count:,} records of {topic}",
-                hint="run `fluvial apply` with an archive of them (--archive), or `fluvial apply --incomplete`",
+                f"view {view.name} has no state, and would be incomplete with the records that Kafka has of {topic}",
+                hint="run `fluvial apply`, which computes it from the stored tables",
             )
 
 

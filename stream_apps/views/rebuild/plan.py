@@ -1,37 +1,38 @@
 """What `fluvial apply` does to views and their tables.
 
 A pipeline keeps the windows whose events are gone. Any row of a view may depend on any record, so a view is replaced as a whole.
-If records are gone, that needs the user's consent, also for a new view, and the rebuild records it.
+It begins with the stored tables. If these lack something, that
+needs the user's consent, also for a new view, and the rebuild records it.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fluvial.formats.avro.sql_types import SQL_TABLE, SQL_TYPE
-from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.alterations import compare_table
 from fluvial.operations.provision.retention import find_short_retentions
 from fluvial.operations.provision.topics import required_retentions
 from fluvial.operations.rebuild.changes import Change, PlanOptions, table_effects
 from fluvial.operations.rebuild.compare import describe_changes, has_state, view_changes
-from fluvial.operations.rebuild.copies import PlanSources
+from fluvial.operations.rebuild.copies import NewCopy, PlanSources
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner
-from fluvial.plan.digests import SELECT_OF
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views, read_copier_gaps
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import AcceptedLoss, Rebuild
 
-_ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --incomplete` computes it without them"
+if TYPE_CHECKING:
+    from fluvial.stream_apps.views.rebuild.tables import TablePlanner
+
 _LOST_RECORDS = (
-    "`fluvial apply --incomplete`. If the table has all its records again afterwards, --rebuild makes the view complete"
+    "the stored table (`fluvial storage restore`), or `fluvial apply --incomplete`. "
+    "If the table has all its records again afterwards, --rebuild makes the view complete"
 )
-_KEYS_TOGETHER = (
-    "a new table into which you publish the records again, or a table of events whose key column allows null, "
-    "so that workers repartition it. --incomplete accepts the loss"
-)
-_NEEDS = {"deleted": _ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
+ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --incomplete` computes it without them"
+_KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the rows of each key together"
+_NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
 _READABLE_RECORDS = (
     "columns with which its existing records can be read: new ones must allow null, and types can only be widened. "
     "For other changes, publish the records again into a new table"
@@ -40,11 +41,12 @@ _READABLE_RECORDS = (
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """The topics that have lost their records, those that have got more partitions, and the generations of lost rows."""
+    """The topics with lost records or more partitions, the generations of lost rows, and the new copies."""
 
     emptied: Collection[str]
     widened: Collection[str]
     generations: Mapping[str, int]
+    new_copies: Mapping[str, NewCopy]
 
 
 class ViewPlanner:
@@ -68,12 +70,8 @@ class ViewPlanner:
     def is_added(self) -> bool:
         """Whether it is new, and there is anything to do for it."""
         has_input = any(any(self._deployed.log(topic).end_offsets) for topic in self.view.table_topics.values())
+        has_input |= any(TABLE_PREFIX + name in self._deployed.deployment.rebuilds for name in self.view.tables)
         return self._is_new and (self._table.is_missing or has_input)
-
-    @property
-    def uses_archive(self) -> bool:
-        """Whether computing it would begin with the archive."""
-        return any(reach.archive for reach in self._rebuilds.table_reaches(self.view).values())
 
     def find_reasons(self) -> list[str]:
         """Return why it must be rebuilt, apart from what has happened to its topics."""
@@ -83,6 +81,9 @@ class ViewPlanner:
             reasons.append("its table differs")
         if name in self._options.rebuild:
             reasons.append("--rebuild names it")
+        last = self._deployed.deployment.rebuilds.get(name)
+        if last is not None and last.archive and last.status in ("paused", "archive"):  # version 0.3 has begun it
+            reasons.append("its last rebuild was interrupted")
         if self._has_state:
             if self._table.is_missing:
                 reasons.append("its table is missing")
@@ -94,14 +95,21 @@ class ViewPlanner:
             reasons.append("its table has rows, but the workers have no state of it")
         return reasons
 
-    def plan(self, reasons: Sequence[str], damage: Damage) -> tuple[Rebuild, Change]:
+    def plan(self, reasons: Sequence[str], damage: Damage, tables: "Sequence[TablePlanner]") -> tuple[Rebuild, Change]:
         """Return its rebuild, and the description of that."""
         name = self.view.name
         generation = self._choose_generation(damage)
-        rebuild = self._rebuilds.plan_view(self.view, generation - self._sources.settings.worker.generation)
-        effects = [*table_effects(self._table), _describe_reading(rebuild)]
-        input_losses = [*self._find_gaps(damage), *self._find_splits(damage)]
-        earlier_losses = [loss for loss in self._find_earlier_losses() if loss not in input_losses]
+        raised_by = generation - self._sources.settings.worker.generation
+        rebuild = self._rebuilds.plan_view(self.view, raised_by, [table.plan_input() for table in tables])
+        inputs = " and ".join(f"table {table}" for table in self.view.tables) or "its constants"
+        effects = [*table_effects(self._table), f"compute all rows, from {inputs}"]
+        input_losses = list(self._find_gaps(damage, tables))
+        ended_losses = {("split", table.step.table.topic) for table in tables if table.redistributes}
+        earlier_losses = [
+            loss
+            for loss in self._find_earlier_losses()
+            if loss not in input_losses and (loss.kind, loss.topic) not in ended_losses
+        ]
         losses = []
         if name in self._options.rebuild and not self._options.incomplete:
             # Only the user knows whether the records were published again.
@@ -149,30 +157,18 @@ class ViewPlanner:
             ]
         return max(self._generation, max(used) + 1)
 
-    def _find_gaps(self, damage: Damage) -> Iterator[AcceptedLoss]:
-        reaches = self._rebuilds.table_reaches(self.view)
-        has_records = any(any(self._deployed.log(topic).end_offsets) for topic in reaches)
-        for topic, reach in reaches.items():
-            if topic in damage.emptied or (self._generation_of_rows is not None and not has_records):
+    def _find_gaps(self, damage: Damage, tables: "Sequence[TablePlanner]") -> Iterator[AcceptedLoss]:
+        has_input = any(table.has_rows or any(table.plan_input().end_offsets) for table in tables)
+        for table in tables:
+            topic = table.step.table.topic
+            if (topic in damage.emptied and not table.has_state) or (
+                self._generation_of_rows is not None and not has_input
+            ):
                 yield AcceptedLoss(
                     "lost", topic, f"the records that {topic} has lost, unless they were published again"
                 )
-            elif reach.cut is not None:
-                until = iso_from_ms(reach.cut.deleted_until)
-                records = f"records of {topic} that Kafka has deleted or is about to, with times until {until}"
-                if any(reach.first_offsets):
-                    yield AcceptedLoss("deleted", topic, f"up to {sum(reach.first_offsets):,} {records}")
-                else:  # the new copy of an external topic begins at offset 0
-                    yield AcceptedLoss("lost", topic, records)
+            yield from table.find_losses(self.view)
         yield from read_copier_gaps(self._sources.settings.kafka, [self.view])
-
-    def _find_splits(self, damage: Damage) -> Iterator[AcceptedLoss]:
-        for name, topic in self.view.table_topics.items():
-            if topic in damage.widened and self.view.needs_keys_together(name):
-                rows = (
-                    f"correct rows of the keys of {name} that move to other partitions: each partition computes its own"
-                )
-                yield AcceptedLoss("split", topic, rows)
 
     def _find_earlier_losses(self) -> Iterator[AcceptedLoss]:
         """Yield the losses of its tables that only the record of rebuilds still shows."""
@@ -191,7 +187,7 @@ class ViewPlanner:
         return [AcceptedLoss("former", "", lack) for view in incomplete_views for lack in view.lacks]
 
 
-def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[Change]:
+def find_altered_tables(sources: PlanSources) -> Iterator[Change]:
     """Yield a change for each table whose schema is not the registered one. `CopyPlanner` compares the external ones."""
     for table in sources.catalog.tables.values():
         schema = sources.catalog.schema_of(table.topic)
@@ -209,17 +205,9 @@ def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[
             if before == after
             else describe_changes(before, after)
         )
-        losses = []
-        if before["record key"] != after["record key"] and any(sources.deployed.log(table.topic).end_offsets):
-            views = sources.catalog.plans()[table.topic].keyed_views
-            losses = [
-                f"correct rows of {view.name}: the existing records are not in the partitions of the new key"
-                for view in views
-            ]
         needs = [] if is_compatible else [_READABLE_RECORDS]
-        needs += [_KEYS_TOGETHER] if losses and not options.incomplete else []
         effect = "register its new schema; gateways and other producers use it after a restart"
-        yield Change(table.name, "alter", 0, tuple(reasons), (effect,), losses=tuple(losses), needs=tuple(needs))
+        yield Change(table.name, "alter", 0, tuple(reasons), (effect,), needs=tuple(needs))
 
 
 def plan_retentions(sources: PlanSources) -> Iterator[Change]:
@@ -230,13 +218,6 @@ def plan_retentions(sources: PlanSources) -> Iterator[Change]:
         yield Change(short.topic, "configure", 0, (f"{short.problem}, so {short.risk}",), (f"set {short.assignments}",))
 
 
-def find_abandoned_topics(sources: PlanSources, changed: Collection[str]) -> list[str]:
-    """Return the topics that some views have read and nothing reads now. No worker would replace their checkpoints."""
-    views = [name for name in changed if SELECT_OF + name in sources.deployed.description(name)]
-    topics = {state.topic for name in views for state in sources.deployed.stored(name)}
-    return sorted(topics - sources.catalog.plans().keys())
-
-
 def _describe_table(schema: Mapping[str, Any]) -> dict[str, str]:
     rules = schema.get(SQL_TABLE, {})
     not_null = rules.get("not_null", ())
@@ -245,14 +226,3 @@ def _describe_table(schema: Mapping[str, Any]) -> dict[str, str]:
         for field in schema["fields"]
         if SQL_TYPE in field
     }
-
-
-def _describe_reading(rebuild: Rebuild) -> str:
-    logs = [
-        f"{sum(table.end_offsets) - sum(table.first_offsets):,} records of {table.topic}"
-        if table.first_offsets
-        else table.topic
-        for table in rebuild.tables
-    ]
-    archive = f", beginning with the archive in {rebuild.archive}" if rebuild.archive else ""
-    return f"compute all rows, from {' and '.join(logs) or 'its constants'}{archive}"

@@ -28,7 +28,7 @@ from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic, read_topic
 from fluvial.stream_apps.first_offsets import FirstOffsets, read_table_offsets
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput, ignore_progress
-from fluvial.stream_apps.rebuilds import StageRebuilds, seed_name
+from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
 from fluvial.stream_apps.validation import validate_records
 from fluvial.stream_apps.views.plan.step import TableStep
@@ -209,8 +209,7 @@ class TableReader:
         store.segments.keep = partial(cache_segment, settings.worker)
         self._store = store
         read = partial(read_topic, settings.kafka, self._checkpoint_topic)
-        rebuild = self.deployment.rebuilds.get(self._step.name)
-        topics = [self._topic, *([seed_name(self._topic, rebuild.seed)] if rebuild else [])]
+        topics = [self._topic, *list_needed_seeds(self.deployment, self._topic)]
         return ComponentFollower(read, store.segments, self._step.name, topics, settings.worker.generation)
 
     def _read_deployment(self, partitions: int) -> None:

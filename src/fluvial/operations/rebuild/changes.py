@@ -7,6 +7,7 @@ from typing import Literal
 from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.copies import CopyChange
+from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
 from fluvial.transport.deployment import DeploymentRecord
 
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
@@ -22,11 +23,12 @@ class PlanOptions:
 
     Attributes:
         incomplete: also recompute the windows and views that lack deleted events.
-        rebuild: pipelines to rebuild, and external topics to copy again, although they have not changed.
-        drop_removed: drop the tables of removed pipelines.
+        rebuild: pipelines, views and tables to rebuild, and external topics to copy again, although they have not changed.
+        drop_removed: drop the tables of removed pipelines and views, and the rows of removed tables.
         waits: `fluvial apply` stays until the end, so tables can keep their rows until the new ones are complete.
         workers_lack_archive: others will do the work, and their settings do not name the archive.
         keep_copies: changes of external topics only apply to records that are not copied yet.
+        fills_tables: rebuild the stored tables that lack something of the archive, even if no view needs it.
     """
 
     incomplete: bool = False
@@ -35,6 +37,7 @@ class PlanOptions:
     waits: bool = True
     workers_lack_archive: bool = False
     keep_copies: bool = False
+    fills_tables: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +77,7 @@ class ChangePlan:
         lost_topics: those whose checkpoints do not fit their logs, or are no longer needed.
         dropped_tables: of removed pipelines.
         copies: what happens to the changed external topics.
+        recipes: how to make the seeds of stored tables and their views. Until then, ``deployment`` lacks their offsets.
     """
 
     changes: tuple[Change, ...] = ()
@@ -83,6 +87,7 @@ class ChangePlan:
     lost_topics: tuple[str, ...] = ()
     dropped_tables: tuple[str, ...] = ()
     copies: tuple[CopyChange, ...] = ()
+    recipes: tuple[TableRecipe, ...] = ()
 
     @property
     def has_losses(self) -> bool:

@@ -24,7 +24,7 @@ from fluvial.stream_apps.pipelines.rebuild.steps import writer_of
 from fluvial.stream_apps.views.plan.duckdb_version import describe_duckdb_change
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, describe_view
-from fluvial.transport.deployment import Rebuild
+from fluvial.transport.deployment import Rebuild, RebuildInput
 
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"
 
@@ -63,7 +63,25 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
         reasons = sorted(duckdb_changes) + [reason for reason in reasons if reason != _UNDESCRIBED]
     if stored and reasons == [_UNDESCRIBED]:
         reasons = ["its plan differs from the one that the workers have computed, as it can after an upgrade"]
-    return reasons + (list(_rebuild_failures(view, deployed)) or missed_records(view.name, deployed))
+    failures = list(_rebuild_failures(view, deployed)) or missed_records(view.name, deployed)
+    return reasons + (failures or list(_find_lost_states(view, deployed)))
+
+
+def _find_lost_states(view: PlannedView, deployed: Deployed) -> Iterator[str]:
+    """Yield the topics in which a partition has no state of a view, and whose records would not restore it."""
+    rebuild = deployed.deployment.rebuilds.get(view.name)
+    if not has_state(view, deployed) or (rebuild is not None and rebuild.is_unfinished):
+        return
+    stored = {(state.topic, state.partition) for state in deployed.current(view.name, view.name)}
+    inputs = {table.topic: table for table in rebuild.tables} if rebuild else {}
+    for topic in view.topics.values():
+        table = inputs.get(topic, RebuildInput(topic, (), ()))
+        starts = dict(enumerate(table.first_offsets))
+        for partition, first in enumerate(deployed.log(topic).first_offsets):
+            needs_state = first > starts.get(partition, 0) or (table.seed and partition in starts)
+            if needs_state and (topic, partition) not in stored:
+                yield f"the workers have no state of it in {topic}[{partition}]"
+                break
 
 
 def missed_records(owner: str, deployed: Deployed) -> list[str]:

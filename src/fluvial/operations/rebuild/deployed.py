@@ -11,7 +11,7 @@ from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, checkpoint_topic, read_all_checkpoints
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, add_owners
-from fluvial.stream_apps.rebuilds import seed_name
+from fluvial.stream_apps.rebuilds import list_needed_seeds, seed_name
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.messages import write_records
@@ -122,6 +122,19 @@ def read_deployed(settings: Settings, topics: Iterable[str]) -> Deployed:
     manifests = {place: manifest for place, manifest in complete.items() if place.generation == checkpointed}
     # Read after the checkpoints, so that none of them covers more than the log has.
     return Deployed(deployment, read_logs(settings, topics), manifests)
+
+
+def delete_unused_seeds(settings: Settings, deployment: DeploymentRecord) -> None:
+    """Delete the seeds of finished, replaced and interrupted runs. They would keep erased rows, and old files. Blocking.
+
+    Raises:
+        TransportError, CheckpointError: Kafka does not answer.
+    """
+    names = {stored.place.topic for stored in read_all_checkpoints(settings) if stored.keys}
+    seeds = sorted(name for name in names if name.endswith(seed_name("")))
+    delete_checkpoints(
+        settings, [name for name in seeds if name not in list_needed_seeds(deployment, name.partition("@")[0])]
+    )
 
 
 def delete_checkpoints(settings: Settings, topics: Sequence[str]) -> None:

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.parsing.timestamps import iso_from_ms
@@ -33,20 +34,24 @@ from fluvial.stream_apps.pipelines.rebuild.replays import needs_written_rows, re
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, with_dependents
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.rebuilds import operator_owners
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.plan import (
     Damage,
     ViewPlanner,
-    find_abandoned_topics,
     find_altered_tables,
     plan_retentions,
 )
-from fluvial.stream_apps.views.rebuild.removed_views import (
-    find_irreplaceable_views,
-    plan_suspension,
-    refuse_to_discard_views,
-    resume_views,
+from fluvial.stream_apps.views.rebuild.removals import (
+    find_abandoned_topics,
+    find_irreplaceable_states,
+    list_undeclared_tables,
+    refuse_to_discard_rows,
 )
 from fluvial.transport.deployment import Horizon, Rebuild, Status
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.views.rebuild.tables import TablePlanner
 
 
 def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | None = None) -> ChangePlan:
@@ -75,7 +80,7 @@ class _ChangePlanner:
         self._pipelines = catalog.select(settings.worker.pipelines)
         self._plans = catalog.plans(settings.worker.pipelines)
         views = catalog.select_views(settings.worker.pipelines)
-        self._deployed, self._resumed_views = resume_views(views, read_deployed(settings, self._plans))
+        self._deployed = read_deployed(settings, self._plans)
         self._deployment = self._deployed.deployment
         self._rebuilds = RebuildPlanner(
             settings, catalog, registry, self._deployed, rows, settings.worker.archive or ""
@@ -105,13 +110,16 @@ class _ChangePlanner:
         changes = [
             *plan_retentions(self._sources),
             *self._plan_copies(),
-            *find_altered_tables(self._sources, self._options),
+            *find_altered_tables(self._sources),
         ]
         self._find_lost_stores()
         self._find_changed_declarations()
+        damage = Damage(self._emptied, self._widened, self._lost_generations, self._new_copies)
+        tables = self._compare_stored_tables(damage)
         reasons = self._extend_reasons()
         rebuilds = dict(self._deployment.rebuilds)
-        status: Status = "paused" if reasons or any(map(self._uses_archive, self._added | self._added_views)) else "log"
+        pauses = reasons or any(table.reasons for table in tables.values()) or any(map(self._uses_archive, self._added))
+        status: Status = "paused" if pauses else "log"
         for step in self._steps.values():
             if step.name in reasons or step.name in self._added:
                 rebuild = self._plan_rebuild(step, reasons.get(step.name, []))
@@ -121,37 +129,80 @@ class _ChangePlanner:
                 changes.append(self._describe(step, rebuild, reasons.get(step.name, [])))
             elif step.name in rebuilds and rebuilds[step.name].is_unfinished:
                 changes.append(self._describe_unfinished(step.name, rebuilds[step.name]))
-        damage = Damage(self._emptied, self._widened, self._lost_generations)
+        irreplaceable, discarded = self._divide_undeclared_states([table.step.name for table in tables.values()])
+        replaced_topics = {state.topic for name in (*reasons, *discarded) for state in self._deployed.stored(name)}
+        for table in tables.values():
+            table.loses_view_state = table.step.table.topic in replaced_topics
+            name = table.step.name
+            if planned := table.plan():
+                rebuilds[name], change = planned
+                changes.append(change)
+            elif name in rebuilds and rebuilds[name].is_unfinished:
+                changes.append(self._describe_unfinished(name, rebuilds[name]))
         for name, planner in self._views.items():
             if name in reasons or name in self._added_views:
-                rebuild, change = planner.plan(reasons.get(name, []), damage)
+                rebuild, change = planner.plan(
+                    reasons.get(name, []), damage, [tables[one] for one in planner.view.tables]
+                )
                 rebuilds[name] = replace(rebuild, status=status)
                 changes.append(change)
             elif name in rebuilds and rebuilds[name].is_unfinished:
-                changes.append(self._resumed_views.get(name) or self._describe_unfinished(name, rebuilds[name]))
+                changes.append(self._describe_unfinished(name, rebuilds[name]))
         removed = removed_pipelines(self._catalog, self._deployed)
         dropped = self._tables_to_drop(removed)
-        suspended, discarded = self._divide_undeclared_views()
         for name in dict.fromkeys([*removed, *dropped, *discarded]):
-            if name in suspended:
-                rebuilds[name], change = plan_suspension(name, self._deployed)
-            else:
-                rebuilds[name] = self._removal(name)
-                change = self._describe_removal(name, [*dropped, *discarded])
-            changes.append(change)
+            before = self._deployment.rebuilds.get(name, Rebuild("", 0))
+            rebuilds[name] = replace(before.as_removed(), raised_by=before.raised_by + (name not in irreplaceable))
+            changes.append(self._describe_removal(name, [*dropped, *discarded]))
         changed = {change.name for change in changes}
-        abandoned_topics = set(find_abandoned_topics(self._sources, changed)).difference(*suspended.values())
+        abandoned_topics = find_abandoned_topics(self._catalog, self._deployed, changed)
+        if not self._options.drop_removed:
+            abandoned_topics.difference_update(*find_irreplaceable_states(self._settings, self._deployed, ()).values())
+        table_notes = [
+            f"Table {name.removeprefix(TABLE_PREFIX)} is no longer declared. Its rows stay; --drop-removed drops them."
+            for name in list_undeclared_tables(self._catalog, self._deployed)
+            if removed and name not in discarded
+        ]
         return ChangePlan(
             tuple(changes),
             replace(self._deployment, rebuilds=rebuilds, recorded_generation=self._settings.worker.generation),
             tuple(name for name in (*self._tables, *self._views) if name not in changed),
-            tuple(rule_notes(self._plans, self._catalog.alerts, self._deployed)),
+            (*rule_notes(self._plans, self._catalog.alerts, self._deployed), *table_notes),
             (*self._lost_topics, *sorted(abandoned_topics)),
             tuple(dropped),
             tuple(self._copies),
+            tuple(filter(None, (table.plan_recipe(self._list_beginning_views(table)) for table in tables.values()))),
         )
 
     # --- reasons
+
+    def _compare_stored_tables(self, damage: Damage) -> "dict[str, TablePlanner]":
+        """Return the planner of each table, by its name. The views of a table that is rebuilt get a reason."""
+        declared = self._catalog.select_tables(self._settings.worker.pipelines)
+        if not declared:
+            return {}
+        # Only deployments with tables load DuckDB.
+        from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints
+        from fluvial.stream_apps.views.rebuild.tables import TablePlanner
+
+        checkpoints = FormerCheckpoints(self._settings, self._deployment)
+        tables = {
+            one.name: TablePlanner(TableStep(one), self._sources, checkpoints, self._options, damage)
+            for one in declared
+        }
+        examined: dict[str, list[PlannedView]] = {}
+        # A join that is rebuilt with one table may need more of another.
+        while pending := [name for name in tables if examined.get(name) != self._list_beginning_views(tables[name])]:
+            table = tables[pending[0]]
+            examined[pending[0]] = self._list_beginning_views(table)
+            table.provide_for(examined[pending[0]])
+            for view in self._plans[table.step.table.topic].views if table.reasons else ():
+                self._add_reason(view.name, f"table {table.step.table.name} is rebuilt")
+        return tables
+
+    def _list_beginning_views(self, table: "TablePlanner") -> list[PlannedView]:
+        views = self._plans[table.step.table.topic].views
+        return [view for view in views if view.name in self._reasons or view.name in self._added_views]
 
     def _plan_copies(self) -> list[Change]:
         changes = []
@@ -221,7 +272,7 @@ class _ChangePlanner:
             event_topics.add(topic)
 
     def _find_changed_declarations(self) -> None:
-        named = [name for name in self._options.rebuild if name not in self._named_topics()]
+        named = [name.removeprefix(TABLE_PREFIX) for name in self._options.rebuild if name not in self._named_topics()]
         self._catalog.select(",".join(named))  # fails for unknown names
         for name, step in self._steps.items():
             declared = step.declared
@@ -290,8 +341,6 @@ class _ChangePlanner:
         return any(self._deployed.log(self._rebuilds.event_topic(step)).end_offsets)
 
     def _uses_archive(self, name: str) -> bool:
-        if name in self._views:
-            return self._views[name].uses_archive
         step = self._steps[name]
         return bool(self._settings.worker.archive and self._rebuilds.reach(step, self._event_topic(step)).archive)
 
@@ -381,21 +430,19 @@ class _ChangePlanner:
         stored = self._deployed.description(pipeline.name).get("window")
         return window.is_tiled and stored != window.describe() and not self._tables[pipeline.name].replaced_because
 
-    def _divide_undeclared_views(self) -> tuple[dict[str, set[str]], list[str]]:
-        """Return those whose irreplaceable state stays, with their topics, and those that the user drops."""
-        declared = {one.name for one in self._catalog.select_results()}
-        undeclared = find_irreplaceable_views(self._settings, self._deployed, declared)
+    def _divide_undeclared_states(self, selected_tables: Sequence[str]) -> tuple[dict[str, set[str]], list[str]]:
+        """Return the views and tables whose irreplaceable state stays, with their topics, and those that the user drops."""
+        declared = {*self._catalog.results, *(TABLE_PREFIX + name for name in self._catalog.tables)}
+        irreplaceable = find_irreplaceable_states(self._settings, self._deployed, declared)
+        undeclared = {*irreplaceable, *list_undeclared_tables(self._catalog, self._deployed)}
         discarded = sorted(undeclared) if self._options.drop_removed else []
-        refuse_to_discard_views(self._settings, self._deployed, {*self._names, *discarded})
-        return ({} if discarded else undeclared), discarded
-
-    def _removal(self, name: str) -> Rebuild:
-        before = self._deployment.rebuilds.get(name, Rebuild("", 0))
-        return replace(before.as_removed(), raised_by=before.raised_by + 1)
+        refuse_to_discard_rows(self._settings, self._deployed, {*self._names, *selected_tables, *discarded})
+        return ({} if discarded else irreplaceable), discarded
 
     def _tables_to_drop(self, removed: Sequence[str]) -> list[str]:
         earlier = [name for name, rebuild in self._deployment.rebuilds.items() if rebuild.status == "removed"]
         names = sorted({*removed, *earlier} - {one.name for one in self._catalog.select_results()})
+        names = [name for name in names if not name.startswith(TABLE_PREFIX)]
         return [name for name in names if self._rows.has_table(name)] if self._options.drop_removed else []
 
     # --- descriptions
@@ -517,6 +564,7 @@ class _ChangePlanner:
             "archive": f"continue to read the archive in {rebuild.archive}" if rebuild.archive else "compute its rows",
             "log": "wait until the workers have computed its rows",
         }
+        of_others = "let the workers continue it" if name.startswith(TABLE_PREFIX) else "copy its records again"
         writing = ("write these rows: until then, its table gets none",) if rebuild.is_held else ()
         effects = (pending[rebuild.status], *writing, "delete the rows that no longer follow from the declaration")
         return Change(
@@ -524,12 +572,14 @@ class _ChangePlanner:
             "finish",
             self._deployment.generation(name),
             ("its rebuild has begun",),
-            effects if name in self._tables or name in self._views else ("copy its records again",),
+            effects if name in self._tables or name in self._views else (of_others,),
             iso_from_ms(rebuild.horizon.complete_from) if rebuild.horizon else None,
         )
 
     def _describe_removal(self, name: str, dropped: Sequence[str]) -> Change:
         change = Change(name, "remove", self._deployment.generation(name), ("it is no longer declared",))
+        if name.startswith(TABLE_PREFIX):
+            return replace(change, effects=("remove its files; its topic stays",), losses=("all its stored rows",))
         if name in dropped:
             return replace(change, effects=("stop computing it", "drop its table"), losses=("all its rows",))
         return replace(change, effects=("stop computing it", "keep its table; --drop-removed drops it"))

@@ -92,10 +92,16 @@ class RebuildProgress:
             # Only now are the copies of the operators before it complete.
             log = read_logs(self._settings, [topic])[topic]
             rebuilds = self._deployment.rebuilds[name].by_topic() if name in self._deployment.rebuilds else []
+            is_seeded = any(r.seed and r.is_unfinished for r in rebuilds if r.topic == topic)
             firsts = next((r.first_offsets for r in rebuilds if r.topic == topic), ()) or log.first_offsets
             self._stretches = {
                 p: at for p, at in enumerate(zip(firsts, log.end_offsets, strict=False)) if at[0] < at[1]
             }
+            if is_seeded:
+                # The rows of the seed count as one record, so that even an idle partition is awaited.
+                self._stretches = {
+                    p: (first - 1, end) for p, (first, end) in enumerate(zip(firsts, log.end_offsets, strict=False))
+                }
         reached = {
             state.partition: state.next_offset
             for state in deployed.current(operator, name)
@@ -106,7 +112,7 @@ class RebuildProgress:
         for partition, (first, end) in self._stretches.items():
             offset = reached.get(partition, first)
             # Old rows are deleted next, so the rows that a backlog holds back must have replaced theirs.
-            if offset >= end and has_published(checkpoints[partition].ledger.get(operator, {}), end):
+            if offset >= end and has_published(checkpoints[partition].ledger.get(operator, {}), max(end, 1)):
                 self._complete.add(partition)
             done += (end if partition in self._complete else min(max(offset, first), end - 1)) - first
         total = sum(end - first for first, end in self._stretches.values())

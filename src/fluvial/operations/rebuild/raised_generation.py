@@ -20,12 +20,13 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedRekey
 from fluvial.stream_apps.pipelines.rebuild.replays import replays_to_repeat
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild.new_views import require_whole_logs
-from fluvial.stream_apps.views.rebuild.removed_views import refuse_to_discard_views
+from fluvial.stream_apps.views.rebuild.removals import refuse_to_discard_rows
 from fluvial.transport.admin import existing_topics
 from fluvial.transport.deployment import (
     APPLY_HINT,
     DeploymentRecord,
     Rebuild,
+    RebuildInput,
     deployment_topic,
     read_deployment,
     store_deployment,
@@ -47,7 +48,7 @@ def record_raised_generation(
         deployed = read_deployed(settings, catalog.plans(settings.worker.pipelines))
     except ChangeError:
         return deployment  # other workers have a higher generation, whose rows win
-    refuse_to_discard_views(settings, deployed, [view.name for view in catalog.select_views(settings.worker.pipelines)])
+    refuse_to_discard_rows(settings, deployed, ())
     rebuilds = dict(deployment.rebuilds)
     if deployed.is_generation_raised:
         # A pipeline that this worker does not run has no state in the new generation: `fluvial apply` can add it again.
@@ -109,7 +110,9 @@ def _plan_view(view: PlannedView, planner: RebuildPlanner, deployed: Deployed) -
             hint=f"with worker.generation={generation}, {APPLY_HINT}",
         )
     require_whole_logs(view, deployed)
-    return planner.plan_view(view, deployed.deployment.raised_by(view.name))
+    logs = {topic: deployed.log(topic) for topic in view.table_topics.values()}
+    tables = [RebuildInput(topic, own.first_offsets, own.end_offsets) for topic, own in logs.items()]
+    return planner.plan_view(view, deployed.deployment.raised_by(view.name), tables)
 
 
 def _refuse_to_undo_replays(settings: Settings, catalog: Catalog, rows: StoredRows, deployed: Deployed) -> None:

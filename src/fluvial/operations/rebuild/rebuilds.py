@@ -1,6 +1,7 @@
 """Decide from where each step of a changed deployment is computed again, and which of its windows must keep their rows."""
 
 import asyncio
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 
@@ -67,26 +68,10 @@ class RebuildPlanner:
         archive = "" if self._plans[topic].upstream or len(self.event_topics(step)) > 1 else self._archive
         return self._find_reach(topic, archive)
 
-    def table_reaches(self, view: PlannedView) -> dict[str, Reach]:
-        """Return how far back the topic of each of a view's tables can be read."""
-        return {
-            topic: self._find_reach(topic, self._archive if topic in self._catalog.event_topics else "")
-            for topic in view.table_topics.values()
-        }
-
-    def plan_view(self, view: PlannedView, raised_by: int) -> Rebuild:
+    def plan_view(self, view: PlannedView, raised_by: int, tables: Iterable[RebuildInput]) -> Rebuild:
         """Return the rebuild of a view. It has no horizon, because any row may depend on any record."""
-        reaches = self.table_reaches(view)
-        return Rebuild(
-            view.digest,
-            raised_by,
-            archive=max((reach.archive for reach in reaches.values()), default=""),
-            earlier_digests=self._earlier_digests(view, self._deployed.deployment.rebuilds.get(view.name)),
-            tables=tuple(
-                RebuildInput(topic, reach.first_offsets, self._deployed.log(topic).end_offsets)
-                for topic, reach in reaches.items()
-            ),
-        )
+        earlier_digests = self._earlier_digests(view, self._deployed.deployment.rebuilds.get(view.name))
+        return Rebuild(view.digest, raised_by, earlier_digests=earlier_digests, tables=tuple(tables))
 
     def _find_reach(self, topic: str, archive: str) -> Reach:
         if (topic, archive) not in self._reaches:

@@ -45,11 +45,16 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
     }
     extended = with_dependents(steps, reasons)
     pipelines = {name: own[0] for name, own in extended.items() if isinstance(steps[name].declared, PlannedPipeline)}
+    selection = settings.worker.pipelines
+    of_sql: list[TableStep | PlannedView] = [
+        *map(TableStep, catalog.select_tables(selection)),
+        *catalog.select_views(selection),
+    ]
     return pipelines | {
-        view.name: reason
-        for view in catalog.select_views(settings.worker.pipelines)
-        if view.name in deployment.rebuilds
-        and (reason := _mismatch(view.name, view, catalog, deployment.rebuilds[view.name]))
+        one.name: reason
+        for one in of_sql
+        if one.name in deployment.rebuilds
+        and (reason := _mismatch(one.name, one, catalog, deployment.rebuilds[one.name]))
     }
 
 
@@ -117,14 +122,16 @@ async def _follow_revisions(settings: Settings, topic: str, revision: int) -> No
 
 
 def _mismatch(
-    name: str, declared: PlannedPipeline | PlannedRekey | PlannedView, catalog: Catalog, rebuild: Rebuild
+    name: str, declared: PlannedPipeline | PlannedRekey | PlannedView | TableStep, catalog: Catalog, rebuild: Rebuild
 ) -> str:
     if rebuild.status == "removed":
         return "it was removed from the deployment"
     if rebuild.status in ("paused", "archive"):
         return "`fluvial apply` is preparing its rebuild"
     rules = {rule.name: rule_fingerprint(rule).digest for rule in catalog.alerts if rule.pipeline == name}
-    if isinstance(declared, PlannedView):
+    if isinstance(declared, TableStep):
+        digest = declared.digest
+    elif isinstance(declared, PlannedView):
         digest = declared.digest
         if digest not in rebuild.earlier_digests and not rebuild.is_unfinished:
             require_same_duckdb(name, rebuild.digest, digest)

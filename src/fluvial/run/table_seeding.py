@@ -1,0 +1,263 @@
+"""Make the seeds of a stored table and of the views that begin with it.
+
+This precedes all other steps of `fluvial apply`. So an interruption has either changed nothing, or the recorded seeds have all
+rows that the later steps discard.
+"""
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from fluvial.diagnostics import failpoints
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.errors import LostFileError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.provision.topics import topic_specs
+from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.changes import ChangePlan
+from fluvial.operations.rebuild.reach import now_ms
+from fluvial.plan.graph import Catalog
+from fluvial.run.worker import topic_encoders
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing
+from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.encoding import encode_output
+from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.publishing import publish_output
+from fluvial.stream_apps.rebuilds import seed_name
+from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.views.operator import ViewOperator
+from fluvial.stream_apps.views.rebuild import rewriting
+from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
+from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
+from fluvial.stream_apps.views.tables.batches import open_table
+from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.operator import TableOperator
+from fluvial.stream_apps.views.tables.reader import TablePartition
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, RebuildInput, read_deployment
+from fluvial.transport.erased import read_skipped_by_views
+from fluvial.transport.publisher import Publisher
+
+
+def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress) -> DeploymentRecord:
+    """Store the seeds of a plan, and return its record with them. Blocking.
+
+    Raises:
+        ChangeError: records were deleted since the plan was made.
+        FluvialError: Kafka, the store or the archive fails.
+    """
+    recorded = read_deployment(settings)
+    rebuilds = dict(plan.deployment.rebuilds)
+    # No other run has used this number, so no worker has read a seed that is written here.
+    number = max([now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.tables)])
+    with lease_files(settings), Registry(settings.registry) as registry:
+        for recipe in plan.recipes:
+            step = recipe.step
+            topic = step.table.topic
+            former = FormerTable(FormerCheckpoints(settings, recorded), catalog.plans()[topic], step, registry)
+            last_rebuild = recorded.rebuilds.get(step.name, Rebuild("", 0))
+            inputs = TableInputs(settings, registry, catalog.schema_of(topic), former, last_rebuild, recipe)
+            for name, seeded in TableSeeding(catalog, plan.deployment, inputs, report).store(number).items():
+                tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].tables)
+                rebuilds[name] = replace(rebuilds[name], tables=tables)
+            failpoints.hit("apply.after-seed")
+    return replace(plan.deployment, rebuilds=rebuilds)
+
+
+class TableSeeding:
+    """Follows one `TableRecipe`. ``deployment`` has the new generations. Blocking."""
+
+    def __init__(
+        self, catalog: Catalog, deployment: DeploymentRecord, inputs: TableInputs, report: ReportProgress
+    ) -> None:
+        settings = inputs.settings
+        self._settings = settings
+        self._catalog = catalog
+        self._inputs = inputs
+        self._report = report
+        self._recipe = inputs.recipe
+        self._former = inputs.former
+        self._step = inputs.recipe.step
+        self._topic = topic = self._step.table.topic
+        self._plan = catalog.plans()[topic]
+        self._store = open_checkpoints_for_writing(settings)
+        self._partition_count = len(self._former.log.end_offsets)
+        if self._recipe.log == "copied":
+            specs = topic_specs(catalog, settings.kafka, settings.worker.group)
+            self._partition_count = next(spec.partitions for spec in specs if spec.name == topic)
+        self._factory = StageFactory(
+            settings.worker,
+            {},
+            {topic: Decoder(catalog.schema_of(topic), inputs.registry)},
+            {topic: self._partition_count},
+            # The recorded offsets are not known yet.
+            replace(deployment, rebuilds={name: one.as_removed() for name, one in deployment.rebuilds.items()}),
+            skipped_by_views=read_skipped_by_views(
+                settings.kafka, [topic], {self._step.name: deployment.generation(self._step.name)}
+            ),
+        )
+
+    def store(self, number: int) -> dict[str, RebuildInput]:
+        """Store the seeds under a number. Return the input of each rebuild that begins with them."""
+        recipe = self._recipe
+        if self._inputs.skipped_records and not (recipe.accepts_losses and recipe.is_rebuilt):
+            raise ChangeError(f"Kafka has deleted records of {self._topic} since the plan was made", hint=APPLY_HINT)
+        partitions = list(map(self._fill, self._inputs.partitions))
+        if recipe.redistributes or recipe.log != "same":
+            partitions = self._renumber(partitions)
+        forks = {view.name: self._inputs.choose_forks(view) for view in recipe.views}
+        offsets = asyncio.run(self._write(number, partitions, forks))
+        self._report(ProgressStep(self._step.name, "ready: the workers can begin with its rows"))
+        names = [*forks, *([self._step.name] if recipe.is_recorded else [])]
+        ends = self._former.log.end_offsets
+        return {
+            name: RebuildInput(self._topic, () if recipe.log == "copied" else tuple(offsets[name]), ends, number)
+            for name in names
+        }
+
+    # --- the rows
+
+    def _fill(self, source: PartitionInput) -> TablePartition:
+        """Return a former partition under the declared rules, with the records that workers will not read."""
+        former = source.former
+        partition = self._keep_rows(source)
+        if not self._recipe.is_rebuilt or not self._inputs.has_former_log:
+            return partition
+        log = self._former.log
+        read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
+        end = log.end_offsets[former.number]
+        if not self._recipe.redistributes and self._recipe.log == "same":
+            end = min(max(read_offset, log.first_offsets[former.number]), end)
+        return asyncio.run(self._read(partition, end, read_offset)) if partition.next_offset < end else partition
+
+    def _keep_rows(self, source: PartitionInput) -> TablePartition:
+        former = source.former
+        table = self._new_table(former.number, source.history)
+        if not source.history.periods:
+            return TablePartition(table, source.first_offset)
+        stored = self._former.open(former)
+        if not self._recipe.rereads and former.component["fingerprint"] == self._step.digest:
+            stored.history = table.history
+            return TablePartition(stored, source.first_offset)
+        self._report(ProgressStep(self._step.name, f"copying the rows of partition {former.number}"))
+        if stored.declared.primary_key:
+            rewriting.copy_versions(stored, table)
+            return TablePartition(table, source.first_offset)
+        events = self._read_events(stored, table)
+        return TablePartition(
+            table, rewriting.copy_events_before(events, table, source.first_offset, former.next_offset)
+        )
+
+    def _read_events(self, stored: StoredTable, target: StoredTable) -> Iterator[Any]:
+        for number, run in enumerate(stored.store.runs):
+            try:
+                yield stored.read_part(number)
+            except LostFileError as error:
+                if not self._recipe.accepts_losses:
+                    hint = "restore it from a backup, or give --archive. --incomplete drops its rows"
+                    raise ChangeError(f"cannot rebuild {self._step.name}: {error.message}", hint=hint) from None
+                target.history = target.history.with_missing(run.rows)
+
+    async def _read(self, partition: TablePartition, end: int, read_offset: int) -> TablePartition:
+        number = partition.table.partition
+        first = partition.next_offset
+        stage = self._new_stage(partition, ())
+        async with Publisher(self._settings.kafka) as publisher:
+            async for records in self._inputs.read(number, first, end):
+                output = await asyncio.to_thread(stage.process, records, end)
+                if letters := [letter for letter in output.dead if letter.fields["offset"] >= read_offset]:
+                    encoders = topic_encoders({self._topic: stage.plan}, set(), self._catalog, self._inputs.registry)
+                    encoded = encode_output(StageOutput(dead=letters), stage.plan, encoders, {})
+                    for delivery in await publish_output(encoded, publisher):
+                        await delivery
+                self._report(
+                    ProgressStep(
+                        self._step.name, f"records of partition {number}", records.next_offset - first, end - first
+                    )
+                )
+        return TablePartition(partition.table, end)
+
+    def _renumber(self, partitions: Sequence[TablePartition]) -> list[TablePartition]:
+        """Return the partitions of the present or future log."""
+        self._report(ProgressStep(self._step.name, "distributing its rows"))
+        declared = self._step.table
+        count = self._partition_count
+        sources = [partition.table for partition in partitions]
+        histories = [table.history for table in sources]
+        if self._recipe.log == "recreated":
+            histories.append(TableHistory(missing_records=self._inputs.skipped_records))
+        targets = list(map(self._new_table, range(count), rewriting.combine_histories(histories, count)))
+        choose: rewriting.ChoosePartitions = rewriting.keep_partition
+        if self._recipe.redistributes or count != len(sources):
+            choose = rewriting.partition_like_producers(declared, self._inputs.schema, count)
+        if self._recipe.kept_until_ms is not None:
+            for table in sources:
+                rewriting.drop_events_after(table, self._recipe.kept_until_ms)
+        rewriting.redistribute(sources, targets, choose)
+        return [TablePartition(table, self._find_next_offset(table.partition, partitions)) for table in targets]
+
+    def _find_next_offset(self, number: int, former: Sequence[TablePartition]) -> int:
+        log = self._former.log
+        fate = self._recipe.log
+        if fate == "copied":
+            return 0
+        # A truncated log may have grown again. With an identity, it does no harm to read its old records too.
+        if fate == "recreated" or (fate == "truncated" and self._step.table.identity):
+            return log.first_offsets[number]
+        return min(former[number].next_offset, log.end_offsets[number])
+
+    def _new_table(self, number: int, history: TableHistory) -> StoredTable:
+        table = open_table(self._step.table, self._former.workspace, number)
+        table.reset(history)
+        return table
+
+    # --- the seeds
+
+    def _new_stage(self, partition: TablePartition, views: Sequence[str]) -> PartitionStage:
+        plan = replace(
+            self._plan, steps=tuple(step for step in self._plan.steps if step.name in (self._step.name, *views))
+        )
+        stage = replace(self._factory, plans={self._topic: plan}).new_stage(self._topic, partition.table.partition)
+        [operator] = stage.operators_of(TableOperator)
+        operator.table = partition.table
+        for branch in stage.branches:
+            branch.next_offset = partition.next_offset
+        return stage
+
+    def _begin_views(
+        self, partition: TablePartition, forks: Mapping[str, Mapping[int, FormerPartition]]
+    ) -> PartitionStage:
+        stage = self._new_stage(partition, list(forks))
+        [table_operator] = stage.operators_of(TableOperator)
+        for branch in stage.branches:
+            if not isinstance(branch.head, ViewOperator):
+                continue
+            if (fork := forks[branch.head.name].get(stage.partition)) is not None:
+                branch.head.begin_with(self._former.open(fork))
+                branch.next_offset = fork.next_offset
+            else:
+                branch.head.begin_with(partition.table)
+                branch.head.share(table_operator)
+        return stage
+
+    async def _write(
+        self, number: int, partitions: Sequence[TablePartition], forks: Mapping[str, Mapping[int, FormerPartition]]
+    ) -> dict[str, list[int]]:
+        """Return the offsets of the table and of each view."""
+        shape = {
+            "topic_id": "" if self._recipe.log == "copied" else self._former.log.topic_id,
+            "partitions": self._partition_count,
+        }
+        offsets: dict[str, list[int]] = {}
+        async with Publisher(self._settings.kafka) as publisher:
+            for partition in partitions:
+                stage = self._begin_views(partition, forks)
+                place = StateId(seed_name(self._topic, number), stage.partition, self._settings.worker.generation)
+                await self._store.write(publisher, place, stage.next_offset, stage.state() | shape)
+                for branch in stage.branches:
+                    offsets.setdefault(branch.head.name, []).append(branch.next_offset)
+        return offsets

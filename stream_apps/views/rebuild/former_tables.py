@@ -1,0 +1,236 @@
+"""Finds the rows of a table that a change begins with, also where a worker would refuse them.
+
+They may be of another topic, declaration or ``worker.generation``, or only in a seed, in the store, or in the views of 0.3.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any
+
+from fluvial.formats.avro.registry import Registry
+from fluvial.plan.plans import TopicPlan
+from fluvial.settings import Settings
+from fluvial.storage.log.bounds import Log, read_logs
+from fluvial.stream_apps.checkpoints.components import select_component
+from fluvial.stream_apps.checkpoints.opening import open_storage
+from fluvial.stream_apps.checkpoints.store import (
+    CheckpointStore,
+    StoredCheckpoints,
+    StoredManifest,
+    checkpoint_topic,
+    read_all_checkpoints,
+    read_snapshots,
+    read_topic,
+)
+from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
+from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.tables.batches import open_table
+from fluvial.stream_apps.views.tables.first_state import TableSources, begin_table
+from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.views.workspace import open_workspace
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.deployment import DeploymentRecord
+
+Snapshot = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class FormerPartition:
+    """A partition of a table, as the ``component`` of a checkpoint."""
+
+    number: int
+    component: Mapping[str, Any]
+
+    @property
+    def next_offset(self) -> int:
+        """The offset after its records."""
+        return int(self.component["next_offset"])
+
+    @property
+    def history(self) -> TableHistory:
+        """Which records and columns it has."""
+        return TableHistory.from_json(self.component["history"])
+
+
+class FormerCheckpoints:
+    """The checkpoints, and the seeds of unfinished rebuilds, at one moment. Blocking."""
+
+    def __init__(self, settings: Settings, deployment: DeploymentRecord) -> None:
+        self.settings = settings
+        self.deployment = deployment
+        self._topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+        admin = KafkaAdmin.connect(settings.kafka)
+        self._partitions = admin.partition_counts().get(self._topic, 1)  # it may be lost, or not created yet
+        self._checkpoints = read_all_checkpoints(settings)
+        self.store = CheckpointStore(
+            settings.kafka, self._topic, self._partitions, storage=open_storage(settings, admin)
+        )
+
+    def list_manifests(self, topic: str) -> Iterator[tuple[StoredCheckpoints, StoredManifest]]:
+        """Yield the manifests of a topic, the preferred ones first."""
+        names = {topic, *list_needed_seeds(self.deployment, topic)}
+        own = [stored for stored in self._checkpoints if stored.place.topic in names]
+        for stored in sorted(own, key=lambda one: (-one.place.generation, one.place.topic != topic)):
+            complete = stored.complete()
+            # The missing chunks may be those of another component.
+            for listed in (*complete, *(one for one in stored.manifests.values() if one not in complete)):
+                yield stored, listed
+
+    def load(self, candidates: Sequence[tuple[StoredCheckpoints, StoredManifest]]) -> dict[int, Snapshot]:
+        """Return the first undamaged one of each partition."""
+        read = partial(read_topic, self.settings.kafka, self._topic)
+        snapshots: dict[int, Snapshot] = {}
+        while candidates:
+            first = {candidate[0].place.partition: candidate for candidate in reversed(candidates)}
+            chosen = {
+                stored.place: replace(stored, manifests={listed.key: listed}) for stored, listed in first.values()
+            }
+            at = {place: place.partition % self._partitions for place in chosen}
+            for place, loaded in read_snapshots(read, at, chosen, self.store.segments).items():
+                snapshots[place.partition] = loaded.snapshot
+            candidates = [
+                candidate
+                for candidate in candidates
+                if (number := candidate[0].place.partition) not in snapshots and candidate is not first[number]
+            ]
+        return snapshots
+
+    def load_component(self, topic: str, name: str) -> dict[int, Snapshot]:
+        """Return snapshots with only the state of one table or view, unless a rebuild has replaced it."""
+        candidates = [
+            (stored, select_component(listed, name))
+            for stored, listed in self.list_manifests(topic)
+            if (component := listed.manifest.values["components"].get(name))
+            and component["generation"] - stored.place.generation >= self.deployment.raised_by(name)
+        ]
+        return self.load(candidates)
+
+
+class FormerTable:
+    """Blocking. Raises a `FluvialError` if Kafka or the store does not answer.
+
+    Attributes:
+        snapshots: those with the table's own state, by partition.
+        is_out_of_reach: whether one of them is not among the checkpoints and seeds of this ``worker.generation``.
+    """
+
+    def __init__(self, checkpoints: FormerCheckpoints, plan: TopicPlan, step: TableStep, registry: Registry) -> None:
+        settings = checkpoints.settings
+        worker = settings.worker
+        self.step = step
+        self.workspace = open_workspace(worker.view_cache_dir, worker.view_memory_mb, worker.view_disk_mb)
+        self._checkpoints = checkpoints
+        self._plan = plan
+        self._registry = registry
+        self.snapshots = checkpoints.load_component(plan.topic, step.name)
+        # After the checkpoints, so that none of them covers more than the log has.
+        self.log = read_logs(settings, [plan.topic]).get(plan.topic, Log())
+        self._add_listed_partitions()
+        self.is_out_of_reach = any(one.get("generation") != worker.generation for one in self.snapshots.values())
+
+    @cached_property
+    def _shapes(self) -> list[Snapshot]:
+        """The values that say which topic its rows are of."""
+        manifests = [listed.manifest.values for _, listed in self._checkpoints.list_manifests(self._plan.topic)]
+        return list(self.snapshots.values()) or manifests
+
+    @property
+    def has_other_topic(self) -> bool:
+        """Whether its topic was lost or created again."""
+        ids = {values.get("topic_id") or self.log.topic_id for values in self._shapes}
+        return bool(ids) and (ids != {self.log.topic_id} or not self.log.end_offsets)
+
+    @property
+    def partition_count(self) -> int:
+        """Among how many partitions its rows are distributed."""
+        present = len(self.log.end_offsets)
+        return min((values.get("partitions", present) for values in self._shapes), default=present)
+
+    @property
+    def own_components(self) -> list[Mapping[str, Any]]:
+        """The states in ``snapshots``."""
+        return [snapshot["components"][self.step.name] for snapshot in self.snapshots.values()]
+
+    @property
+    def description(self) -> Mapping[str, str]:
+        """The `TableStep.describe` with which it is stored, if that is known."""
+        descriptions = (snapshot.get("declared", {}).get(self.step.name) for snapshot in self.snapshots.values())
+        return next(filter(None, descriptions), {})
+
+    @cached_property
+    def partitions(self) -> list[FormerPartition]:
+        """All partitions. This converts the copies of 0.3, if no worker has. One without any state is empty, at offset 0."""
+        count = max(self.partition_count, 0 if self.has_other_topic else len(self.log.end_offsets))
+        partitions = []
+        for number in range(count):
+            own = self.snapshots[number]["components"][self.step.name] if number in self.snapshots else None
+            if own is None or not self.has_other_topic:
+                own = begin_table(self._list_sources(number), own)
+            partitions.append(FormerPartition(number, own))
+        return partitions
+
+    def list_forks(self, view: str) -> list[FormerPartition]:
+        """Return the rows that a view has of its own, where the log is shortened but continues them."""
+        forks = []
+        for number, snapshot in self._checkpoints.load_component(self._plan.topic, view).items():
+            sources = replace(self._list_sources(number), load_checkpoint=partial(dict, snapshot))
+            fork = FormerPartition(number, begin_table(sources))
+            if 0 < sources.log_start <= fork.next_offset:
+                forks.append(fork)
+        return forks
+
+    def find_read_offset(self, number: int) -> int:
+        """Return how far any view or pipeline has read a partition. The dead letters before that are published."""
+        manifests = self._checkpoints.list_manifests(self._plan.topic)
+        states = (
+            listed.manifest.values["components"] for stored, listed in manifests if stored.place.partition == number
+        )
+        return max((component["next_offset"] for component in next(states, {}).values()), default=0)
+
+    def open(self, partition: FormerPartition) -> StoredTable:
+        """Return the rows of a partition, under the rules with which they were stored."""
+        declared = self.step.table
+        if partition.component["fingerprint"] != self.step.digest and (description := self.description):
+            primary_key = tuple(filter(None, description.get("primary key", "").split(", ")))
+            declared = replace(declared, primary_key=primary_key, deleted=description.get("deleted"))
+        table = open_table(declared, self.workspace, partition.number)
+        table.restore(partition.component["arrays"])
+        return table
+
+    def _add_listed_partitions(self) -> None:
+        deployment = self._checkpoints.deployment
+        generation = deployment.recorded_generation + deployment.raised_by(self.step.name)
+        count = max(len(self.log.end_offsets), self._checkpoints.settings.kafka.partitions)
+        number = 0
+        while number < max((one.get("partitions", count) for one in self.snapshots.values()), default=count):
+            if number not in self.snapshots:
+                listed = self._checkpoints.store.load_listed_table(self.step.table.name, number, self.log.topic_id)
+                if listed is not None and listed.component["generation"] >= generation:
+                    self.snapshots[number] = {
+                        "topic_id": listed.topic_id,
+                        "partitions": listed.partitions,
+                        "components": {self.step.name: listed.component},
+                    }
+            number += 1
+
+    def _list_sources(self, number: int) -> TableSources:
+        deployment = self._checkpoints.deployment
+        # Without its state, the offsets of the table's last rebuild mean nothing.
+        rebuilds = {name: rebuild for name, rebuild in deployment.rebuilds.items() if name != self.step.name}
+        return TableSources(
+            self.step,
+            number,
+            self.workspace,
+            StageRebuilds(self._plan, number, replace(deployment, rebuilds=rebuilds)),
+            self.find_read_offset(number) if self.has_other_topic else self.log.first_offsets[number],
+            partial(self._load_copies, number),
+            partial(self._registry.list_schema_ids, self._plan.topic),
+        )
+
+    def _load_copies(self, number: int) -> Snapshot | None:
+        if self._checkpoints.deployment.raised_by(self.step.name):
+            return None  # they may be of a table that was replaced or dropped
+        manifests = self._checkpoints.list_manifests(self._plan.topic)
+        return self._checkpoints.load([one for one in manifests if one[0].place.partition == number]).get(number)

@@ -1,0 +1,73 @@
+"""Rows that Kafka no longer has stay until ``--drop-removed``, so applying older declarations by mistake can be undone.
+
+They are in stored tables, and in the forks and copies of some views. Workers pass a state on as long as its generation stays.
+"""
+
+from collections.abc import Collection
+
+from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.deployed import Deployed
+from fluvial.plan.digests import SELECT_OF
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+
+# Only a view with a fork of its own has the first of these arrays. In a table's topic, the others are a copy of 0.3.
+_OWN_ROWS = ("differs_from", "input.0.0", ":segments")
+
+
+def find_irreplaceable_states(settings: Settings, deployed: Deployed, ignored: Collection[str]) -> dict[str, set[str]]:
+    """Return the tables and views with rows that Kafka's records cannot restore, each with its topics. Blocking."""
+    topics_by_owner = {
+        name: topics
+        for name, states in deployed.states_by_owner.items()
+        if name not in ignored
+        and (topics := {state.topic for state in states if _has_own_rows(name, state.topic, deployed)})
+    }
+    logs = read_logs(settings, set().union(*topics_by_owner.values())) if topics_by_owner else {}
+    whole_topics = {topic for topic, log in logs.items() if not any(log.first_offsets)}
+    rebuilt_tables = {name for name, rebuild in deployed.deployment.rebuilds.items() if rebuild.differs_from_log}
+    return {name: topics for name, topics in topics_by_owner.items() if topics - whole_topics or name in rebuilt_tables}
+
+
+def refuse_to_discard_rows(settings: Settings, deployed: Deployed, ignored: Collection[str]) -> None:
+    """Check that a raised generation, whose workers delete all earlier checkpoints, takes no such rows with it.
+
+    Raises:
+        ChangeError: it would.
+    """
+    if deployed.is_generation_raised and (names := sorted(find_irreplaceable_states(settings, deployed, ignored))):
+        raise ChangeError(
+            f"worker.generation={settings.worker.generation} would discard the state of {', '.join(names)}, "
+            "which Kafka's records cannot restore",
+            hint="run `fluvial apply` with this setting and with declarations that include them; or with --drop-removed",
+        )
+
+
+def list_undeclared_tables(catalog: Catalog, deployed: Deployed) -> list[str]:
+    """Return the names of the steps whose tables have a state, and are no longer declared."""
+    recorded = [name for name, rebuild in deployed.deployment.rebuilds.items() if rebuild.status != "removed"]
+    names = {name for name in (*deployed.states_by_owner, *recorded) if name.startswith(TABLE_PREFIX)}
+    return sorted(name for name in names if name.removeprefix(TABLE_PREFIX) not in catalog.tables)
+
+
+def find_abandoned_topics(catalog: Catalog, deployed: Deployed, changed: Collection[str]) -> set[str]:
+    """Return the topics of some views and tables that nothing reads or keeps. No worker would replace their checkpoints."""
+    names = [
+        name for name in changed if name.startswith(TABLE_PREFIX) or SELECT_OF + name in deployed.description(name)
+    ]
+    topics = {state.topic for name in names for state in deployed.stored(name)}
+    remaining_tables = [name for name in list_undeclared_tables(catalog, deployed) if name not in changed]
+    return (
+        topics - catalog.plans().keys() - {state.topic for name in remaining_tables for state in deployed.stored(name)}
+    )
+
+
+def _has_own_rows(name: str, topic: str, deployed: Deployed) -> bool:
+    if name.startswith(TABLE_PREFIX):
+        return True
+    if SELECT_OF + name not in deployed.description(name) or topic.endswith(f"fluvial.{name}.shuffle"):
+        return False
+    arrays = (manifest.arrays.get(name, {}) for manifest in deployed.checkpoints_of(topic).values())
+    return any(not own.keys().isdisjoint(_OWN_ROWS) for own in arrays)

@@ -1,0 +1,35 @@
+"""What `fluvial plan` decides about a stored table. Importing this does not load DuckDB."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TableStep
+
+# What has become of the log that the stored rows are from. "copied": `fluvial apply` copies the external topic again.
+LogFate = Literal["same", "truncated", "recreated", "copied"]
+
+
+@dataclass(frozen=True, slots=True)
+class TableRecipe:
+    """How the seeds of a table are made. It has no offsets, because workers go on while the user reads the plan.
+
+    Attributes:
+        views: those that begin with its rows.
+        is_recorded: whether the table has a new `Rebuild`, so that workers take it from the seeds too.
+        is_rebuilt: whether that has a new generation. Only then may its rows differ from the stored ones.
+        rereads: whether the records that log and archive have replace the rows that follow from them.
+        redistributes: whether rows move to the partitions of their record keys.
+        kept_until_ms: later events are dropped, because a new copy has them.
+        accepts_losses: the user has given ``--incomplete``.
+    """
+
+    step: TableStep
+    views: tuple[PlannedView, ...] = ()
+    is_recorded: bool = False
+    is_rebuilt: bool = False
+    log: LogFate = "same"
+    rereads: bool = False
+    redistributes: bool = False
+    kept_until_ms: int | None = None
+    accepts_losses: bool = False

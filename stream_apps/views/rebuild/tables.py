@@ -1,0 +1,287 @@
+"""Plans what happens to a stored table. Its rows may be the only ones left, so each change begins with them."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from fluvial.formats.avro.sql_types import SQL_TABLE
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.rebuild.changes import Change, PlanOptions
+from fluvial.operations.rebuild.compare import describe_changes, missed_records
+from fluvial.operations.rebuild.copies import NewCopy, PlanSources
+from fluvial.operations.rebuild.rebuilds import EARLIER_DIGESTS
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerTable
+from fluvial.stream_apps.views.rebuild.plan import ALL_RECORDS, Damage
+from fluvial.stream_apps.views.rebuild.table_changes import LogFate, TableRecipe
+from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
+from fluvial.transport.deployment import AcceptedLoss, Rebuild, RebuildInput
+
+_IDENTITY = (
+    "an identity, by which stored events are recognized in the new copy; or --keep-copies. --incomplete drops them"
+)
+
+
+class TablePlanner:
+    """Compares one table with what is deployed. Blocking; raises a `FluvialError` if a server does not answer.
+
+    Attributes:
+        reasons: why it is rebuilt, together with its views.
+        loses_view_state: whether the change discards the state of a view in its topic.
+    """
+
+    def __init__(
+        self,
+        step: TableStep,
+        sources: PlanSources,
+        checkpoints: FormerCheckpoints,
+        options: PlanOptions,
+        damage: Damage,
+    ) -> None:
+        self.step = step
+        self.loses_view_state = False
+        self._table = step.table
+        self._topic = step.table.topic
+        self._sources = sources
+        self._options = options
+        self._damage = damage
+        self._deployment = sources.deployed.deployment
+        self._last = self._deployment.rebuilds.get(step.name, Rebuild("", 0, "done"))
+        self._new_copy: NewCopy | None = damage.new_copies.get(self._topic)
+        self._former = FormerTable(checkpoints, sources.catalog.plans()[self._topic], step, sources.registry)
+        self._has_other_rules = any(one["fingerprint"] != step.digest for one in self._former.own_components)
+        self._is_named = not {step.name, step.table.name}.isdisjoint(options.rebuild)
+        self._fate = self._find_fate()
+        self._moves = list(self._find_moves())
+        self.reasons = list(dict.fromkeys([*self._moves, *self._find_reasons()]))
+        self._inputs = self._choose_inputs(TableRecipe(step, is_rebuilt=bool(self.reasons)))
+
+    def provide_for(self, views: Sequence[PlannedView]) -> None:
+        """Add a reason if log or archive has what the table lacks for some views that begin with it."""
+        if not views and not self._options.fills_tables:
+            return
+        if not self.reasons and self._inputs.skipped_records:
+            self.reasons.append(f"Kafka has deleted records of {self._topic} that it has not stored")
+            self._inputs = self._choose_inputs(TableRecipe(self.step, is_rebuilt=True))
+        fields = {name for view in views for name in view.fields_of(self._table.name)}
+        columns = None if self._options.fills_tables else fields
+        if lacks := self._inputs.find_lacks().describe(columns):
+            inputs = self._choose_inputs(TableRecipe(self.step, is_rebuilt=True, rereads=True))
+            remaining = inputs.find_lacks().describe(columns)
+            if restored := [lack for lack in lacks if lack not in remaining]:
+                self.reasons += [f"it lacks {lack}" for lack in restored]
+                self._inputs = inputs
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether it has stored any records."""
+        return any(partition.history.periods for partition in self._former.partitions)
+
+    @property
+    def has_state(self) -> bool:
+        """Whether its rows are known, even if there are none."""
+        return bool(self._former.snapshots) or self.has_rows
+
+    @property
+    def redistributes(self) -> bool:
+        """Whether the rows of each record key come together."""
+        return self._inputs.recipe.redistributes
+
+    def find_losses(self, view: PlannedView) -> Iterator[AcceptedLoss]:
+        """Yield what a view lacks if it begins with the table."""
+        if self._keeps_rows:
+            for lack in self._inputs.find_lacks(view).describe(view.fields_of(self._table.name)):
+                yield AcceptedLoss("deleted", self._topic, lack)
+        elif self._new_copy is not None and self._new_copy.cut is not None:
+            until = iso_from_ms(self._new_copy.cut.deleted_until)
+            yield AcceptedLoss(
+                "lost", self._topic, f"records of {self._topic} that Kafka has deleted, with times until {until}"
+            )
+
+    def plan_recipe(self, views: Sequence[PlannedView]) -> TableRecipe | None:
+        """Return how to make the seeds of the table and of some views; None if they all begin with the first record."""
+        is_recorded = self._is_recorded()
+        if not (views or is_recorded) or not self._keeps_rows:
+            return None
+        if not (self.has_rows or self.redistributes or any(self._former.log.first_offsets)):
+            return None
+        return replace(self._inputs.recipe, views=tuple(views), is_recorded=is_recorded)
+
+    def plan_input(self) -> RebuildInput:
+        """Return what a rebuild reads of the topic if it has no seed. The offsets of a new copy are not known yet."""
+        log = self._former.log
+        return RebuildInput(self._topic, () if self._new_copy else (0,) * len(log.end_offsets), log.end_offsets)
+
+    def plan(self) -> tuple[Rebuild, Change] | None:
+        """Return its rebuild and the description of that; None if workers just continue it."""
+        if not self._is_recorded():
+            return None
+        last = self._last
+        generation = self._deployment.generation(self.step.name)
+        components = self._former.own_components
+        digests = dict.fromkeys(
+            filter(None, [*last.earlier_digests, last.digest, *(one["fingerprint"] for one in components)])
+        )
+        rebuild = replace(
+            last,
+            digest=self.step.digest,
+            tables=(self.plan_input(),),
+            earlier_digests=tuple(digests)[-EARLIER_DIGESTS:],
+        )
+        if not self.reasons:
+            reason = "the workers have no checkpoint of it in this generation"
+            status = last.status if last.is_unfinished else "log"
+            return replace(rebuild, status=status), Change(
+                self.step.name, "rebuild", generation, (reason,), ("keep its rows",)
+            )
+        generation = 1 + max([generation, *(one["generation"] for one in components)])
+        has_lost_log = self._keeps_rows and self.has_rows and (self._fate != "same" or last.keeps_below)
+        rebuild = replace(
+            rebuild,
+            status="paused",
+            raised_by=generation - self._deployment.worker_generation,
+            keeps_below=generation if has_lost_log else 0,
+            combines_partitions=self._fate in ("same", "truncated")
+            and (self.redistributes or last.combines_partitions),
+        )
+        losses = dict(self._list_losses())
+        needs = () if self._options.incomplete else tuple(filter(None, losses.values()))
+        effects = tuple(self._list_effects())
+        return rebuild, Change(
+            self.step.name, "rebuild", generation, tuple(self.reasons), effects, None, tuple(losses), needs
+        )
+
+    # --- reasons
+
+    def _find_fate(self) -> LogFate:
+        former = self._former
+        if self._new_copy is not None:
+            return "copied"
+        if former.has_other_topic:
+            return "recreated"
+        ends = dict(enumerate(former.log.end_offsets))
+        offsets = zip(former.snapshots, former.own_components, strict=True)
+        is_ahead = any(component["next_offset"] > ends.get(number, 0) for number, component in offsets)
+        return "truncated" if is_ahead or (self._topic in self._damage.emptied and self.has_rows) else "same"
+
+    def _find_moves(self) -> Iterator[str]:
+        """Yield why rows are not in the partitions of their record keys."""
+        former = self._former
+        count = len(former.log.end_offsets)
+        if count and (former.partition_count != count or self._topic in self._damage.widened):
+            yield f"topic {self._topic} has {count} partitions now"
+        record_key = self.step.describe()["record key"]
+        former_key = former.description.get("record key") or self._read_registered_key() or record_key
+        if former_key != record_key:
+            yield f"record key changes from {former_key} to {record_key}"
+        losses = [loss for rebuild in self._deployment.rebuilds.values() for loss in rebuild.losses]
+        if self._is_named and any((loss.kind, loss.topic) == ("split", self._topic) for loss in losses):
+            yield "some keys have rows in several partitions"
+
+    def _read_registered_key(self) -> str | None:
+        if not any(self._former.log.end_offsets):
+            return None
+        schema = self._sources.catalog.schema_of(self._topic)
+        comparison = self._sources.registry.compare_with_latest(f"{self._topic}-value", schema)
+        rules = comparison[0].get(SQL_TABLE) if comparison else None
+        return f"({', '.join(rules['record_key'])})" if rules else None
+
+    def _find_reasons(self) -> Iterator[str]:
+        former = self._former
+        last = self._last
+        if self._fate != "same":
+            events = {
+                "truncated": "has lost records",
+                "recreated": "was lost or created again",
+                "copied": "is copied again",
+            }
+            yield f"{self._topic} {events[self._fate]}"
+        if last.status == "removed":
+            yield "it is declared again"
+        elif self._has_other_rules or last.digest not in ("", self.step.digest):
+            yield from describe_changes(former.description, self.step.describe())
+        if self._is_named:
+            yield "--rebuild names it"
+        if any(one["generation"] > self._deployment.generation(self.step.name) for one in former.own_components):
+            yield "the record of its last rebuild is lost"
+        if any(table.seed and len(former.snapshots) < len(table.first_offsets) for table in last.tables):
+            yield "some of its checkpoints are lost"
+        yield from missed_records(self.step.name, self._sources.deployed)
+
+    def _is_recorded(self) -> bool:
+        former = self._former
+        if self.reasons or former.is_out_of_reach:
+            return True
+        # Workers discard the state of a replaced view, and with it a copy of 0.3 from which no worker has made the table.
+        return self.loses_view_state and any(
+            one.history.periods and one.number not in former.snapshots for one in former.partitions
+        )
+
+    # --- its rows
+
+    @property
+    def _keeps_rows(self) -> bool:
+        if self._new_copy is None:
+            return True
+        return self._has_more_than_copy and bool(self._table.identity or self._table.primary_key)
+
+    @property
+    def _has_more_than_copy(self) -> bool:
+        return self._new_copy is not None and bool(self._new_copy.cut or self._last.keeps_below) and self.has_rows
+
+    def _choose_inputs(self, recipe: TableRecipe) -> TableInputs:
+        sources = self._sources
+        last = self._last
+        rereads = self._fate == "same" and (recipe.rereads or self._has_other_rules or self._is_named)
+        cut = self._new_copy.cut if self._new_copy else None
+        recipe = replace(
+            recipe,
+            log=self._fate,
+            rereads=rereads,
+            redistributes=bool(self._moves) or (recipe.is_rebuilt and last.combines_partitions),
+            kept_until_ms=cut.deleted_until if cut and not last.keeps_below else None,
+            accepts_losses=self._options.incomplete,
+        )
+        schema = sources.catalog.schema_of(self._topic)
+        return TableInputs(sources.settings, sources.registry, schema, self._former, last, recipe)
+
+    # --- descriptions
+
+    def _list_effects(self) -> Iterator[str]:
+        if not self._keeps_rows:
+            yield "store the records of the new copy"
+            return
+        inputs = self._inputs
+        log = self._former.log
+        if any(one.history.periods for one in inputs.partitions):
+            yield "keep its stored rows"
+        if inputs.has_former_log:
+            offsets = [one.first_offset for one in inputs.partitions]
+            is_archived = any(offset < first for offset, first in zip(offsets, log.first_offsets, strict=False))
+            archive = f", beginning with the archive in {self._sources.settings.worker.archive}" if is_archived else ""
+            yield f"read {max(sum(log.end_offsets) - sum(offsets), 0):,} records of {self._topic}{archive}"
+        elif not self._table.identity and not self._table.primary_key and self.has_rows:
+            yield "count events twice if you publish them again, because it has no identity"
+        if self.redistributes:
+            yield "move its rows to the partitions of their record keys; all producers must use these from then on"
+        yield from (f"lack {lack}" for lack in inputs.find_lacks().describe())
+
+    def _list_losses(self) -> Iterator[tuple[str, str]]:
+        """Yield each loss, and what it needs unless it is accepted. With an empty text, a confirmation suffices."""
+        if not self._keeps_rows:
+            if self._has_more_than_copy:
+                yield "the stored rows that the new copy lacks", _IDENTITY
+            return
+        if count := self._inputs.skipped_records:
+            yield f"up to {count:,} records that Kafka has deleted before they were stored", ALL_RECORDS
+        if self._fate in ("recreated", "truncated") and self.has_rows:
+            newest_ms = max(period.newest_ms or 0 for one in self._former.partitions for period in one.history.periods)
+            yield f"any lost records that it had not stored yet; its newest row is of {iso_from_ms(newest_ms)}", ""
+        if self._has_other_rules and any(one.history.periods for one in self._inputs.partitions):
+            yield (
+                (
+                    "where only stored rows are left: the repetitions and versions that its former declaration has dropped, "
+                    "and those that the new one drops"
+                ),
+                "",
+            )

@@ -1,0 +1,152 @@
+"""`fluvial apply` keeps the rows of tables whose events Kafka has deleted, whatever happens to topics and declarations."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import NewPartitions
+
+from fluvial.diagnostics import failpoints
+from fluvial.operations.provision.topics import delete_topics
+from fluvial.operations.rebuild.deployed import delete_checkpoints
+from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_all_checkpoints
+from fluvial.transport.admin import admin_client
+from support.commands import Commands, environment
+from support.view_deployments import ViewDeployment, deployed_views
+from support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+NOON = datetime(2024, 3, 30, 12, tzinfo=UTC)
+SQL = """
+CREATE TABLE sales (buyer VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, pieces INTEGER)
+WITH (key = 'buyer', time = 'event_time', identity = 'buyer, event_time');
+CREATE TABLE buyers (buyer VARCHAR PRIMARY KEY, city VARCHAR);
+CREATE MATERIALIZED VIEW counts AS SELECT buyer, count(*) AS n FROM sales GROUP BY ALL;
+CREATE MATERIALIZED VIEW cities AS SELECT city, count(*) AS n FROM buyers GROUP BY ALL;
+"""
+TOTAL = "CREATE MATERIALIZED VIEW total AS SELECT sum(pieces)::INTEGER AS n FROM sales;"
+BUYERS = "abcdefg"
+
+
+@dataclass
+class Shop:
+    views: ViewDeployment
+    sales: int = 0
+
+    def sell(self, count: int = 14) -> None:
+        numbers = range(self.sales, self.sales + count)
+        self.sales += count
+        self.views.publish(
+            "sales", [{"buyer": BUYERS[n % 7], "event_time": NOON + timedelta(seconds=n), "pieces": 1} for n in numbers]
+        )
+        self.views.publish("buyers", [{"buyer": buyer, "city": str(self.sales)} for buyer in BUYERS])
+
+    def declare(self, sql: str) -> None:
+        (self.views.commands.folder / "views.sql").write_text(sql)
+
+    def run(self, command: str, code: int = 0, **variables: str) -> str:
+        commands = Commands(environment(self.views.settings, **variables), self.views.commands.folder)
+        output = commands.run(*command.split(), code=code)
+        return output.out + output.err
+
+    @property
+    def topics(self) -> list[str]:
+        return [self.views.settings.kafka.topic(name) for name in ("sales", "buyers")]
+
+    def expire(self) -> None:
+        logs = read_logs(self.views.settings, self.topics)
+        ends = [TopicPartition(topic, *end) for topic, log in logs.items() for end in enumerate(log.end_offsets)]
+        admin = admin_client(self.views.settings.kafka)
+        for deletion in admin.delete_records(ends).values():
+            deletion.result(60)
+
+    def read_total(self) -> int:
+        return self.views.read("total")["n"][0].as_py()
+
+    def list_checkpointed_topics(self) -> set[str]:
+        return {stored.place.topic for stored in read_all_checkpoints(self.views.settings) if stored.keys}
+
+
+@pytest.fixture
+def shop(cluster_settings, tmp_path) -> Iterator[Shop]:
+    with deployed_views(cluster_settings, tmp_path, SQL) as views:
+        shop = Shop(views)
+        shop.sell(14_000)  # enough for files
+        views.catch_up()
+        shop.expire()
+        yield shop
+
+
+def test_rows_follow_their_keys_into_added_partitions_and_outlive_their_topics(shop):
+    shop.sell()
+    admin = admin_client(shop.views.settings.kafka)
+    for creation in admin.create_partitions([NewPartitions(topic, 3) for topic in shop.topics]).values():
+        creation.result(60)
+    until(lambda: {len(log.end_offsets) for log in read_logs(shop.views.settings, shop.topics).values()} == {3}, 60)
+    shop.sell()
+    shop.run("apply", 1, **{failpoints.VARIABLE: "apply.after-alterations=raise"})
+    shop.sell()
+    shop.run("apply")
+    assert shop.views.differences() == {}
+
+    delete_topics(admin, shop.topics)
+    shop.run("apply --yes")
+    assert shop.views.differences() == {}
+    shop.sell()
+    shop.declare(SQL + TOTAL)
+    assert "run `fluvial apply`" in shop.run("init", 1)
+    shop.run("apply")
+    assert shop.read_total() == shop.sales
+    assert shop.views.differences() == {}
+    assert "No changes" in shop.run("plan")
+    assert not any("@" in topic for topic in shop.list_checkpointed_topics())
+
+
+def test_lost_checkpoints_are_replaced_from_the_files(shop):
+    settings = shop.views.settings
+    shop.declare(SQL + TOTAL)
+    shop.run("apply")
+    delete_checkpoints(settings, shop.topics[:1])
+    shop.sell()
+    assert "total cannot continue" in shop.run("run --until-caught-up", 1)
+    delete_topics(admin_client(settings.kafka), [settings.kafka.topic(checkpoint_topic(settings.worker.group))])
+    shop.run("apply")
+    assert shop.read_total() == shop.sales
+    assert shop.views.differences() == {}
+
+
+def test_a_table_keeps_its_rows_until_it_is_dropped(shop):
+    without_sales = "CREATE TABLE buyers (buyer VARCHAR PRIMARY KEY, city VARCHAR);"
+    raised = {"FLUVIAL_WORKER__GENERATION": "1"}
+    shop.sell()
+    shop.declare(without_sales)
+    assert "Its rows stay" in shop.run("apply")
+    assert "would discard the state of table:sales" in shop.run("apply", 1, **raised)
+
+    shop.declare(SQL.replace("'buyer, event_time'", "'buyer, event_time, pieces'") + TOTAL)
+    assert "identity changes" in shop.run("apply --yes", **raised)
+    assert shop.read_total() == shop.sales
+    assert shop.views.read("cities")["n"].to_pylist() == [len(BUYERS)]
+
+    storage = Path(shop.views.settings.storage.url)
+    files = f"{shop.views.settings.kafka.topic(shop.views.settings.worker.group)}/*/tables/sales/**/*.parquet"
+    assert list(storage.glob(files))
+    shop.declare(without_sales)
+    shop.run("apply --drop-removed --yes", **raised)
+    assert shop.topics[0] not in shop.list_checkpointed_topics()
+    assert not list(storage.glob(files))
+
+
+def test_a_column_that_workers_have_not_stored_is_read_again(shop):
+    shop.sell()
+    shop.declare(SQL.replace(", pieces INTEGER", ""))
+    shop.views.catch_up()
+    shop.declare(SQL + TOTAL)
+    assert "older values of sales.pieces" in shop.run("apply")
+    assert shop.read_total() == shop.sales
+    assert shop.views.differences() == {}
