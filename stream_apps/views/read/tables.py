@@ -1,13 +1,15 @@
 """Stored tables in SQL. Only a statement that scans one connects to Kafka, and loads the decoder."""
 
+import logging
 import threading
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.sandbox import POLL_SECONDS
@@ -20,6 +22,10 @@ if TYPE_CHECKING:
     from fluvial.stream_apps.views.tables.reader import TableReader
     from fluvial.stream_apps.views.tables.stored import StoredTable
 
+log = logging.getLogger(__name__)
+
+# Workers keep replaced files for some minutes, so shorter statements need no lease, nor the right to write one.
+LEASE_AFTER_SECONDS = 150.0
 # Only a read notices an erasure, so an unused reader must not keep its rows for long.
 IDLE_SECONDS = 300.0
 
@@ -42,6 +48,20 @@ class StoredTableSource(Source):
         self._lock = threading.Lock()
         self._reader: TableReader | None = None
         self._idle_timer = threading.Timer(IDLE_SECONDS, self.close)
+
+    @contextmanager
+    def keep_files(self) -> Iterator[None]:
+        """Take a lease if the block lasts long. A thread does that, because the reader of a result may pause."""
+        has_ended = threading.Event()
+        timer = threading.Timer(LEASE_AFTER_SECONDS, self._hold_lease, [has_ended])
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            has_ended.set()
+            timer.join()
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """Bring the table up to date, and choose the files."""
@@ -78,6 +98,15 @@ class StoredTableSource(Source):
         self._reader.check = check
         tables = [partition.table for partition in self._reader.read().values()]
         return tables, self._reader.find_lacks(tables)
+
+    def _hold_lease(self, has_ended: threading.Event) -> None:
+        from fluvial.stream_apps.checkpoints.opening import lease_files
+
+        try:
+            with lease_files(self._settings):
+                has_ended.wait()
+        except FluvialError as error:
+            log.warning("workers may remove files of %s that a long statement reads: %s", self._name, error)
 
     def _close_when_idle(self) -> None:
         self._idle_timer.cancel()

@@ -7,7 +7,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Self
@@ -15,6 +15,7 @@ from typing import Any, Self
 import pyarrow as pa
 
 from fluvial.diagnostics.progress import REPORT_SECONDS, ProgressStep, ReportProgress, no_report
+from fluvial.errors import LostFileError
 from fluvial.formats.quoting import quote_name
 from fluvial.plan.graph import Catalog
 from fluvial.serving.sql.demands import LOCAL_TIME_MACROS, Demand, find_demands
@@ -146,6 +147,12 @@ class Database:
 
     def collect(self, statement: str, options: Options, max_rows: int | None = None) -> tuple[pa.Table, str]:
         """Return the rows of a statement, at most ``max_rows``, and their zone. They count against its memory limit."""
+        try:
+            return self._collect_once(statement, options, max_rows)
+        except LostFileError:  # an erasure does not wait for short statements, but a newer checkpoint has other files
+            return self._collect_once(statement, options, max_rows)
+
+    def _collect_once(self, statement: str, options: Options, max_rows: int | None) -> tuple[pa.Table, str]:
         with self.stream(statement, options) as result:
             # No variable has the batches, or the traceback of a refusal would keep them in memory.
             rows = pa.Table.from_batches(list(self._within_limits(result, options, max_rows)), result.schema)
@@ -180,13 +187,15 @@ class Database:
         options = options or Options()
         check_text(statement)
         deadline = Deadline(min(self.settings.timeout_seconds, options.timeout_seconds), options.cancelled)
-        with self._sandboxes.borrow() as sandbox:
+        with self._sandboxes.borrow() as sandbox, ExitStack() as leases:
             try:
                 sources, demands, zone = self._plan(sandbox, statement, options, deadline)
             except RecursionError:
                 raise nested_too_deeply() from None
             max_read = options.max_read or self.settings.max_read
             options = replace(options, max_read=min(max_read, options.max_read_ceiling or max_read))
+            for name in demands:
+                leases.enter_context(sources[name].keep_files())
             reader = _Reader(sources, demands, options, deadline)
             reader.check_estimate()
             reader.report_warnings()

@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from types import MappingProxyType
 
@@ -72,6 +73,10 @@ class Source(ABC):
     view: str | None = None
     sql_types: Mapping[str, str] = MappingProxyType({})
     internal: tuple[pa.Field, ...] = ()
+
+    def keep_files(self) -> AbstractContextManager[None]:
+        """Return a context in which the files of its scans are not removed."""
+        return nullcontext()
 
     @abstractmethod
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:

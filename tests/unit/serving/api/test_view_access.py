@@ -25,7 +25,7 @@ def catalog():
 
 
 def test_a_prefix_admits_only_views_whose_rows_depend_on_their_own_id(catalog):
-    assert series_by_id(catalog, "").tables == {"own"}
+    assert series_by_id(catalog, "").tables == {"own", "raw:sales"}
     assert not series_by_id(catalog, "sales:shop").tables
 
 

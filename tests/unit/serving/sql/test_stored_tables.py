@@ -1,6 +1,7 @@
 """Statements over stored tables return what DuckDB does, read few files, and need a grant of their own."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import timedelta
 
 import numpy as np
@@ -8,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
+from fluvial.errors import LostFileError
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.plan.graph import Catalog
 from fluvial.serving.api.access import ReadAccess, series_by_id
@@ -27,6 +29,7 @@ from support import mysql
 from support.api import api_client
 from support.sql_tables import sql_api
 from support.table_rows import AN_UUID, COLUMNS, MOMENT, ROWS, workspace
+from support.waiting import until
 
 DECLARATIONS = f"""
 CREATE TABLE readings (device VARCHAR NOT NULL, seen TIMESTAMPTZ NOT NULL, power DOUBLE, note VARCHAR)
@@ -147,6 +150,33 @@ def test_limits_count_the_rows_of_the_files_that_are_read(database, opened_files
     assert not opened_files
     assert len(database.query("FROM readings LIMIT 2", max_read=20)) == 2
     assert len(opened_files) < HOURS
+
+
+def test_a_statement_begins_again_if_an_erasure_has_replaced_its_files(database, tables, monkeypatch):
+    open_page = Page.open
+
+    def fail_once(*_):
+        monkeypatch.setattr(Page, "open", open_page)
+        raise LostFileError("a file is missing")
+
+    monkeypatch.setattr(Page, "open", fail_once)
+    assert len(database.query("SELECT power FROM readings")) == len(READINGS)
+
+
+def test_a_paused_result_keeps_its_files(database, tables, monkeypatch):
+    leases = []
+
+    @contextmanager
+    def lease_files(settings):
+        leases.append(settings)
+        yield
+        leases.clear()
+
+    monkeypatch.setattr("fluvial.stream_apps.checkpoints.opening.lease_files", lease_files)
+    monkeypatch.setattr("fluvial.stream_apps.views.read.tables.LEASE_AFTER_SECONDS", 0)
+    with database.stream("SELECT power FROM readings"):
+        until(lambda: leases, 30)
+    assert not leases
 
 
 def test_catalogues_need_no_kafka_and_archives_keep_their_names(database, caplog):
