@@ -79,6 +79,7 @@ def plan(
             "changes": [asdict(c) for c in changes.changes],
             "unchanged": changes.unchanged,
             "notes": changes.notes,
+            "incomplete_tables": changes.incomplete_tables,
         }
         typer.echo(json.dumps(shown, indent=2))
         return
@@ -165,6 +166,9 @@ def _print_plan(changes: "ChangePlan") -> None:
             for number, line in enumerate(lines):
                 typer.secho(f"  {'' if number else label:<8} {line}", fg="red" if label.isupper() else None)
         typer.echo()
+    for table, lacks in changes.incomplete_tables.items():
+        for lack in lacks:
+            typer.secho(f"Table {table} lacks {lack}.", fg="yellow")
     for note in changes.notes:
         typer.echo(note)
     if not changes.changes and not changes.notes:

@@ -87,6 +87,10 @@ class TablePlanner:
         """Whether the rows of each record key come together."""
         return self._inputs.recipe.redistributes
 
+    def describe_lacks(self) -> list[str]:
+        """Return what it lacks after the change; see `TableLacks.describe`."""
+        return self._inputs.find_lacks().describe() if self._keeps_rows else []
+
     def find_losses(self, view: PlannedView) -> Iterator[AcceptedLoss]:
         """Yield what a view lacks if it begins with the table."""
         if self._keeps_rows:

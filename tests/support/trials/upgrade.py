@@ -148,7 +148,10 @@ class UpgradeTrial(ConvergenceTrial):
 
     def _require_refusal_of_unstored_column(self) -> None:
         plan = self.commands.run("plan").out
-        if re.findall(r"older values of (\S+), which is complete after 2", plan) != ["tolls.plate"] or "up to" in plan:
+        if (
+            re.findall(r"Table \w+ lacks older values of (\S+), which is complete after 2", plan) != ["tolls.plate"]
+            or "up to" in plan
+        ):
             self.add_violation(f"`fluvial plan` does not say what the tables lack: {plan}")
         self._write_declaration("rides.sql", TABLES + VIEWS + tolls.VIEWS + tolls.PLATE_VIEW)
         refusal = self.commands.run("apply", "--yes", code=1)

@@ -78,6 +78,7 @@ class ChangePlan:
         dropped_tables: of removed pipelines.
         copies: what happens to the changed external topics.
         recipes: how to make the seeds of stored tables and their views. Until then, ``deployment`` lacks their offsets.
+        incomplete_tables: what each stored table lacks afterwards, if anything.
     """
 
     changes: tuple[Change, ...] = ()
@@ -88,6 +89,7 @@ class ChangePlan:
     dropped_tables: tuple[str, ...] = ()
     copies: tuple[CopyChange, ...] = ()
     recipes: tuple[TableRecipe, ...] = ()
+    incomplete_tables: Mapping[str, list[str]] = field(default_factory=dict)
 
     @property
     def has_losses(self) -> bool:

@@ -172,6 +172,7 @@ class _ChangePlanner:
             tuple(dropped),
             tuple(self._copies),
             tuple(filter(None, (table.plan_recipe(self._list_beginning_views(table)) for table in tables.values()))),
+            {name: lacks for name, table in tables.items() if (lacks := table.describe_lacks())},
         )
 
     # --- reasons
