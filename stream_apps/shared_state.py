@@ -14,6 +14,8 @@ from fluvial.stream_apps.left_out import Components
 SHARES = "shares"
 # The prefix of the source's arrays among those of a reader.
 SOURCE = "source"
+# In a component that has the source's arrays as its own: the ``history`` that describes them.
+SOURCE_HISTORY = "source_history"
 
 
 def attach_sources(components: Components) -> Components:
@@ -22,6 +24,7 @@ def attach_sources(components: Components) -> Components:
     for component in independent.values():
         if source := component.pop(SHARES, None):
             component["arrays"] = {**component["arrays"], **with_prefix(SOURCE, components[source]["arrays"])}
+            component[SOURCE_HISTORY] = components[source].get("history")
     return independent
 
 

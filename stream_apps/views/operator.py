@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 
@@ -21,7 +21,7 @@ from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, par
 from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput, TopicColumns
-from fluvial.stream_apps.shared_state import SOURCE
+from fluvial.stream_apps.shared_state import SOURCE, SOURCE_HISTORY
 from fluvial.stream_apps.views.alert_timing import AlertTimer
 from fluvial.stream_apps.views.alerts import ViewAlerts
 from fluvial.stream_apps.views.dataflow import Dataflow
@@ -384,6 +384,9 @@ class ViewOperator(Operator):
             **with_prefix("nodes", self.dataflow.state()),
             **self._input_state(),
         }
+
+    def summarize(self) -> dict[str, Any]:
+        return {} if self.fork is None else {SOURCE_HISTORY: self.fork.history.to_json()}
 
     def _input_state(self) -> State:
         if self._declared_table is None:

@@ -18,7 +18,7 @@ def erase(
     author: Annotated[str | None, typer.Option(help="An author of posts: the original id.")] = None,
     sensor: Annotated[str | None, typer.Option(help="A sensor.")] = None,
     key: Annotated[
-        str | None, typer.Option(metavar="FIELD=ID", help="An id in the record key of your own topics: order_id=17.")
+        str | None, typer.Option(metavar="FIELD=ID", help="An id in a record key or a column of a table: order_id=17.")
     ] = None,
     archive: Annotated[
         list[str] | None,
@@ -29,11 +29,11 @@ def erase(
 ) -> None:
     """Delete everything that is stored under one id.
 
-    This includes result rows, raw readings, alerts, the catalogue of series, the given archives and those of the settings.
+    This includes stored tables, result rows, raw readings, alerts, series, the given archives and those of the settings.
     Kafka cannot delete single records: sinks, replays and live rows ignore them from now on. The output lists where the id
     remains, and until when.
 
-    Workers and sinks erase the id from views, and this command waits for them. If none are running, it does their work.
+    Workers and sinks erase the id from tables and views, and this command waits. If none are running, it does their work.
 
     Example: fluvial erase --author ada --archive /srv/archive --dry-run
     Example: fluvial erase --sensor plant-7/boiler --yes
@@ -52,23 +52,29 @@ def erase(
     typer.echo("\nThe id may remain in these places, from which single records cannot be deleted:")
     typer.echo(columns(("PLACE", "UNTIL"), [(r.place, r.until) for r in erasure.remaining()]))
     typer.echo("\nIt also remains in archives that neither --archive nor the settings name.")
-    if names := ", ".join(view.name for view in erasure.awaited_views):
+    if names := ", ".join(step.name for step in erasure.awaited_steps):
         typer.echo(
             f"\nWorkers and sinks erase it from {names}. If none are running, this command runs them until then."
         )
+    if erasure.awaited_views:
         typer.echo("Live streams and archives of these views lose the former versions of all rows.")
-    if dry_run or not (found or erasure.may_be_unfinished):
+    if dry_run or not (found or erasure.may_be_unfinished or erasure.awaited_steps):
         return
-    # If nothing was found, this only completes an erasure that was confirmed earlier.
-    if found and not yes:
-        typer.confirm("Delete all of this? It cannot be restored.", abort=True, err=True)
+    # If Kafka has only erased records of the id, this completes an erasure that was confirmed earlier.
+    is_confirmed = yes or (erasure.may_be_unfinished and not found)
+    if not is_confirmed:
+        question = "Delete all of this?" if found else "Former rows and files may have the id. Delete that history?"
+        typer.confirm(f"{question} It cannot be restored.", abort=True, err=True)
     with progress() as report:
         erasure.erase(report)
-        if erasure.awaited_views:
+        if erasure.awaited_steps:
             from fluvial.run.erasing import wait_for_views  # slow to import
 
-            wait_for_views(settings, catalog, erasure.awaited_views, report)
+            wait_for_views(settings, catalog, erasure.awaited_steps, report)
         left = erasure.finish()
+        delayed = erasure.remove_former_files()
+    for remaining in delayed:
+        typer.echo(f"\nThe id may also remain in {remaining.place}, until {remaining.until}.")
     if not found:
         return
     typer.echo("\nErased, except in the places that are listed above.")

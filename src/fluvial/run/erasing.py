@@ -1,4 +1,4 @@
-"""Wait until views have published an erasure."""
+"""Wait until stored tables and views have processed an erasure."""
 
 from collections.abc import Sequence
 
@@ -11,22 +11,27 @@ from fluvial.plan.graph import Catalog
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.transport.deployment import read_deployment
 
 
-def wait_for_views(settings: Settings, catalog: Catalog, views: Sequence[PlannedView], report: ReportProgress) -> None:
-    """Return when their tables have all that follows from the log. If no workers or sinks are running, do their work.
+def wait_for_views(
+    settings: Settings, catalog: Catalog, steps: Sequence[TableStep | PlannedView], report: ReportProgress
+) -> None:
+    """Return when tables and views have all that follows from the log. If no workers or sinks are running, do their work.
 
     Raises:
         UnfinishedError: that is not possible now.
     """
+    views = [step for step in steps if isinstance(step, PlannedView)]
     try:
         services = Services(settings, catalog, report)
-        services.wait_for_workers(RebuildProgress(settings, read_deployment(settings), views), "views")
+        services.wait_for_workers(RebuildProgress(settings, read_deployment(settings), steps), "erasure")
         alert_topics = [settings.kafka.topic(ALERTS_TOPIC)] if any(view.declared.alert for view in views) else []
-        services.wait_for_sinks([*(view.result_topic for view in views), *alert_topics])
+        if views:
+            services.wait_for_sinks([*(view.result_topic for view in views), *alert_topics])
     except FluvialError as e:
-        names = ", ".join(view.name for view in views)
+        names = ", ".join(step.name for step in steps)
         raise UnfinishedError(
             f"the erasure is recorded, but {names} may still have the id: {e.message}",
             hint="let workers and sinks catch up (see `fluvial status` and `fluvial plan`), then repeat this command",

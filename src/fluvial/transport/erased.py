@@ -59,7 +59,7 @@ class ErasedWindows:
 
 @dataclass(frozen=True, slots=True)
 class MarkedViews:
-    """The generation of each view at the time of an erasure, and the field that has the id.
+    """The generation of each view and stored table (``table:NAME``) at the time of an erasure, and the field that has the id.
 
     These generations have read the records, and remove them at a mark in the log. If they skipped them after a restart, they
     would not remove what they have already passed on. Other views and later generations skip them.

@@ -1,12 +1,12 @@
-"""The part of an erasure that concerns views.
+"""The part of an erasure that concerns stored tables and their views.
 
-mark      each partition of their tables gets an `ErasureMark`
+mark      each partition of the tables gets an `ErasureMark`
 (wait)    workers remove the rows there, and sinks write the consequences
 finish    all but the current rows are erased from result topics and archives; see `history`
+remove    the files that workers have replaced are deleted; see `stored_rows`
 """
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -15,10 +15,19 @@ import numpy as np
 
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.columnar.records import I64
 from fluvial.operations.erase.archives import has_gap, read_content
-from fluvial.operations.erase.remaining import UNTIL_DELETED, Found, Remaining, remaining_in_topics
+from fluvial.operations.erase.remaining import (
+    UNTIL_APPLIED,
+    UNTIL_DECLARED,
+    UNTIL_DELETED,
+    UNTIL_INCLUDED,
+    Found,
+    Remaining,
+    remaining_in_topics,
+)
 from fluvial.operations.erase.tables import read_alert_states
 from fluvial.operations.erase.topics import RecordMatcher, Subject
 from fluvial.operations.stores.marks import has_marks_table, read_marks
@@ -31,11 +40,14 @@ from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.storage.archive.reader import Place
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.storage.log.sources import TopicSource, log_extent
+from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.erase.history import erase_history, open_history
+from fluvial.stream_apps.views.erase.stored_rows import StoredRows, remove_former_files
 from fluvial.stream_apps.views.erase.tables import SubjectView
 from fluvial.stream_apps.views.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import MarkedViews
 from fluvial.transport.groups import GroupProgress
@@ -44,7 +56,10 @@ from fluvial.transport.publisher import Publisher
 
 # Kafka never compacts the newest file of a partition, and only a write begins another.
 UNTIL_CHECKPOINTS = "Kafka compacts them, after the first write to their partition that is a day or more from now"
-UNTIL_DECLARED = "it is declared again and this command is repeated, or `fluvial apply --drop-removed`"
+_FORMER_COPIES = (
+    Remaining("deleted checkpoints and files in Kafka", UNTIL_CHECKPOINTS),
+    Remaining("disk caches of workers that are not running", "they run again, or you delete their cache directory"),
+)
 # The first offset and the end of each partition, by topic.
 Bounds = Mapping[str, Mapping[int, tuple[int, int]]]
 
@@ -54,42 +69,39 @@ class ViewErasure:
 
     Attributes:
         awaited: the views that must have published the erasure before `finish`.
+        awaited_tables: the tables whose checkpoints must have passed the marks by then.
     """
 
-    def __init__(self, settings: Settings, catalog: Catalog, subject: Subject, archives: Sequence[Place]) -> None:
+    def __init__(
+        self, settings: Settings, catalog: Catalog, subject: Subject, archives: Sequence[Place], stored: StoredRows
+    ) -> None:
+        self._stored = stored
         self._archives = archives
         self._settings = settings
         self._catalog = catalog
         self._subject = subject
         self._bounds: Bounds = {}
-        # The views that store the field, each with the topics from which it may have the id.
-        self._marked: dict[PlannedView, list[str]] = defaultdict(list)
+        # The tables that may have, or may have had, the id.
+        self._marked: list[SqlTable] = []
+        self._mark_offsets: dict[PartitionId, int] = {}
         # The deployed views whose rows may have, or may have had, something of the id.
         self._affected: list[PlannedView] = []
         self._unreached: list[Remaining] = []
         self.awaited: list[PlannedView] = []
+        self.awaited_tables: list[TableStep] = []
 
-    def find(self, bounds: Bounds, topics_with_id: Collection[str]) -> Iterator[Found]:
-        """Yield what views have of the id. ``bounds`` are the records that were searched for it."""
-        field = self._subject.field
+    def find(self, bounds: Bounds, topics_with_id: Collection[str], report: ReportProgress) -> Iterator[Found]:
+        """Yield what tables and views have of the id. ``bounds`` are the records that were searched for it."""
         self._bounds = bounds
-        affected = {view for view in self._catalog.views if view.result_topic in topics_with_id}
-        for view in self._catalog.views:
-            for name, topic in view.table_topics.items():
-                # Views keep the rows of records that Kafka has deleted.
-                has_lost_records = any(first for first, _ in bounds.get(topic, {}).values())
-                if topic not in topics_with_id and not has_lost_records:
-                    continue
-                affected.add(view)
-                if field not in view.fields_of(name):
-                    place = f"view {view.name}, which has rows of {name} without their {field}"
-                    self._unreached.append(
-                        Remaining(place, f"`fluvial apply --rebuild {view.name}`, and a repetition of this command")
-                    )
-                    continue
-                self._marked[view].append(topic)
-                if has_lost_records:
-                    yield Found(f"{name} in the state of {view.name}", "partitions to search", len(bounds[topic]))
+        for name in self._stored.types:
+            if self._catalog.tables[name].topic in bounds:
+                report(ProgressStep("stored tables", name))
+                yield from self._find_stored(self._catalog.tables[name], topics_with_id)
+        affected = {
+            view
+            for view in self._catalog.views
+            if view.result_topic in topics_with_id or any(table.name in view.tables for table in self._marked)
+        }
         with self._connect() as session:
             tables = self._open_tables(session)
             self._affected = [view for view in self._catalog.views if view in affected and view.name in tables]
@@ -106,8 +118,22 @@ class ViewErasure:
                 yield Found(name, "rows", len(table.find_rows()))
                 yield Found(name, "series", len(table.find_series()))
 
+    def _find_stored(self, table: SqlTable, topics_with_id: Collection[str]) -> Iterator[Found]:
+        count = self._stored.count(table, self._subject)
+        yield Found(f"table {table.name}", "stored rows", count)
+        has_lost_records = any(first for first, _ in self._bounds[table.topic].values())
+        # Without the records, nothing shows whether a row has had the id, or an erasure was interrupted after the table.
+        if not (count or table.topic in topics_with_id or has_lost_records or self._stored.is_rebuilt(table)):
+            return
+        self._marked.append(table)
+        if self._stored.find_obstacle(table) is None:
+            self.awaited_tables.append(TableStep(table))
+        for view in self._catalog.views if has_lost_records else ():
+            forks = self._stored.list_forks(view, table)
+            yield Found(f"{table.name} in the state of {view.name}", "partitions to search", len(forks))
+
     def remaining(self, now_ms: int) -> list[Remaining]:
-        """Return where views may still have the id after `finish`."""
+        """Return where tables and views may still have the id after `finish`."""
         kafka = self._settings.kafka
         # Expressions can put the id into any column, and into the reports of their failures.
         topics = [topic for view in self._affected for topic in (view.result_topic, view.shuffle_topic)]
@@ -117,8 +143,9 @@ class ViewErasure:
         used_topics = sorted({position.topic for position in positions if position.end})
         return [
             *remaining_in_topics(kafka, dict.fromkeys(used_topics, now_ms)),
-            *([Remaining("deleted checkpoints of views", UNTIL_CHECKPOINTS)] if self._marked else []),
+            *(_FORMER_COPIES if self._marked else ()),
             *self._unreached,
+            *(remaining for table in self._marked for remaining in self._stored.list_unreached(table, self.awaited)),
             *(remaining for view in self._affected for remaining in self._list_unsearched(view)),
         ]
 
@@ -144,12 +171,12 @@ class ViewErasure:
         if not self._marked:
             return []
         mark = ErasureMark.of(self._subject.field, self._subject.ids)
-        topics = sorted({topic for own in self._marked.values() for topic in own})
+        topics = sorted({table.topic for table in self._marked})
         return [part for topic in topics for part in asyncio.run(self._mark_topic(mark, matchers[topic]))]
 
     def read_generations(self) -> MarkedViews | None:
-        """Return the generations of the deployed views. Those of other worker groups are known from their sinks."""
-        if not self._catalog.views:
+        """Return the generations of tables and deployed views. Views of other worker groups are known from their sinks."""
+        if not self._catalog.tables:
             return None
         keyspace = self._settings.cassandra.keyspace
         with self._connect() as session:
@@ -157,9 +184,16 @@ class ViewErasure:
             marks = {name: read_marks(session, keyspace, name) for name in names if has_marks_table(session, keyspace)}
         deployment = read_deployment(self._settings)
         of_sinks = {name: own.generation for name, own in marks.items() if own is not None}
-        return MarkedViews(
-            self._subject.field, {name: max(deployment.generation(name), of_sinks.get(name, 0)) for name in names}
-        )
+        generations = {
+            name: max(deployment.generation(name), of_sinks.get(name, 0))
+            for name in (*names, *(TABLE_PREFIX + table.name for table in self._marked))
+        }
+        return MarkedViews(self._subject.field, generations)
+
+    def remove_former_files(self) -> list[Remaining]:
+        """Remove the files that the awaited tables and views have replaced. Return what has to stay for now."""
+        steps: list[TableStep | PlannedView] = [*self.awaited_tables, *self.awaited]
+        return remove_former_files(self._settings, steps, self._mark_offsets) if steps else []
 
     def finish(self) -> list[Found]:
         """Clean histories, the catalogue of series and tables without a view. Return the rows that still have the id."""
@@ -211,20 +245,11 @@ class ViewErasure:
         own = self._catalog.select_views(self._settings.worker.pipelines)
         for view in self._affected:
             rebuild = deployment.rebuilds.get(view.name)
+            place = f"view {view.name}, with its state and archives"
             if view not in own:
-                self._unreached.append(
-                    Remaining(
-                        f"view {view.name}, with its state and archives",
-                        "this command has run with settings that include it",
-                    )
-                )
+                self._unreached.append(Remaining(place, UNTIL_INCLUDED))
             elif rebuild is not None and rebuild.status != "done":
-                self._unreached.append(
-                    Remaining(
-                        f"view {view.name}, with its state and archives",
-                        "`fluvial apply` has finished, and this command is repeated",
-                    )
-                )
+                self._unreached.append(Remaining(place, UNTIL_APPLIED))
             else:
                 self.awaited.append(view)
 
@@ -261,4 +286,5 @@ class ViewErasure:
                 )
                 is_erased = matcher.in_records(records) & (records.offset < ends[batch.partition])
                 arrivals.append(((topic, batch.partition), records.offset[is_erased]))
+        self._mark_offsets |= {(topic, partition): ends[partition] for partition in searched}
         return arrivals

@@ -168,8 +168,9 @@ class OperatedViews(SqlDeployment):
             erasure = Erasure(self.settings, self.catalog, "customer", name)
             erasure.find()
             erasure.erase()
-            wait_for_views(self.settings, self.catalog, erasure.awaited_views, no_report)
+            wait_for_views(self.settings, self.catalog, erasure.awaited_steps, no_report)
             erasure.finish()
+            erasure.remove_former_files()
 
         name = self._choices.choice(self._shop.customer_names)
         async with self._traffic:

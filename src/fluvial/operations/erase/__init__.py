@@ -2,9 +2,10 @@
 
 Rows of tables are deleted (`tables`) and archives are rewritten. Kafka cannot delete single records, so those with the id
 (`topics`) are added to the list in `fluvial.transport.erased`, and reported with the date of their deletion (`remaining`).
-Workers erase the id from views: see `fluvial.stream_apps.views.erase`.
+Workers erase the id from stored tables and views: see `fluvial.stream_apps.views.erase`.
 """
 
-from fluvial.operations.erase.run import Erasure, ErasureError
+from fluvial.operations.erase.id_fields import ErasureError
+from fluvial.operations.erase.run import Erasure
 
 __all__ = ["Erasure", "ErasureError"]

@@ -13,6 +13,9 @@ UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next co
 UNTIL_REDECLARED = f"their pipelines are declared again, {UNTIL_REPROCESSING}"
 INDEFINITELY = "indefinitely: the topic has no retention"
 UNTIL_DELETED = "you delete these files"
+UNTIL_DECLARED = "it is declared again and this command is repeated, or `fluvial apply --drop-removed`"
+UNTIL_INCLUDED = "this command has run with settings that include it"
+UNTIL_APPLIED = "`fluvial apply` has finished, and this command is repeated"
 UNTIL_COMPACTION = "its next compaction, about a day after the erasure; in the memory of workers, their restart"
 
 

@@ -1,21 +1,19 @@
 """One erasure: find what is stored under an id in Kafka, Cassandra and archives, and then erase it."""
 
 import asyncio
-import re
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
-from uuid import UUID
 
 import numpy as np
 
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
-from fluvial.errors import FluvialError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
+from fluvial.operations.erase.id_fields import as_sql_values, require_id_field
 from fluvial.operations.erase.remaining import (
     INDEFINITELY,
     UNTIL_COMPACTION,
@@ -42,11 +40,14 @@ from fluvial.storage.archive.erasing import count_archived, erase_archived
 from fluvial.storage.archive.reader import Place
 from fluvial.storage.cassandra import DRIVER_ERRORS, cassandra_errors, connected
 from fluvial.storage.log.sources import TopicSource
+from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_all_checkpoints
 from fluvial.stream_apps.pipelines.erasure import AggregateErasure
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.erase.run import ViewErasure
+from fluvial.stream_apps.views.erase.stored_rows import StoredRows
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.transport.admin import existing_topics, partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import (
@@ -63,12 +64,6 @@ from fluvial.transport.messages import write_records
 from fluvial.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.transport.offsets import PartitionId
 
-_INTEGER_TYPES = re.compile("U?(TINYINT|SMALLINT|INTEGER|BIGINT)")
-
-
-class ErasureError(FluvialError):
-    """Nothing can be stored under the given field."""
-
 
 class Erasure:
     """Finds and erases what is stored under the value of a field, such as ``author_id``. Blocking."""
@@ -76,21 +71,22 @@ class Erasure:
     def __init__(
         self, settings: Settings, catalog: Catalog, name: str, value: str, archives: Sequence[Place] = ()
     ) -> None:
-        """Prepare it, without connecting. ``archives`` are rewritten in addition to those of the settings.
+        """Prepare it. ``archives`` are rewritten in addition to those of the settings.
 
         Raises:
-            ErasureError: the field is not the record key of an event topic, or a key field of events that have none.
+            ErasureError: the field is neither a key of events nor a column that can have ids.
             SettingsError: pseudonyms of the value cannot be computed.
+            FluvialError: Kafka does not answer.
         """
-        id_fields = _id_fields(catalog)
-        if name not in id_fields:
-            raise ErasureError(
-                f"no event topic has the record key {name}", hint=f"record keys are {', '.join(sorted(id_fields))}"
-            )
+        self._stored = StoredRows(settings, catalog, name)
+        if catalog.tables and not self._stored.types:
+            self._stored.read_checkpoints()  # only these know a column that is no longer declared
+        column_types = self._stored.types.values()
+        require_id_field(catalog, name, column_types)
         self._settings = settings
         self._catalog = catalog
         self._subject = Subject(
-            name, frozenset({*stored_ids(settings.gateway, name, value), *_as_sql_values(catalog, name, value)})
+            name, frozenset({*stored_ids(settings.gateway, name, value), *as_sql_values(column_types, value)})
         )
         self._archives = list_archives(settings, archives)
         self._topics = searched_topics(catalog, name)
@@ -105,13 +101,14 @@ class Erasure:
         self._ids_in_use: set[bytes] = set()
         self._expected = ExpectedRows(name)
         self._tables: list[TableRows] = []
+        self._unsearched_tables: list[str] = []
         self._archived: list[tuple[Place, str]] = []
         # The record keys of its versions, by the topic of each lookup.
         self._version_keys: dict[str, list[str]] = defaultdict(list)
         self._searched: dict[str, Mapping[int, tuple[int, int]]] = {}
-        self._views = ViewErasure(settings, catalog, self._subject, self._archives)
+        self._views = ViewErasure(settings, catalog, self._subject, self._archives, self._stored)
         self._aggregates = AggregateErasure(settings, catalog, self._subject, self._archives)
-        self._has_views = bool(catalog.views)
+        self._has_views = bool(catalog.tables)
 
     def find(self, report: ReportProgress = no_report) -> list[Found]:
         """Return what is stored and not erased yet, place by place.
@@ -120,13 +117,18 @@ class Erasure:
             FluvialError: a server does not answer, or an archive is damaged.
         """
         self._existing_topics = existing_topics(self._settings.kafka)
+        checkpoints = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
+        # Without tables, the user may lack the permission to read checkpoints.
+        if self._catalog.tables or segment_topic(checkpoints) in self._existing_topics:
+            self._stored.read_checkpoints()
+        self._topics = searched_topics(self._catalog, self._subject.field, self._stored.types)
         self._erased_before = read_erased(self._settings.kafka)
         self._outdated_before = read_outdated(self._settings.kafka)
         with self._matchers() as matchers:
             places = [
                 *self._find_in_kafka(matchers, report),
                 *self._find_in_tables(report),
-                *(self._views.find(self._searched, self._topics_with_id) if self._has_views else ()),
+                *(self._views.find(self._searched, self._topics_with_id, report) if self._has_views else ()),
                 *self._find_in_archives(matchers, report),
             ]
         shortened = [topic for topic, bounds in self._searched.items() if any(first for first, _ in bounds.values())]
@@ -134,7 +136,7 @@ class Erasure:
         return [place for place in places if place.count]
 
     def erase(self, report: ReportProgress = no_report) -> None:
-        """Erase what `find` has found. If this is interrupted, repeat both. With views, `finish` must follow.
+        """Erase what `find` has found. If this is interrupted, repeat both. With tables, `finish` must follow.
 
         Raises:
             ProvisioningError: Kafka has no topic for the list of erased records.
@@ -163,6 +165,19 @@ class Erasure:
     def awaited_views(self) -> Sequence[PlannedView]:
         """The views whose workers and sinks must catch up between `erase` and `finish`."""
         return self._views.awaited
+
+    @property
+    def awaited_steps(self) -> Sequence[TableStep | PlannedView]:
+        """The same, after the stored tables that workers must rewrite."""
+        return [*self._views.awaited_tables, *self._views.awaited]
+
+    def remove_former_files(self) -> list[Remaining]:
+        """Remove the files that workers have replaced, after `finish`. Return what has to stay for now.
+
+        Raises:
+            FluvialError: Kafka or the storage does not answer.
+        """
+        return self._views.remove_former_files()
 
     def finish(self) -> list[Found]:
         """Erase what views have left behind. Return the rows of their tables that still have the id.
@@ -230,7 +245,12 @@ class Erasure:
             *(Remaining(topic.name, UNTIL_COMPACTION) for topic in with_id if topic.lookup_field),
             *self._list_checkpoints_of_pipelines(),
             *(one for one in dict.fromkeys(self._views.remaining(now_ms)) if one.place not in published_ms),
+            *self._stored.list_undeclared(),
             *self._aggregates.remaining(),
+            *(
+                Remaining(f"column {self._subject.field} of {name}", "its rows expire, or you erase them by their key")
+                for name in self._unsearched_tables
+            ),
             *find_missing_archives(self._archives),
             *(
                 Remaining(topic.source.topic, "the system that owns this topic deletes it")
@@ -245,7 +265,8 @@ class Erasure:
         if self._catalog.pipelines:
             return [Remaining(topic, UNTIL_REPROCESSING)]
         has_pipelines = any(
-            SELECT_OF + name not in stored.manifest.values.get("declared", {}).get(name, {})
+            not name.startswith(TABLE_PREFIX)
+            and SELECT_OF + name not in stored.manifest.values.get("declared", {}).get(name, {})
             for checkpoints in read_all_checkpoints(self._settings)
             for stored in checkpoints.complete()
             for name in stored.manifest.values["components"]
@@ -375,6 +396,8 @@ class Erasure:
                 if rows is not None:
                     rows.keys |= self._expected.keys[table.name]
                     self._tables.append(rows)
+                elif self._subject.field in table.cell_types and table.name not in self._catalog.results:
+                    self._unsearched_tables.append(table.name)
         yield from (Found(rows.table.name, "rows", rows.count) for rows in self._tables)
         yield Found(CATALOGUE, "series", sum(len(rows.series) for rows in self._tables))
 
@@ -412,38 +435,3 @@ class Erasure:
                 if count := count_archived(place, topic, matcher.in_archived):
                     self._archived.append((place, topic))
                     yield Found(f"{topic} in {place}", "archived records", count)
-
-
-def _id_fields(catalog: Catalog) -> set[str]:
-    """Return the fields that identify someone or something: record keys, and key fields of events without a record key."""
-    fields = {topic.key for topic in catalog.event_topics.values() if topic.key}
-    without_key = {name for name, topic in catalog.event_topics.items() if not topic.key}
-    for pipeline in catalog.pipelines:
-        if without_key.intersection(upstream_topics(catalog, pipeline)):
-            fields.update(pipeline.key)
-    for table in catalog.tables.values():
-        names = {table.key, *table.primary_key}
-        if table.topic in without_key:
-            names |= {name for view in catalog.views if table.name in view.tables for name in view.key}
-        fields |= {
-            c.name
-            for c in table.columns
-            if c.name in names and table.topic in catalog.event_topics and _is_id_type(c.type)
-        }
-    return fields
-
-
-def _is_id_type(sql_type: str) -> bool:
-    return sql_type in ("VARCHAR", "UUID") or bool(_INTEGER_TYPES.fullmatch(sql_type))
-
-
-def _as_sql_values(catalog: Catalog, field: str, text: str) -> Iterator[str]:
-    """Yield an id as the columns of its name store it: 007 as 7, and a UUID in lower case."""
-    types = {
-        c.type for view in catalog.views for table in view.tables.values() for c in table.columns if c.name == field
-    }
-    with suppress(ValueError):
-        if types == {"UUID"}:
-            yield str(UUID(text))
-        elif types and all(map(_INTEGER_TYPES.fullmatch, types)):
-            yield str(int(text))

@@ -13,7 +13,19 @@ import pyarrow.compute as pc
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import SchemaSource, load_schema
-from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans, StringLists
+from fluvial.formats.avro.sql_arrow import sql_array
+from fluvial.formats.avro.sql_types import SQL_TABLE, SQL_TYPE, parse_sql_type
+from fluvial.formats.columnar.records import (
+    I64,
+    Column,
+    EventColumns,
+    Longs,
+    Mask,
+    RecordColumns,
+    Spans,
+    StringLists,
+    take,
+)
 from fluvial.plan.graph import Catalog
 from fluvial.plan.results import ResultTable
 from fluvial.producers.convert.privacy import DELETIONS
@@ -28,6 +40,8 @@ from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
 
 DELETION = "fluvial.social.PostDeletion"
 REPORT_FIELDS = ("payload", "partition", "offset", "stage")
+# The types of ids that the decoder of a table leaves encoded.
+_ENCODED_TYPES = ("UBIGINT", "VARCHAR[]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,8 +109,15 @@ class SearchedTopic:
     has_reports: bool = False
 
 
-def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
-    """Return all topics whose records have a field: events, their copies, rows, alerts, late events, dead letters, lookups."""
+def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str] | None = None) -> list[SearchedTopic]:
+    """Return all topics whose records have a field: events, their copies, rows, alerts, late events, dead letters, lookups.
+
+    ``column_types`` has its SQL type by stored table. Older records have the field even if it is no longer declared.
+    """
+    schemas = {topic.name: topic.schema for topic in catalog.topics}
+    for table_name, sql_type in (column_types or {}).items():
+        table_topic = catalog.tables[table_name].topic
+        schemas[table_topic] = _with_field(schemas[table_topic], field, sql_type)
     record_keys: dict[str, tuple[str | None, ...]] = {
         name: (topic.key,) for name, topic in catalog.event_topics.items()
     }
@@ -108,7 +129,7 @@ def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
     report_topics = {
         topic + DEAD_LETTER_SUFFIX
         for view in catalog.views
-        if any(column.name == field for table in view.tables.values() for column in table.columns)
+        if any(_id_columns(schemas[topic], field) for topic in view.table_topics.values())
         for topic in view.topics.values()
     }
     for topic in catalog.topics:
@@ -133,12 +154,22 @@ def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
         elif view := views.get(topic.name):
             if fields := tuple(view.layout.fields[name] for name in id_columns_of_view(view, field)):
                 topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, view_fields=fields)
-        elif topic.name not in shuffle_topics and _id_columns(topic.schema, field):
-            topics[topic.name] = SearchedTopic(topic.name, topic.schema, record_keys.get(topic.name) == (field,))
+        elif topic.name not in shuffle_topics and _id_columns(schemas[topic.name], field):
+            topics[topic.name] = SearchedTopic(topic.name, schemas[topic.name], record_keys.get(topic.name) == (field,))
     if field == "author_id":  # feeds write it, but no pipeline has to read it
         name = catalog.kafka.topic(DELETIONS)
         topics.setdefault(name, SearchedTopic(name, load_schema(DELETION), is_keyed_by_id=True))
     return list(topics.values())
+
+
+def _with_field(schema: Mapping[str, Any], name: str, sql_type: str) -> Mapping[str, Any]:
+    if _id_columns(schema, name):
+        return schema
+    avro_type = parse_sql_type(sql_type).as_avro(f"{name}_type")
+    if SQL_TABLE not in schema and sql_type == "VARCHAR[]":  # only SQL allows null items
+        avro_type["items"] = "string"
+    field = {"name": name, "type": ["null", avro_type], "default": None, SQL_TYPE: sql_type}
+    return {**schema, "fields": [*schema["fields"], field]}
 
 
 def _copy_of(name: str, topics: Mapping[str, SearchedTopic]) -> SearchedTopic | None:
@@ -176,6 +207,7 @@ class RecordMatcher:
         self._ids = [text.encode() for text in subject.ids]
         self._pipelines = pipelines
         self._columns = topic.view_fields or _id_columns(topic.schema, topic.lookup_field or subject.field)
+        self._sql_types = {field["name"]: str(field.get(SQL_TYPE)) for field in topic.schema["fields"]}
         self._decoder = Decoder(dict(topic.schema), schemas)
         self._wrapped = RecordMatcher(topic.wraps, subject, pipelines, schemas) if topic.wraps else None
 
@@ -196,7 +228,7 @@ class RecordMatcher:
         elif self.topic.is_alerts:
             matches = self._in_alerts(_texts(events.spans("pipeline")), _texts(events.spans("key")))
         else:
-            matches = np.any([has_id(events.columns[name], self._ids) for name in self._columns], axis=0)
+            matches = np.any([self._in_column(events, name) for name in self._columns], axis=0)
         if self.topic.has_reports:
             matches = matches | self._in_reports(events)
         matches = matches & events.ok | self._in_alert_requests(records)
@@ -219,6 +251,18 @@ class RecordMatcher:
         matches = np.zeros(rows.num_rows, np.bool_)
         for name in set(names) & set(rows.column_names):  # older files may lack a field
             matches |= arrow_has_id(rows[name].combine_chunks(), self._ids)
+        return matches
+
+    def _in_column(self, events: EventColumns, name: str) -> Mask:
+        sql_type = self._sql_types.get(name, "")
+        if sql_type not in _ENCODED_TYPES or SQL_TABLE not in self.topic.schema:
+            return has_id(events.columns[name], self._ids)
+        rows = np.flatnonzero(events.ok)
+        matches = np.zeros(len(events), np.bool_)
+        if len(rows):
+            matches[rows] = arrow_has_id(
+                sql_array(take(events.columns[name], rows), parse_sql_type(sql_type)), self._ids
+            )
         return matches
 
     def _in_alert_requests(self, records: RecordColumns) -> Mask:
@@ -273,7 +317,7 @@ def rows_with_key(keys: Spans, values: Iterable[bytes]) -> I64:
 
 def arrow_has_id(column: pa.Array, ids: Collection[bytes]) -> Mask:
     """Return the same as `has_id`, for an Arrow array."""
-    if pa.types.is_list(column.type):
+    if pa.types.is_list(column.type) or pa.types.is_large_list(column.type):
         matches = np.zeros(len(column), np.bool_)
         matches[np.asarray(pc.list_parent_indices(column))[arrow_has_id(column.flatten(), ids)]] = True
         return matches

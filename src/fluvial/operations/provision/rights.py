@@ -132,7 +132,8 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     )
     # An erasure marks the stored tables, and follows workers and sinks until they have published the consequences.
     table_topics = [table.topic for table in catalog.tables.values()]
-    view_erasure = (_topics(table_topics, "Write"), *observed) if catalog.tables else ()
+    # Then it deletes the files that workers have replaced.
+    view_erasure = (_topics([*table_topics, checkpoints, *segments], "Write"), *observed) if catalog.tables else ()
     # To tell new views from existing ones.
     state_readers = (
         _topics([checkpoints, deployment], "Read"),

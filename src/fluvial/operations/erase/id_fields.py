@@ -1,0 +1,58 @@
+"""The fields by which something can be erased, and the forms in which they store an id."""
+
+import re
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from uuid import UUID
+
+from fluvial.errors import FluvialError
+from fluvial.operations.erase.topics import upstream_topics
+from fluvial.plan.graph import Catalog
+
+_INTEGER_TYPES = re.compile("U?(TINYINT|SMALLINT|INTEGER|BIGINT)")
+
+
+class ErasureError(FluvialError):
+    """Nothing can be stored under the given field."""
+
+
+def require_id_field(catalog: Catalog, name: str, column_types: Collection[str] = ()) -> None:
+    """Raise an `ErasureError` unless a field can have ids. ``column_types`` are those that it has in stored tables."""
+    key_fields = _list_key_fields(catalog)
+    if name in key_fields or any(map(is_id_type, column_types)):
+        return
+    if not catalog.tables:
+        raise ErasureError(
+            f"no event topic has the record key {name}", hint=f"record keys are {', '.join(sorted(key_fields))}"
+        )
+    columns = {column.name for table in catalog.tables.values() for column in table.columns if is_id_type(column.type)}
+    hint = f"use one of {', '.join(sorted(key_fields | columns))}"
+    if column_types:
+        raise ErasureError(
+            f"column {name} has the type {min(column_types)}, but ids are texts, UUIDs or integers", hint=hint
+        )
+    raise ErasureError(f"no table has the column {name}, and no event topic has that record key", hint=hint)
+
+
+def _list_key_fields(catalog: Catalog) -> set[str]:
+    """Return the record keys, and the key fields of pipelines whose events have none."""
+    fields = {topic.key for topic in catalog.event_topics.values() if topic.key}
+    without_key = {name for name, topic in catalog.event_topics.items() if not topic.key}
+    for pipeline in catalog.pipelines:
+        if without_key.intersection(upstream_topics(catalog, pipeline)):
+            fields.update(pipeline.key)
+    return fields
+
+
+def is_id_type(sql_type: str) -> bool:
+    """Return whether a column of this type can be searched for an id."""
+    return sql_type in ("VARCHAR", "VARCHAR[]", "UUID") or bool(_INTEGER_TYPES.fullmatch(sql_type))
+
+
+def as_sql_values(column_types: Collection[str], text: str) -> Iterator[str]:
+    """Yield an id as columns of these types store it: 007 as 7, and a UUID in lower case."""
+    with suppress(ValueError):
+        if set(column_types) == {"UUID"}:
+            yield str(UUID(text))
+        elif column_types and all(map(_INTEGER_TYPES.fullmatch, column_types)):
+            yield str(int(text))
