@@ -1,4 +1,6 @@
-"""Audits a view: DuckDB runs its own text over the log, and the result is compared with its table.
+"""Audits a view: DuckDB runs its own text over its input, and the result is compared with its table.
+
+The input is the log while that is whole, which also checks how workers deduplicate. Afterwards it is the stored table.
 
 Events may keep arriving. The audit notes the ends of the log, and waits until the table has all that follows from them. A group
 of rows is then only left out if later events change it, or if the view publishes it again meanwhile.
@@ -17,6 +19,7 @@ import duckdb
 import pyarrow as pa
 
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.errors import CheckpointError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.audit.ledger import has_published
@@ -29,11 +32,14 @@ from fluvial.storage.log.bounds import read_logs
 from fluvial.storage.log.sources import TopicSource
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.shared_state import SHARES
 from fluvial.stream_apps.views.audit.comparison import ViewComparison
 from fluvial.stream_apps.views.audit.inputs import TableInput
 from fluvial.stream_apps.views.audit.results import AuditedView, ViewDifference
+from fluvial.stream_apps.views.audit.stored_input import StoredInput
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.read.versions import scan_versions
 from fluvial.stream_apps.views.results.rows import fields_to_cells, restore_rows
 from fluvial.transport.admin import KafkaAdmin, partition_counts
@@ -69,9 +75,32 @@ class ViewAuditor:
             for p in range(counts[topic])
         ]
         self._checkpoints = CheckpointFollower(settings.kafka, checkpoints, counts[checkpoints], places)
+        # The tables whose stored rows are the input.
+        self._stored_names: set[str] = set()
 
     def audit(self) -> AuditedView:
         """Return the result."""
+        audited = self._audit_inputs()
+        if not audited.problems:
+            return audited
+        names = {name for name in self._view.tables.keys() - self._stored_names if self._may_differ_from_log(name)}
+        self._stored_names |= names
+        return self._audit_inputs() if names else audited
+
+    def _may_differ_from_log(self, name: str) -> bool:
+        """Return whether a table can be right although it is not what the records that are not erased amount to."""
+        table = self._view.tables[name]
+        rebuild = self._deployment.rebuilds.get(TABLE_PREFIX + name)
+        if rebuild is not None and any(one.seed for one in rebuild.by_topic()):
+            return True  # it may have rows of a former topic
+        # Without the erased record, the log offers another version or a repetition of its row.
+        row_key = table.primary_key or table.identity_columns
+        return bool(row_key and self._read_erased_fields(TABLE_PREFIX + name, table.topic) - set(row_key))
+
+    def _read_erased_fields(self, step: str, topic: str) -> set[str]:
+        return read_marked_fields(self._settings.kafka, topic, step, self._deployment.generation(step))
+
+    def _audit_inputs(self) -> AuditedView:
         view = self._view
         cassandra = self._settings.cassandra
         with (
@@ -84,6 +113,8 @@ class ViewAuditor:
                 return AuditedView(view.name, doubts=(f"its table is not that of this declaration yet; {APPLY_HINT}",))
             try:
                 return self._compare(ViewComparison(database, view, self._options.selection), session, registry)
+            except CheckpointError as error:
+                doubt = f"{error.message}; {error.hint}"
             except duckdb.OutOfMemoryException:
                 doubt = "its SELECT needs more memory; raise worker.view_memory_mb for this command"
             except duckdb.Error as error:
@@ -96,13 +127,12 @@ class ViewAuditor:
             return self._rebuild.status == "done" and self._rebuild.digest == self._view.digest
         return all(state["fingerprint"] == self._view.digest for state in states if state)
 
-    def _compare(self, comparison: ViewComparison, session: Any, registry: Registry) -> AuditedView:
+    def _open_logs(self, registry: Registry) -> dict[str, TableInput]:
         view = self._view
         plans = self._catalog.plans(view.name)
         archive = self._settings.worker.archive or (self._rebuild.archive if self._rebuild else "")
-        manifests = self._checkpoints.poll()
-        inputs = {
-            topic: TableInput(
+        return {
+            name: TableInput(
                 self._settings,
                 view.tables[name],
                 plans[topic],
@@ -112,10 +142,19 @@ class ViewAuditor:
             )
             for name, topic in view.table_topics.items()
         }
+
+    def _compare(self, comparison: ViewComparison, session: Any, registry: Registry) -> AuditedView:
+        view = self._view
+        manifests = self._checkpoints.poll()
+        logs = self._open_logs(registry)
         # Any row may depend on any record, so with a part of the input, neither equal nor different rows mean anything.
-        doubts = [doubt for table in inputs.values() if (doubt := table.find_doubt(manifests))]
+        doubts = [doubt for log in logs.values() if (doubt := log.find_doubt(manifests))]
         if doubts:
             return AuditedView(view.name, doubts=tuple(doubts))
+        self._stored_names |= {name for name, log in logs.items() if not log.is_whole}
+        inputs: dict[str, TableInput | StoredInput] = dict(logs)
+        for name in self._stored_names:
+            inputs[name] = StoredInput(self._settings, self._catalog, view, name, self._report)
         for table in inputs.values():
             table.read_history(comparison.reference)
         comparison.compute_expected()
@@ -154,6 +193,8 @@ class ViewAuditor:
         )
 
     def _list_notes(self) -> Iterator[str]:
+        if self._stored_names:
+            yield f"compared with the stored rows of {', '.join(sorted(self._stored_names))}, instead of the log"
         span = self._options.selection.span
         if self._view.time is None and (span.begin is not None or span.end is not None):
             yield "it has no time, so --from and --to do not apply"
@@ -169,9 +210,15 @@ class ViewAuditor:
             yield f"{estimate[1]} is an estimate, which may differ between two runs"
         for name, topic in view.table_topics.items():
             exact_fields = view.tables[name].primary_key or view.fields_of(name)
-            fields = read_marked_fields(self._settings.kafka, topic, view.name, self._deployment.generation(view.name))
+            fields = self._read_erased_fields(view.name, topic)
+            if self._shares_table(topic):  # then only the erasures of 0.3 are in doubt
+                fields -= self._read_erased_fields(TABLE_PREFIX + name, topic)
             for field in sorted(fields - set(exact_fields)):
                 yield f"records of {name} were erased by {field}, which the view only follows exactly after a rebuild"
+
+    def _shares_table(self, topic: str) -> bool:
+        manifests = [manifest for place, manifest in self._checkpoints.poll().items() if place.topic == topic]
+        return all(SHARES in manifest.values["components"].get(self._view.name, {}) for manifest in manifests)
 
     def _wait_for_workers(self) -> Iterator[str]:
         """Wait until they have published all that follows from the log; yield a doubt if they do not."""

@@ -2,6 +2,7 @@
 
 Whoever accepts a loss records it: `fluvial apply` in the rebuild, a worker in its checkpoint, a copier in its position, and a
 sink in the topic of the deployment. All but the copier's belong to one generation of the view, so a rebuild ends them.
+A view also lacks what its stored tables lack, which their histories say.
 A loss that nobody has accepted yet keeps its view from running, and shows in the first offsets of the log.
 """
 
@@ -9,12 +10,16 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from fluvial.formats.avro.registry import Registry
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
 from fluvial.stream_apps.left_out import IS_LEFT_OUT
+from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.tables.completeness import find_lacks
+from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.deployment import AcceptedLoss, Rebuild, read_deployment
 from fluvial.transport.groups import GroupProgress
@@ -37,7 +42,7 @@ class IncompleteView:
     @property
     def hint(self) -> str:
         """How to complete it."""
-        return f"`fluvial apply --rebuild {self.view}` completes it, if Kafka or an archive (--archive) has all records"
+        return f"`fluvial apply --rebuild {self.view}` completes it, if its tables or an archive (--archive) have all records"
 
 
 def find_incomplete_views(
@@ -71,6 +76,8 @@ def find_incomplete_views(
         lacks = describe_losses(rebuild) if rebuild else []
         lacks += [gap.description for gap in copier_gaps if gap.topic in view.table_topics.values()]
         lacks += describe_worker_gaps(view.name, generation, manifests)
+        # A recorded loss is usually the table's, in other words.
+        lacks = lacks or list(describe_table_lacks(settings, view, generation, manifests))
         if rebuild is None or rebuild.status == "done":
             lacks += _describe_unread_records(settings, view, rebuild, manifests, first_offsets)
         if sink_gaps.get(view.result_topic) == generation:
@@ -115,6 +122,32 @@ def describe_worker_gaps(view: str, generation: int, manifests: Mapping[StateId,
     for topic, count in sorted(skipped_by_topic.items()):
         if count:
             yield f"up to {count:,} records of {topic} that a worker has skipped"
+
+
+def describe_table_lacks(
+    settings: Settings, view: PlannedView, generation: int, manifests: Mapping[StateId, Manifest]
+) -> Iterator[str]:
+    """Yield what one generation of a view lacks because its tables, or its forks of them, do. Blocking."""
+    for name, table in view.tables.items():
+        own_manifests = [manifest for place, manifest in manifests.items() if place.topic == view.table_topics[name]]
+        histories = [history for one in own_manifests if (history := _read_history(one, view.name, generation))]
+        fields = view.fields_of(name)
+        has_all_fields = all(set(fields) <= set(period.columns) for history in histories for period in history.periods)
+        if has_all_fields and not any(history.missing_records for history in histories):
+            continue
+        # Only `fluvial apply` makes a view read a further column, and it records what defaults and aliases mean for that.
+        schema = {"fields": [{"name": column.name} for column in table.columns]}
+        with Registry(settings.registry) as registry:
+            yield from find_lacks(table, schema, histories, registry).describe(fields)
+
+
+def _read_history(manifest: Manifest, view: str, generation: int) -> TableHistory | None:
+    components = manifest.values["components"]
+    component = components.get(view, {})
+    if component.get("generation") != generation:
+        return None
+    stored = components[component[SHARES]]["history"] if SHARES in component else component.get(SOURCE_HISTORY)
+    return TableHistory.from_json(stored) if stored else None
 
 
 def _describe_unread_records(

@@ -48,23 +48,25 @@ class TableInput:
         self._erased = read_erased(settings.kafka, [table.topic])
 
     def find_doubt(self, manifests: Mapping[StateId, Manifest]) -> str | None:
-        """Return why some of its records cannot be read, if so. ``manifests`` are checkpoints that are older than this object."""
+        """Return why its log is not the one that workers have read, if so. ``manifests`` must be older than this object."""
         topic = self._table.topic
         ends = dict(enumerate(self._log.end_offsets))
         for place, manifest in manifests.items():
             is_recreated = manifest.values.get("topic_id") not in (None, "", self._log.topic_id)
             if place.topic == topic and (is_recreated or manifest.next_offset > ends.get(place.partition, 0)):
                 return f"{topic} has lost records that the workers have read; {APPLY_HINT}"
-        deleted_count = sum(
+        return None
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the log and the archive together have all records."""
+        return not any(
             self._archived[partition][0] if partition in self._archived else first
             for partition, first in enumerate(self._log.first_offsets)
         )
-        if deleted_count:
-            return f"Kafka has deleted {deleted_count:,} records of {topic}; set worker.archive to an archive that has them"
-        return None
 
     def read_history(self, reference: ViewReference) -> None:
-        """Add all records until the creation of this object. Call `find_doubt` first."""
+        """Add all records until the creation of this object. Check `find_doubt` and `is_whole` first."""
         topic = self._table.topic
         if self._archived:
             in_archive = {partition: (0, self._log.first_offsets[partition]) for partition in self._archived}

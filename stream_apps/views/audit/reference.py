@@ -38,7 +38,10 @@ class ViewReference:
     def __init__(self, connection: Any, tables: Iterable[SqlTable], views: Iterable[View] = ()) -> None:
         self._connection = connection
         self._batch_numbers = count()
+        # The query for the rows of each table.
+        self._selects: dict[str, str] = {}
         for table in tables:
+            self._selects[table.name] = _select_current_rows(table)
             columns = ", ".join(
                 f"{quote_name(column.name)} {column.type}" for column in (*table.columns, *origin_columns(table))
             )
@@ -46,7 +49,7 @@ class ViewReference:
                 f"CREATE TEMP TABLE {_log_of(table.name)} "
                 f"({columns}, {_ARRIVAL} BIGINT, {_PARTITION} INTEGER, {TOMBSTONE} BOOLEAN)"
             )
-            self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {_select_current_rows(table)}")
+            self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {self._selects[table.name]}")
         self._views = {view.name: view for view in views}
         for view in self._views.values():
             self._execute(f"CREATE TEMP VIEW {quote_name(view.name)} AS {view.select}")
@@ -65,6 +68,14 @@ class ViewReference:
         self._connection.register("__records", records.append_column(_ARRIVAL, arrivals))
         self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records SELECT *, {partition} AS {_PARTITION}")
         self._connection.unregister("__records")
+
+    def replace_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
+        """Give a table exactly these rows, instead of records among which its rules choose."""
+        self._selects[table.name] = _select_current_rows(SqlTable(table.name, table.topic, table.columns))
+        self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(table.name)} AS {self._selects[table.name]}")
+        self._execute(f"CREATE OR REPLACE TEMP TABLE {_log_of(table.name)} AS FROM {_log_of(table.name)} LIMIT 0")
+        for rows in parts:
+            self.add_records(table.name, rows.select([column.name for column in table.columns]))
 
     def check_limits(self, view_name: str) -> None:
         """Raise a `LimitExceededError` if computing a view would build values that exhaust the memory.
@@ -87,7 +98,7 @@ class ViewReference:
 
     def sort_table(self, table: SqlTable, direction: Literal["ASC", "DESC"]) -> None:
         """Let views read a table in another order. SQL leaves ties open, so rows that change then have no single right value."""
-        rows = f"FROM ({_select_current_rows(table)}) ORDER BY ALL {direction}"
+        rows = f"FROM ({self._selects[table.name]}) ORDER BY ALL {direction}"
         self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(table.name)} AS {rows}")
 
     def _execute(self, statement: str) -> None:

@@ -2,12 +2,14 @@
 
 import math
 
+import numpy as np
 import pyarrow as pa
 import pytest
 
 from fluvial.formats.avro.sql_types import TOMBSTONE
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
+from fluvial.stream_apps.views.plan.database import open_database
 from support.dataflows import reference_database
 
 COLUMNS = (SqlColumn("a", "BIGINT"), SqlColumn("b", "BIGINT"), SqlColumn("gone", "BOOLEAN"))
@@ -52,3 +54,15 @@ def test_doubles_agree_within_a_tolerance_in_any_order():
 def test_other_values_and_counts_differ(other):
     difference = compare_rows([("a", 1.0)] * 2, [("a", 1.0), ("a", other)])
     assert (difference.missing, difference.unexpected) == ([("a", 1.0)], [("a", other)])
+
+
+@pytest.mark.extended
+def test_stored_rows_replace_earlier_ones_and_may_exceed_the_memory(tmp_path):
+    table = SqlTable("t", "t", COLUMNS, identity=("a",))
+    numbers = np.random.default_rng(0).integers(1 << 62, size=100_000)
+    part = pa.table({"a": numbers, "b": numbers, "gone": numbers < 0, "former": numbers})
+    with open_database(64 << 20, str(tmp_path)) as database:
+        reference = ViewReference(database, [table], [View("v", "SELECT count(b) FROM t")])
+        for count in (80, 1):
+            reference.replace_rows(table, [part] * count)
+            assert list_rows(reference.compute("v")) == [(count * len(part),)]
