@@ -2,7 +2,7 @@
 
 import itertools
 import random
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from support.sql import query
@@ -105,14 +105,13 @@ class Shop:
         self.customer_names = [*RESIDENTS, *TRAVELLERS]
         return [name for name in self.customer_names if name not in self._customers]
 
-    def compute_rows(self, file: SqlFile, view: str, lost_order_ids: Collection[int]) -> list[Row]:
-        """Return what DuckDB makes of a view's text, without some orders."""
+    def compute_rows(self, file: SqlFile, view: str) -> list[Row]:
+        """Return what DuckDB makes of a view's text."""
         return query(
             f"""
-            WITH orders AS (FROM all_orders WHERE NOT is_lost),
-                customers AS (FROM all_customers WHERE NOT has_left)
+            WITH customers AS (FROM all_customers WHERE NOT has_left)
             FROM ({write_select(file, view)})
             """,
-            all_orders=[order | {"is_lost": order["id"] in lost_order_ids} for order in self._orders],
+            orders=self._orders,
             all_customers=list(self._customers.values()),
         )

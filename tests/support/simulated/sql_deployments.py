@@ -20,7 +20,6 @@ from fluvial.storage.archive.locations import file_client_at
 from fluvial.stream_apps.checkpoints import removal
 from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
-from fluvial.stream_apps.checkpoints.storage import MARKER
 from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
 from fluvial.stream_apps.views.workspace import Workspace, open_workspace
@@ -93,23 +92,19 @@ class SqlDeployment(SimulatedDeployment):
         self.written = {result.result_topic: declared_target(result) for result in self.catalog.select_results()}
         self._result_topics.update(self.written)
 
-    async def _run_apply(self, options: PlanOptions) -> set[str]:
-        """Return the views because of which the command has refused to change anything."""
-        refused_views = set()
-
+    async def _run_apply(self, options: PlanOptions) -> None:
         def apply() -> None:
             plan = plan_changes(self.settings, self.catalog, options)
             for change in plan.changes:
                 self.trace.note(f"plan: {change.action} {change.name} {change.reasons}")
-            refused_views.update(change.name for change in plan.changes if change.needs)
-            if not refused_views:
-                self._begin_rebuild()
-                application = Application(self.settings, self.catalog, plan)
-                application.start()
-                application.finish()
+                if change.needs:
+                    raise ViolationError(f"`apply` refuses {change.name}, which needs {change.needs}")
+            self._begin_rebuild()
+            application = Application(self.settings, self.catalog, plan)
+            application.start()
+            application.finish()
 
         await self.run_command("apply", apply)
-        return refused_views
 
     def _begin_rebuild(self) -> None:
         """Is called before `apply` changes anything."""
@@ -143,7 +138,13 @@ class SqlDeployment(SimulatedDeployment):
         return ends
 
     def _find_unprocessed(self, ends: dict[TP, int], absent_views: Collection[str]) -> Iterator[str]:
-        ledgers = {TP(state.topic, state.partition): ledger for state, _, ledger in self.ledgers()}
+        checkpoints = list(self.ledgers())
+        offsets = {TP(state.topic, state.partition): offset for state, offset, _ in checkpoints}
+        expiring_topics = self.catalog.event_topics.keys() - self.catalog.changing_topics
+        for tp, end in ends.items():
+            if tp.topic in expiring_topics and offsets.get(tp, 0) < end:
+                yield f"no checkpoint covers {tp.topic}[{tp.partition}]"
+        ledgers = {TP(state.topic, state.partition): ledger for state, _, ledger in checkpoints}
         for view in (view for view in self.catalog.views if view.name not in absent_views):
             for tp, end in ends.items():
                 covered = ledgers.get(tp, {}).get(view.name, {}).get("covered", 0)
@@ -162,7 +163,7 @@ class SqlDeployment(SimulatedDeployment):
             for part in component["arrays"].values()
             if isinstance(part, Immutable)
         }
-        needed_names.add(f"{storage.root}/{MARKER}")
+        needed_names.update(name for name in self.store.files if name.rpartition("/")[0] == storage.root)  # markers
         for folder in storage.list_table_folders():
             if table := read_list(storage, folder):
                 needed_names.update(file.name for file in table.files.values())

@@ -162,8 +162,7 @@ class RandomViews(SqlDeployment):
     async def _apply(self) -> None:
         await asyncio.sleep(self._choices.uniform(0, TRAFFIC_SECONDS / 3))
         self._install(Deployment(self._declare()))
-        if refused_views := await self._run_apply(PlanOptions(drop_removed=True)):
-            raise ViolationError(f"`apply` refuses {sorted(refused_views)}")
+        await self._run_apply(PlanOptions(drop_removed=True))
 
     # --- checks
 

@@ -1,7 +1,7 @@
 """Simulated runs in which an operator changes, leaves out and rolls back views, while Kafka deletes what they have processed.
 
-After each step, every view must equal DuckDB over the shop's own record. A view may only lack orders that Kafka had deleted when
-the operator gave `--incomplete`, and the operator only gives it after a refusal whose reason the model confirms.
+After each step, every view must equal DuckDB over the shop's own record. The stored tables have all orders, so
+`apply` must never refuse, and no view may lack any.
 """
 
 import asyncio
@@ -11,6 +11,8 @@ from dataclasses import replace
 from functools import cache
 from operator import itemgetter
 
+from faust.types import TP
+
 from fluvial import Declaration
 from fluvial.diagnostics.progress import no_report
 from fluvial.errors import FluvialError
@@ -18,10 +20,11 @@ from fluvial.operations.erase import Erasure
 from fluvial.operations.rebuild.changes import PlanOptions
 from fluvial.plan.graph import Catalog
 from fluvial.run.erasing import wait_for_views
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.views.audit.reference import compare_rows
 from fluvial.testing.cassandra import python_value
 from fluvial.testing.memory import Deployment
-from fluvial.testing.simulation import CHECKPOINTS
+from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS
 from fluvial.transport.gaps import MissingOffsetsError
 from support.deployment import configured
 from support.simulated.operations import draw_long_plan
@@ -35,7 +38,6 @@ from support.simulated.shop import (
     Row,
     Shop,
     SqlFile,
-    write_select,
     write_sql,
 )
 from support.simulated.sql_deployments import SqlDeployment, ViolationError
@@ -89,12 +91,6 @@ class OperatedViews(SqlDeployment):
         plan = replace(plan, faults=tuple(fault for fault in plan.faults if fault.kind != "bit flip"))
         super().__init__(plan, declare(write_sql(self._file)).catalog, START_MS)
         self._traffic = asyncio.Lock()
-        self._order_ids: dict[bytes, int] = {}
-        self._expired_order_ids: set[int] = set()
-        # By view: the orders that the operator has given up with `--incomplete`.
-        self._waived_order_ids: dict[str, set[int]] = {}
-        # The query of each view that would continue from its state if it were declared again.
-        self._suspended_selects: dict[str, str] = {}
         # The views that may need records which Kafka has deleted, and those of which a worker has said so.
         self._stranded_views: set[str] = set()
         self._held_views: set[str] = set()
@@ -115,9 +111,7 @@ class OperatedViews(SqlDeployment):
         async with self._traffic:
             traffic.cancel()
         # A lost state only shows when further orders arrive, or old ones are repeated.
-        waived_ids = set().union(*self._waived_order_ids.values())
-        repeated = [order for order in self._shop.list_largest_orders() if order["id"] not in waived_ids]
-        await self._send([self._encode("orders", order) for order in repeated])
+        await self._send([self._encode("orders", order) for order in self._shop.list_largest_orders()])
         await asyncio.gather(*map(self._send_customer, self._shop.readmit_customers()))
         await self._send_orders()
         await self._require_equal_views()
@@ -137,9 +131,7 @@ class OperatedViews(SqlDeployment):
 
     async def _send_order(self) -> None:
         order = self._shop.draw_order(self.kafka.now_ms)
-        message = self._encode("orders", order)
-        self._order_ids[message.value] = order["id"]
-        await self._send([message])
+        await self._send([self._encode("orders", order)])
 
     async def _send_customer(self, name: str) -> None:
         await self._send([self._encode("customers", self._shop.draw_customer(name))])
@@ -184,12 +176,7 @@ class OperatedViews(SqlDeployment):
     async def _expire(self, absent_views: Collection[str] = ()) -> None:
         await self._delete_processed_records(absent_views)
         self._stranded_views.update(absent_views)
-        self._suspended_selects = {}
-        async with self._traffic:
-            remaining = {record.value for log in self.kafka.topics["orders"] for record in log.records}
-            self._expired_order_ids = {number for value, number in self._order_ids.items() if value not in remaining}
-        assert self._expired_order_ids
-        self.trace.note(f"Kafka has deleted {len(self._expired_order_ids)} of {len(self._order_ids)} orders")
+        assert any(record.value for record in self.expired_records["orders"])
 
     async def _leave_out(self) -> None:
         self._restart_with_fewer_views()
@@ -241,9 +228,8 @@ class OperatedViews(SqlDeployment):
         for index in list_chunks():
             value = log.records[index].value
             log.records[index] = log.records[index]._replace(value=bytes([value[0] ^ 1]) + value[1:])
-        if self._expired_order_ids:
+        if self.expired_records["orders"]:
             self._stranded_views.update(self._file)
-            self._suspended_selects = {}
             await self._recover()
 
     # --- the operator
@@ -274,22 +260,9 @@ class OperatedViews(SqlDeployment):
                 service.process.kill()  # it idles, or would go on with fewer views of the former file
 
     async def _apply(self, file: SqlFile, options: PlanOptions | None = None) -> None:
-        """Apply a file. If that is refused, either accept the loss, or return to the deployed file."""
-        stored_selects = self._suspended_selects | {name: write_select(self._file, name) for name in self._file}
-        new_views = {name for name in file if write_select(file, name) != stored_selects.get(name)}
         self.trace.note(f"declared: {file}")
         self._install(declare(write_sql(file)))
-        options = options or PlanOptions(drop_removed=self._choices.random() < 0.5)
-        refused_views = await self._run_apply(options)
-        if refused_views != (new_views if self._expired_order_ids else set()):
-            raise ViolationError(f"`apply` refuses {sorted(refused_views)}, of the new views {sorted(new_views)}")
-        if refused_views:
-            if self._choices.random() < 0.3:
-                self._restart(self._file)
-                return
-            await self._accept_loss(refused_views, options)
-        keeps_states = self._expired_order_ids and not options.drop_removed
-        self._suspended_selects = stored_selects if keeps_states else {}
+        await self._run_apply(options or PlanOptions(drop_removed=self._choices.random() < 0.5))
         self._older_files.append(self._file)
         self._file = file
 
@@ -297,19 +270,9 @@ class OperatedViews(SqlDeployment):
         """Wait until each view either goes on or is held back with an error, and follow the advice of that error."""
         await self._wait_for_checkpoints(self._held_views)
         await asyncio.gather(asyncio.sleep(EPISODE_SECONDS / 2), self._send_orders())
-        options = PlanOptions(rebuild=tuple(sorted(self._held_views)))
-        refused_views = await self._run_apply(options)
-        if refused_views != self._held_views:
-            raise ViolationError(f"`apply` refuses {sorted(refused_views)}, but workers {sorted(self._held_views)}")
-        await self._accept_loss(refused_views, options)
+        await self._run_apply(PlanOptions(rebuild=tuple(sorted(self._held_views))))
         self._stranded_views.clear()
         self._held_views.clear()
-
-    async def _accept_loss(self, views: Collection[str], options: PlanOptions) -> None:
-        self.trace.note(f"--incomplete for {sorted(views)}")
-        self._waived_order_ids |= dict.fromkeys(views, self._expired_order_ids)
-        if refused_views := await self._run_apply(replace(options, incomplete=True)):
-            raise ViolationError(f"`apply --incomplete` refuses {sorted(refused_views)}")
 
     # --- checks
 
@@ -344,10 +307,17 @@ class OperatedViews(SqlDeployment):
         self._highest_cents = self._highest_cents or {}
         self.trace.note("all views equal SQL")
 
+    def _find_unprocessed(self, ends: dict[TP, int], absent_views: Collection[str]) -> Iterator[str]:
+        """Also wait for the lists, from which a damaged table continues. They follow much sooner than any retention ends."""
+        yield from super()._find_unprocessed(ends, absent_views)
+        checkpoints = open_checkpoints(self.settings)
+        for partition in range(PARTITIONS) if "damage" in self._steps else ():
+            listed = checkpoints.load_listed_table("orders", partition, self.brokers.topic_ids["orders"])
+            if listed is None or listed.component["next_offset"] < ends[TP("orders", partition)]:
+                yield f"the list of orders[{partition}] is behind"
+
     def _compute_views(self) -> dict[str, list[Row]]:
-        return {
-            view: self._shop.compute_rows(self._file, view, self._waived_order_ids.get(view, ())) for view in self._file
-        }
+        return {view: self._shop.compute_rows(self._file, view) for view in self._file}
 
     def _find_differences(self, expected: dict[str, list[Row]]) -> Iterator[str]:
         for view in self.catalog.views:
