@@ -1,5 +1,6 @@
 """`fluvial apply` keeps the rows of tables whose events Kafka has deleted, whatever happens to topics and declarations."""
 
+import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -16,6 +17,7 @@ from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_all_checkpoints
 from fluvial.transport.admin import admin_client
 from support.commands import Commands, environment
+from support.other_systems import source_topic
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 
@@ -58,8 +60,8 @@ class Shop:
     def topics(self) -> list[str]:
         return [self.views.settings.kafka.topic(name) for name in ("sales", "buyers")]
 
-    def expire(self) -> None:
-        logs = read_logs(self.views.settings, self.topics)
+    def expire(self, *other_topics: str) -> None:
+        logs = read_logs(self.views.settings, [*self.topics, *other_topics])
         ends = [TopicPartition(topic, *end) for topic, log in logs.items() for end in enumerate(log.end_offsets)]
         admin = admin_client(self.views.settings.kafka)
         for deletion in admin.delete_records(ends).values():
@@ -150,3 +152,18 @@ def test_a_column_that_workers_have_not_stored_is_read_again(shop):
     assert "older values of sales.pieces" in shop.run("apply")
     assert shop.read_total() == shop.sales
     assert shop.views.differences() == {}
+
+
+def test_a_new_copy_keeps_the_rows_that_its_source_has_lost(cluster_settings, tmp_path):
+    with source_topic(cluster_settings.kafka, 1) as source:
+        sql = SQL.replace("WITH (", f"WITH (external = '{source.name}', format = 'json', ")
+        producer = source.producer()
+        with deployed_views(cluster_settings, tmp_path, sql) as views:
+            shop = Shop(views)
+            for day in (1, 2):
+                shop.expire(source.name)
+                producer.produce(source.name, json.dumps({"buyer": "a", "event_time": f"2024-03-0{day}T12:00:00Z"}))
+                assert producer.flush(60) == 0
+                views.catch_up()
+            shop.run("apply --rebuild sales --yes")
+            assert views.read("counts").to_pylist() == [{"buyer": "a", "n": 2}]

@@ -66,6 +66,7 @@ def copy_events_before(parts: Iterable[pa.Table], target: StoredTable, first: in
         if count < len(events):
             end = int(offsets[count])
             break
+    _shorten_periods(target)
     return max(first, end) if last_offset < 0 and first else first
 
 
@@ -155,6 +156,16 @@ def partition_like_producers(table: SqlTable, schema: Mapping[str, Any], partiti
         return partition_for(keys, partitions)
 
     return choose
+
+
+def _shorten_periods(table: StoredTable) -> None:
+    """Let the history end with the newest remaining event. The later ones are read again, with all columns."""
+    times = [page.greatest_position // 1_000 for run in table.store.runs for page in run.pages]
+    if times and table.declared.time and not table.declared.primary_key:
+        periods = (
+            replace(one, newest_ms=one.newest_ms and min(one.newest_ms, max(times))) for one in table.history.periods
+        )
+        table.history = replace(table.history, periods=tuple(periods))
 
 
 def _interleave(sources: Sequence[StoredTable]) -> Iterator[tuple[int, pa.Table]]:

@@ -483,15 +483,32 @@ class Auditor:
     def _count_records(
         self, ledger: Mapping[tuple[str, int, str], LedgerLine], positions: Mapping[tuple[str, int], GroupPosition]
     ) -> dict[tuple[str, int, int], int]:
-        stretches = {(topic, partition, line.covered) for (topic, partition, _), line in ledger.items()}
-        total = sum(max(until - positions[topic, p].begin, 0) for topic, p, until in stretches)
+        """Return how many records a partition has before each offset at which a ledger begins or ends."""
+        offsets: dict[tuple[str, int], set[int]] = {}
+        for (topic, partition, _), line in sorted(ledger.items()):
+            offsets.setdefault((topic, partition), set()).update((self._find_seed_offset(line), line.covered))
+        total = sum(max(max(own) - positions[place].begin, 0) for place, own in offsets.items())
         meter = ProgressMeter(self._report, "log", "offsets", total)
         present = {}
-        for topic, p, until in sorted(stretches):
-            at = positions[topic, p]
-            present[topic, p, until] = self._log.count(topic, p, at.begin, min(until, at.end), meter)
+        for (topic, partition), own in offsets.items():
+            at = positions[topic, partition]
+            begin = at.begin
+            count = 0
+            for until in sorted(own):
+                if (end := min(until, at.end)) > begin:
+                    count += self._log.count(topic, partition, begin, end, meter)
+                    begin = end
+                present[topic, partition, until] = count
         meter.finish()
         return present
+
+    def _find_seed_offset(self, line: LedgerLine) -> int:
+        """Return the offset at which a view has begun with the stored table, or else 0."""
+        rebuild = self._deployment.rebuilds.get(line.pipeline)
+        for table in rebuild.tables if rebuild else ():
+            if table.seed and table.topic == line.topic and line.partition < len(table.first_offsets):
+                return table.first_offsets[line.partition]
+        return 0
 
     def _check_accounts(
         self,
@@ -507,7 +524,10 @@ class Auditor:
                     continue
                 line = ledger.get((topic, partition, name))
                 covered = line.covered if line else position.begin
-                account = LogAccount(position.begin, position.end, covered, present.get((topic, partition, covered), 0))
+                seeded = present.get((topic, partition, self._find_seed_offset(line)), 0) if line else 0
+                account = LogAccount(
+                    position.begin, position.end, covered, present.get((topic, partition, covered), 0), seeded
+                )
                 lines.append(
                     check_account(
                         (topic, partition, name),

@@ -124,12 +124,16 @@ def describe_joins(lines: Iterable[LedgerLine]) -> Iterable[str]:
 
 @dataclass(frozen=True, slots=True)
 class LogAccount:
-    """The content of a partition's log: its begin and end offsets, and the number of records before ``covered``."""
+    """The content of a partition's log: its begin and end offsets, and the number of records before ``covered``.
+
+    ``seeded`` of them precede the first offset of a view that has begun with the stored table.
+    """
 
     begin: int
     end: int
     covered: int
     present: int
+    seeded: int = 0
 
     @property
     def gaps(self) -> int:
@@ -189,6 +193,8 @@ def check_account(
         notes.append(f"the log now begins at offset {log.begin:,}: older records cannot be counted")
     if log.gaps > 0:
         notes.append(f"{log.gaps:,} offsets hold no record (transaction markers, compaction)")
+    if log.seeded:
+        notes.append(f"{ledger.pipeline} has begun with the stored table, instead of {log.seeded:,} records of the log")
     if ledger.skipped:
         notes.append(f"{ledger.skipped:,} offsets were deleted before they were read, and skipped as configured")
     notes.extend(f"{kept.topic} has lost its oldest records to retention" for kept in (late, dead) if kept.cut)
@@ -211,10 +217,11 @@ def _check_log(ledger: LedgerLine, log: LogAccount) -> Iterable[str]:
         return
     if log.covered < log.begin:
         yield f"{log.begin - log.covered:,} offsets were deleted from the log before they were read"
-    if ledger.records < log.present:
-        yield f"{log.present - ledger.records:,} of the log's {log.present:,} records were not counted"
-    elif ledger.records > log.present + min(log.begin, log.covered):
-        more = ledger.records - log.present - min(log.begin, log.covered)
+    counted = ledger.records + log.seeded
+    if counted < log.present:
+        yield f"{log.present - counted:,} of the log's {log.present:,} records were not counted"
+    elif counted > log.present + min(log.begin, log.covered):
+        more = counted - log.present - min(log.begin, log.covered)
         yield f"{more:,} more records were counted than the log has ({log.present:,})"
 
 

@@ -199,6 +199,7 @@ class _ChangePlanner:
             table.provide_for(examined[pending[0]])
             for view in self._plans[table.step.table.topic].views if table.reasons else ():
                 self._add_reason(view.name, f"table {table.step.table.name} is rebuilt")
+            self._restart_interrupted_rebuilds()
         return tables
 
     def _list_beginning_views(self, table: "TablePlanner") -> list[PlannedView]:
@@ -295,14 +296,17 @@ class _ChangePlanner:
             for reason in planner.find_reasons():
                 self._add_reason(name, reason)
 
-    def _extend_reasons(self) -> dict[str, list[str]]:
-        """Return the reasons of all steps that are rebuilt, including those that others depend on, or that depend on others."""
+    def _restart_interrupted_rebuilds(self) -> None:
         if self._reasons or self._added or self._added_views or self._copies:
             for name, rebuild in self._deployment.rebuilds.items():
                 # New seeds replace those of an earlier run.
                 is_preparing = rebuild.status in ("paused", "archive") or (rebuild.archive and rebuild.is_unfinished)
                 if is_preparing and name in self._names and name not in self._reasons:
                     self._add_reason(name, "its last rebuild was interrupted")
+
+    def _extend_reasons(self) -> dict[str, list[str]]:
+        """Return the reasons of all steps that are rebuilt, including those that others depend on, or that depend on others."""
+        self._restart_interrupted_rebuilds()
         same_rows = [pipeline.name for pipeline in self._pipelines if self._has_same_rows(pipeline)]
         reasons = with_dependents(self._steps, self._reasons, same_rows)
         for name in sorted({*reasons, *self._added}):

@@ -19,6 +19,7 @@ from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of
 from fluvial.stream_apps.pipelines.plan.planned import PlannedRekey
 from fluvial.stream_apps.pipelines.rebuild.replays import replays_to_repeat
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.rebuild.new_views import require_whole_logs
 from fluvial.stream_apps.views.rebuild.removals import refuse_to_discard_rows
 from fluvial.transport.admin import existing_topics
@@ -53,6 +54,12 @@ def record_raised_generation(
     if deployed.is_generation_raised:
         # A pipeline that this worker does not run has no state in the new generation: `fluvial apply` can add it again.
         rebuilds = {name: rebuild.as_removed() for name, rebuild in rebuilds.items()}
+        # The logs of tables are whole, so workers store them again.
+        rebuilds |= {
+            name: replace(rebuilds[name], status="done")
+            for name, rebuild in deployment.rebuilds.items()
+            if name.startswith(TABLE_PREFIX) and rebuild.status != "removed"
+        }
         with ThreadPoolExecutor(1) as pool:  # planning runs event loops, and the caller may be inside one
             rebuilds |= pool.submit(_plan_reprocessing, settings, catalog, registry, deployed).result()
     has_topic = settings.kafka.topic(deployment_topic(settings.worker.group)) in existing_topics(settings.kafka)
