@@ -39,8 +39,9 @@ def open_storage(settings: Settings, admin: KafkaAdmin) -> FileStorage | None:
     if url is None:
         return None
     topic = _name_topic(settings)
+    shape = admin.topic_shapes([topic]).get(topic)  # `fluvial plan` also runs without the topic
     # Brokers without ids of topics report none, or zeros in base64.
-    identity = admin.topic_ids([topic]).get(topic, "").strip("A") or admin.metadata().cluster_id
+    identity = (shape.id if shape else "").strip("A") or admin.metadata().cluster_id
     digest = hashlib.blake2b(f"{identity} {topic}".encode(), digest_size=6).hexdigest()
     group = settings.kafka.topic(settings.worker.group)
     return FileStorage(url, file_client_at(url), f"{escape_name(group)}/{digest}")
