@@ -48,7 +48,7 @@ COPY docker/is-ready /usr/local/bin/
 # A number, because Kubernetes cannot check `runAsNonRoot` with a name.
 USER 10001
 WORKDIR /home/fluvial
-RUN mkdir keys mqtt views
+RUN mkdir keys mqtt storage views
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["fluvial"]
 CMD ["--help"]

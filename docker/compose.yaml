@@ -70,6 +70,7 @@ x-fluvial: &fluvial
   volumes:
     - &declarations ${DECLARATIONS_DIR:-./declarations}:/declarations:ro
     - views:/home/fluvial/views
+    - storage:/home/fluvial/storage
   healthcheck: &ready
     test: [CMD-SHELL, "is-ready http://127.0.0.1:$$FLUVIAL_WATCH__PORT"]
     interval: 10s
@@ -81,6 +82,7 @@ x-fluvial: &fluvial
     FLUVIAL_CASSANDRA__BULK_LOAD: 1
     FLUVIAL_WORKER__SHIPPED: ${SHIPPED:-auto}
     FLUVIAL_WORKER__VIEW_CACHE_DIR: views # on a disk: /tmp would count as memory
+    FLUVIAL_STORAGE__URL: /home/fluvial/storage
     FLUVIAL_KAFKA__BROKERS: ${KAFKA_BROKERS:-kafka-1:19092}
     FLUVIAL_KAFKA__REPLICATION_FACTOR: ${REPLICAS:-1}
     FLUVIAL_KAFKA__MIN_INSYNC_REPLICAS: ${MIN_INSYNC_REPLICAS:-1}
@@ -225,7 +227,7 @@ services:
     command: [api]
     depends_on: *after-init
     healthcheck: {<<: *ready, test: [CMD-SHELL, is-ready $$FLUVIAL_API__URL]}
-    volumes: [*declarations, "keys:/home/fluvial/keys"]
+    volumes: [*declarations, "keys:/home/fluvial/keys", "views:/home/fluvial/views", "storage:/home/fluvial/storage:ro"]
     ports: ["127.0.0.1:8080:8080"]
 
   # `docker compose --profile copy up`: for declared topics of other systems.
@@ -270,6 +272,7 @@ services:
 volumes:
   keys:
   mqtt:
+  storage:
   views:
   kafka-1:
   kafka-2:

@@ -40,7 +40,7 @@ MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `
 | `social.deletions` | deleted posts; created by [`fluvial feed`](../feeds.md#deletions) | `fluvial.social.PostDeletion` |
 | `fluvial.feeds.cursors` | positions of feeds; created by `fluvial feed`; compacted, one partition | none: JSON |
 | `<worker.group>.checkpoints` | state of the workers; compacted | none: binary |
-| `<worker.group>.checkpoints.segments` | the stored rows of views, if there are any; compacted | none: binary |
+| `<worker.group>.checkpoints.segments` | the files of tables and views, unless `storage.url` is set; compacted | none: binary |
 | `<worker.group>.deployment` | the generation and the state of each rebuilt pipeline; compacted, one partition | none: JSON |
 | `fluvial.dead-letters.handled` | redriven and discarded dead letters; compacted, one partition | none: JSON |
 | `fluvial.erased-records` | offsets of [erased records](../security.md#erase-a-person-or-sensor); compacted | none: JSON |

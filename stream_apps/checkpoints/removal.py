@@ -5,11 +5,14 @@ have to copy one that it has evicted. So a file must be unused for a *grace peri
 """
 
 import asyncio
+import json
+import time
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
-from math import inf
+from math import ceil, inf
 
-from fluvial.stream_apps.checkpoints.index import KeyIndex, write_keys
+from fluvial.stream_apps.checkpoints.index import KeyIndex, RecordsByKey, write_keys
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka, list_entered_names
 from fluvial.stream_apps.checkpoints.leases import has_expired, is_lease
 from fluvial.stream_apps.checkpoints.links import read_linked_names
@@ -22,6 +25,9 @@ GRACE_SECONDS = 300.0
 SWEEP_SECONDS = 30.0
 # How often it lists the storage, for the files that crashed and former owners have left.
 SURVEY_SECONDS = 3_600.0
+# A bounded run may be shorter than the grace period. Under this key, it tells the next run since when files are unused.
+_NOTE_KEY = b"@unused|since"
+MAX_NOTED_FILES = 20_000
 
 
 class FileRemover:
@@ -77,6 +83,25 @@ class FileRemover:
         self._unused_since = {partition: self._unused_since.get(partition, {}) for partition in partitions}
         await self._sweep(publisher, partitions, self.grace_seconds)
 
+    async def leave_notes(self, publisher: Publisher) -> None:
+        """Let other processes continue the grace periods of the last sweep."""
+        for partition, times in list(self._unused_since.items()):
+            clock_start = time.time() - self._clock()
+            oldest_names = sorted(sorted(times), key=times.__getitem__)[:MAX_NOTED_FILES]
+            if note := {name: ceil(clock_start + times[name]) for name in oldest_names}:
+                value = zlib.compress(json.dumps(note).encode())
+                await write_keys(publisher, self._topic, partition, [_NOTE_KEY], value)
+
+    def _read_note(self, records: RecordsByKey) -> dict[str, float]:
+        if _NOTE_KEY not in records:
+            return {}
+        try:
+            note = json.loads(zlib.decompress(records[_NOTE_KEY].value or b""))
+        except zlib.error:  # the grace periods begin again
+            return {}
+        clock_start = time.time() - self._clock()
+        return {name: since - clock_start for name, since in note.items()}
+
     async def _sweep(self, publisher: Publisher, partitions: Collection[int], grace_seconds: float) -> list[str]:
         # Files, then lists, then links: a link precedes its file, and a writer links a listed file before it reads the list.
         await self._survey(partitions)
@@ -87,6 +112,7 @@ class FileRemover:
             linked_names = read_linked_names(records.values())
             names = (examined[partition] | list_entered_names(records)) - linked_names - listed_names
             self._candidates[partition] -= examined[partition] & linked_names
+            self._unused_since[partition] = self._read_note(records) | self._unused_since.get(partition, {})
             due_names = self._select_due(partition, names, grace_seconds)
             leases = [record for record in records.values() if is_lease(record.key)]
             if all(map(has_expired, leases)):
@@ -99,7 +125,7 @@ class FileRemover:
     def _select_due(self, partition: int, unused_names: Iterable[str], grace_seconds: float) -> list[str]:
         now = self._clock()
         earlier_times = self._unused_since.get(partition, {})
-        times = self._unused_since[partition] = {name: earlier_times.get(name, now) for name in unused_names}
+        times = self._unused_since[partition] = {name: min(earlier_times.get(name, now), now) for name in unused_names}
         return sorted(name for name, since in times.items() if now - since >= grace_seconds)
 
     async def _select_listed(self, names: set[str]) -> set[str]:

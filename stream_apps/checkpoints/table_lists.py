@@ -45,6 +45,7 @@ class ListedTable:
 
     Attributes:
         partitions: how many its topic had.
+        description: that of the declaration with which it is stored.
         component: as in a snapshot. Until `with_segments`, its arrays have a `StoredFile` in place of each segment.
     """
 
@@ -53,6 +54,7 @@ class ListedTable:
     topic: str
     topic_id: str
     partitions: int
+    description: Mapping[str, str]
     version: str
     component: dict[str, Any]
 
@@ -82,7 +84,7 @@ def write_list(storage: FileStorage, table: ListedTable) -> str:
     arrays = arrays_of({name: part for name, part in table.component["arrays"].items() if name not in files})
     row_files = [entry[0] for name, entry in files.items() if _ROWS.fullmatch(name)]
     if recent_segments := [array for name, array in arrays.items() if _ROWS.fullmatch(name)]:
-        from fluvial.stream_apps.views.tables.recent_rows import pack_recent_rows  # loads Arrow
+        from fluvial.stream_apps.checkpoints.recent_rows import pack_recent_rows  # loads Arrow
 
         for number, content in enumerate(pack_recent_rows(recent_segments)):
             row_files.append(f"{LISTS}/{table.version}-recent-{number}.parquet")
@@ -94,6 +96,7 @@ def write_list(storage: FileStorage, table: ListedTable) -> str:
         "topic": table.topic,
         "topic_id": table.topic_id,
         "partitions": table.partitions,
+        "declared": table.description,
         "files": row_files,
         "state": {name: value for name, value in table.component.items() if name != "arrays"},
         "segments": files,
@@ -148,6 +151,7 @@ def read_list(storage: FileStorage, folder: str) -> ListedTable | None:
         topic=document["topic"],
         topic_id=document["topic_id"],
         partitions=document["partitions"],
+        description=document["declared"],
         version=version,
         component={**document["state"], "arrays": arrays},
     )
@@ -197,6 +201,7 @@ def list_tables_of(snapshot: Mapping[str, Any], topic: str, partition: int, vers
             topic=topic,
             topic_id=snapshot.get("topic_id", ""),
             partitions=snapshot.get("partitions", 0),
+            description=snapshot.get("declared", {}).get(name, {}),
             version=version,
             component=component,
         )

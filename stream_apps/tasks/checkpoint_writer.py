@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from faust.types import TP
 
-from fluvial.errors import FluvialError, LostStateError, StorageError
+from fluvial.errors import FluvialError, LostFileError, LostStateError, StorageError, StorageUnavailableError
 from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, NEWEST_MS, CheckpointStore, StateId, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
@@ -30,6 +30,7 @@ BYTES_PER_RECORD = 1_000
 CHECKPOINT_SHARE = 0.05
 # After this time, partitions that would be slow to recover get a checkpoint regardless of that share.
 LONG_PAUSE_SECONDS = 60.0
+STORAGE_RETRY_SECONDS = 2.0
 
 
 @dataclass(slots=True)
@@ -72,6 +73,8 @@ class CheckpointWriter:
                 return
         except LostStateError as e:  # no later checkpoint would succeed
             await asyncio.shield(self.app.fail_stop(e))
+        except LostFileError as e:  # another owner has removed it, and has left a checkpoint that does not need it
+            await asyncio.shield(self.app.fail_stop(LostStateError(e.message, hint="start the worker again")))
         except FluvialError as e:
             # A checkpoint is a cache: without a new one, recovery only takes longer.
             log.warning("cannot write a checkpoint: %s", e)
@@ -122,9 +125,22 @@ class CheckpointWriter:
         except FluvialError as error:
             log.warning("unused files stay for now: %s", error)
 
+    async def finish(self) -> None:
+        """End a bounded run: write all checkpoints, and remove the unused files of earlier runs."""
+        await self.write_each(self.states())
+        await self.tend_files()
+        await self.store.remover.leave_notes(await self.publisher())
+
     async def write(self, state: PartitionState) -> None:
-        """Write the checkpoint of one partition; see `write_each`."""
-        await self.write_each([state])
+        """Write the checkpoint of one partition; see `write_each`. It waits for the end of an outage of the storage."""
+        while True:
+            try:
+                return await self.write_each([state])
+            except StorageUnavailableError as error:
+                if self.app.should_stop:
+                    raise
+                log.warning("%s waits for the storage: %s", self.id_of(state.tp), error)
+                await asyncio.sleep(STORAGE_RETRY_SECONDS)
 
     async def confirm(self, states: Iterable[PartitionState]) -> list[PartitionState]:
         """Confirm the sent checkpoints. Return the partitions that need another one, because their writer is fenced."""

@@ -1,4 +1,4 @@
-"""The rows of views are in Kafka, so neither the worker's disk nor the events are needed."""
+"""Without storage.url, the rows of views are in Kafka, so neither the worker's disk nor the events are needed."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -10,6 +10,7 @@ from fluvial.operations.provision.topics import delete_topics
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_topic
 from fluvial.transport.connection import librdkafka_config
+from support.deployment import configured
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -30,7 +31,7 @@ def list_sales(first: int, end: int) -> list[dict]:
 
 
 def test_total_survives_a_lost_disk_after_retention(cluster_settings, tmp_path):
-    with deployed_views(cluster_settings, tmp_path, SQL) as views:
+    with deployed_views(configured(cluster_settings, storage={"url": None}), tmp_path, SQL) as views:
         kafka = views.settings.kafka
         segments = segment_topic(kafka.topic(checkpoint_topic(views.settings.worker.group)))
 
@@ -54,6 +55,6 @@ def test_total_survives_a_lost_disk_after_retention(cluster_settings, tmp_path):
 
         delete_topics(admin, [segments])
         views.commands.run("init")
-        failure = views.commands.run("run", "--until-caught-up", code=None)
-        assert "from offset 0" in failure.err
+        report = views.commands.run("storage", "verify", code=1).out
+        assert f"{uploaded[0].key.decode().partition('|')[0]} in {segments}[0] is missing" in report
         assert views.differences() == {}

@@ -11,6 +11,8 @@ httpGet: {path: {{ index . 0 }}, port: http, scheme: {{ empty $server.tls_cert |
 {{- /* The template of a service's pods, or of the job `init`. Arguments: the root context, its name and its values. */}}
 {{- define "fluvial.pod" -}}
 {{- $name := index . 1 }}{{ $own := index . 2 }}{{ $values := (index . 0).Values }}{{ $release := (index . 0).Release.Name }}
+{{- $usesFiles := or (eq $name "init") (has (first $own.args) (list "worker" "run" "api")) }}
+{{- $claim := and $usesFiles ($values.storage | default dict).claim }}
 {{- $settings := include "fluvial.settings" . | fromJson -}}
 metadata:
   labels: {{- include "fluvial.labels" . | nindent 4 }}
@@ -22,7 +24,7 @@ spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
   shareProcessNamespace: true # as process 1, a service would ignore SIGTERM while it starts
-  securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
+  securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
   {{- with $values.imagePullSecret }}
   imagePullSecrets: [{name: {{ . }}}]
   {{- end }}
@@ -87,6 +89,9 @@ spec:
       {{- end }}
       volumeMounts:
         - {name: work, mountPath: /home/fluvial}
+        {{- if $claim }}
+        - {name: storage, mountPath: /storage, readOnly: {{ eq (first $own.args) "api" }}}
+        {{- end }}
         {{- if $own.cache }}
         - {name: cache, mountPath: /cache}
         {{- end }}
@@ -98,6 +103,9 @@ spec:
         {{- end }}
   volumes:
     - {name: work, emptyDir: {}}
+    {{- with $claim }}
+    - {name: storage, persistentVolumeClaim: {claimName: {{ quote . }}}}
+    {{- end }}
     {{- with $own.cache }}
     - name: cache
       {{- if .storageClass }}

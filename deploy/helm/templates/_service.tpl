@@ -16,6 +16,13 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
 {{- end }}
 {{- $defaults := empty $modules | ternary dict (dict "worker" (dict "declarations" (join "," $modules))) }}
+{{- $storage := $values.storage | default dict }}
+{{- if and $storage.url (or $storage.claim (not (regexMatch "^(s3|gs|az|hdfs)://" $storage.url))) }}
+{{- fail "storage: set either url to an s3://, gs://, az:// or hdfs:// URL, or claim for a directory that all pods share" }}
+{{- end }}
+{{- with empty $storage.claim | ternary $storage.url "/storage" }}
+{{- $_ := set $defaults "storage" (dict "url" .) }}
+{{- end }}
 {{- with (index . 2).cache }}
 {{- /* A worker that reaches its own limit explains that; one that fills the volume is only evicted. */}}
 {{- $_ := mergeOverwrite $defaults (dict "worker" (dict "view_cache_dir" "/cache" "view_disk_mb" (mulf .gigabytes 900 | int))) }}

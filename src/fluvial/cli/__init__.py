@@ -52,6 +52,7 @@ COMMAND_FILES = (
     "audit",
     "replay",
     "archive",
+    "storage",
     "erase",
     "alerts",
     "dead_letters",
@@ -65,7 +66,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Deploy and change": ("explain", "init", "plan", "apply", "config", "keys", "compile"),
     "Run services separately": ("worker", "sink", "ticker", "copier", "archive"),
     "Check": ("status", "doctor", "ledger", "audit"),
-    "Correct": ("dead-letters", "replay", "compare", "promote", "erase"),
+    "Correct": ("dead-letters", "replay", "compare", "promote", "erase", "storage"),
 }
 
 NOTHING: "Servers" = ()
@@ -123,6 +124,10 @@ NEEDS: "dict[str, Needs]" = {
     "sink": ALL,
     "sql": CASSANDRA,
     "status": NOTHING,
+    "storage backup": KAFKA,
+    "storage path": KAFKA,
+    "storage restore": KAFKA,
+    "storage verify": KAFKA,
     "tables": CASSANDRA,
     "ticker": KAFKA,
     "up": NOTHING,

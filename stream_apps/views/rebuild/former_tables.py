@@ -211,6 +211,7 @@ class FormerTable:
                     self.snapshots[number] = {
                         "topic_id": listed.topic_id,
                         "partitions": listed.partitions,
+                        "declared": {self.step.name: listed.description},
                         "components": {self.step.name: listed.component},
                     }
             number += 1

@@ -43,6 +43,8 @@ ARGUMENTS = {
     "query": ["sensor_minute"],
     "replay": ["sensor_minute"],
     "simulate": ["sensors"],
+    "storage backup": ["backup"],
+    "storage restore": ["."],
 }
 VARIABLES = {
     "kafka": ("FLUVIAL_KAFKA__BROKERS", "127.0.0.1:{}"),

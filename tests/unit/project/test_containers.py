@@ -109,6 +109,12 @@ def test_all_services_see_the_declarations() -> None:
         assert service["volumes"][0].endswith(":/declarations:ro"), name
 
 
+def test_services_that_use_tables_share_their_storage() -> None:
+    for name, mode in ("init", ""), ("worker", ""), ("api", ":ro"):
+        service = _own_services()[name]
+        assert f"storage:{service['environment']['FLUVIAL_STORAGE__URL']}{mode}" in service["volumes"]
+
+
 def test_compose_file_and_chart_have_all_services() -> None:
     chart = yaml.safe_load((ROOT / "deploy" / "helm" / "values.yaml").read_text())["services"]
     expected = SERVICES - {"run", "feed"}  # `run` combines others, and a feed needs a source

@@ -62,6 +62,7 @@ SCALED = {"enabled": True, "lag": 2_000_000, "authentication": "kafka-login"}
         {
             "secrets": {"variables": "passwords", "files": ""},
             "init": {"variables": "admin"},
+            "storage": {"claim": "tables"},
             "imagePullSecret": "registry-login",
             "declarations": {"energy.py": "DECLARATION = None"},
             "settings": {"kafka": {"max_request_bytes": 8_388_608}, "gateway": {"tls_cert": "/etc/fluvial/tls.pem"}},
@@ -186,6 +187,18 @@ def test_workers_cache_views_in_a_volume_that_they_cannot_fill(storage_class: st
     assert worker.view_disk_mb == 9_000
     assert {"name": "cache", "mountPath": worker.view_cache_dir} in container_of(objects, "worker")["volumeMounts"]
     assert "cache" not in [volume["name"] for volume in pod_of(objects, "sink")["spec"]["volumes"]]
+
+
+def test_storage_is_an_object_store_or_a_shared_volume(tmp_path: Path) -> None:
+    objects = render(tmp_path, {"storage": {"claim": "tables"}})
+    for name in ("init", "worker", "api"):
+        path = settings_in(variables(pod_of(objects, name))).storage.url
+        mount = {"name": "storage", "mountPath": path, "readOnly": name == "api"}
+        assert mount in container_of(objects, name)["volumeMounts"]
+    assert "storage" not in [volume["name"] for volume in pod_of(objects, "gateway")["spec"]["volumes"]]
+    objects = render(tmp_path, {"storage": {"url": "s3://bucket/tables"}})
+    assert settings_in(variables(pod_of(objects, "worker"))).storage.url == "s3://bucket/tables"
+    assert "that all pods share" in render(tmp_path, {"storage": {"url": "/tables"}}, code=1)
 
 
 def test_chart_rejects_more_consumers_than_partitions(tmp_path: Path) -> None:

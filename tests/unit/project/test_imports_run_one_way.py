@@ -20,7 +20,7 @@ LAYERS = (
     {"run"},
     {"operations.rebuild"},
     {"operations.monitoring"},
-    {"serving.api", "operations.audit", "operations.erase"},
+    {"serving.api", "operations.audit", "operations.erase", "operations.files"},
     {"serving.sql"},
     {"serving.alerts", "operations.dead_letters", "stream_apps.pipelines.replay"},
     {"stream_apps.pipelines.lookups", "operations.provision", "operations.stores"},

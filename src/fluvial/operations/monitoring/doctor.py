@@ -75,6 +75,8 @@ def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -
         found += _check_server("stores", lambda: list(check_stores(settings, catalog)))
     if catalog.views and "kafka" not in {m.server for m in missing}:
         found += _check_server("views", lambda: list(check_views(settings, catalog)))
+    if (catalog.tables or catalog.views) and "kafka" not in {m.server for m in missing}:
+        found += _check_server("storage", lambda: list(check_storage(settings)))
     return found
 
 
@@ -184,6 +186,44 @@ def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
     for view in find_incomplete_views(settings, catalog.views):
         yield Advice("warning", "views", view.problem, "its rows differ from its SELECT over all records", view.hint)
+
+
+def check_storage(settings: Settings) -> Iterator[Advice]:
+    """Return whether ``storage.url`` works, and has the files of the checkpoints in their sizes. Blocking."""
+    from fluvial.operations.files.checking import FileChecker, find_needed_files  # loads numba
+    from fluvial.stream_apps.checkpoints.opening import open_checkpoints
+    from fluvial.stream_apps.checkpoints.storage import LOST_HINT
+
+    store = open_checkpoints(settings)
+    store.check_storage()
+    storage = store.storage
+    if storage is None:
+        why = "the brokers' disks grow with the tables, and `fluvial storage backup` cannot copy them"
+        yield Advice("note", "storage", "Kafka holds the files of tables and views", why, "set storage.url")
+        return
+    try:
+        storage.probe()
+    except FluvialError as e:
+        yield Advice("warning", "storage", e.message, "workers, `apply` and `erase` write there", e.hint)
+    files = {file.name: file for _, file in find_needed_files(settings, store)}
+    sizes = storage.list_sizes(storage.root)
+    suspects = [file for name, file in files.items() if storage.owns(name) and sizes.get(name) != file.stored_bytes]
+    if problem := next(filter(None, map(FileChecker().find_problem, suspects)), ""):
+        more = f" ({len(suspects) - 1} more; `fluvial storage verify` names them)" if len(suspects) > 1 else ""
+        yield Advice("error", "storage", problem + more, "what reads it fails", LOST_HINT)
+    else:
+        yield Advice("ok", "storage", f"{sum(sizes.values()) / 1e6:,.1f} MB in {storage}")
+    if moving := sum(not storage.owns(name) for name in files):
+        what = f"{count_of(moving, 'file')} still in Kafka, or in the folder of a former checkpoint topic"
+        yield Advice("note", "storage", what, "their tables cannot be backed up", "let workers run: they move them")
+    for other in storage.list_other_deployments():
+        yield Advice(
+            "note",
+            "storage",
+            f"{other} is of another cluster, or of a former checkpoint topic",
+            "erasures don't reach it",
+            "in the latter case, delete it once `fluvial storage backup` has copied all tables",
+        )
 
 
 def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:

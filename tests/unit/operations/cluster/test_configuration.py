@@ -163,3 +163,11 @@ def test_missing_java_is_reported(tmp_path: Path) -> None:
         find_java({"FLUVIAL_JAVA": "/nowhere"})
     with pytest.raises(ClusterError, match="no java on the PATH"):
         find_java({"FLUVIAL_JAVA": "system", "PATH": str(tmp_path)})
+
+
+def test_local_cluster_has_a_storage_that_other_brokers_do_not_inherit(tmp_path: Path) -> None:
+    path = tmp_path / "cluster.json"
+    write_state(path, ClusterState(ClusterSpec(), "id", settings={"kafka": {"brokers": "127.0.0.1:1"}}))
+    assert load_settings(environ={}, cluster_file=path).storage.url == str(tmp_path / "storage")
+    for flags in {"kafka.brokers": "127.0.0.1:2"}, {"storage.url": ""}:
+        assert load_settings(flags, environ={}, cluster_file=path).storage.url is None

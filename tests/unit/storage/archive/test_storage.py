@@ -20,7 +20,7 @@ import pytest
 from fluvial.diagnostics import failpoints
 from fluvial.formats.columnar.records import RecordColumns
 from fluvial.storage.archive.erasing import SelectRows, count_archived, erase_archived
-from fluvial.storage.archive.locations import storage_at
+from fluvial.storage.archive.locations import file_client_at, storage_at
 from fluvial.storage.archive.microseconds import archived_time_units, convert_to_microseconds
 from fluvial.storage.archive.objects import ObjectStorage
 from fluvial.storage.archive.reader import (
@@ -36,6 +36,7 @@ from fluvial.storage.archive.storage import Extent
 from fluvial.storage.archive.webhdfs import HdfsClient
 from fluvial.storage.archive.writer import PartitionWriter
 from fluvial.storage.log.sources import ArchiveSource
+from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.transport.record_batches import parse, walk
 from support.hdfs import hdfs_server
 from support.object_store import ObjectServer, azure_is_installed, azure_server, gcs_server, s3_server
@@ -385,3 +386,22 @@ def test_hdfs_with_kerberos_needs_a_token() -> None:
 def test_hdfs_url_needs_a_host() -> None:
     with pytest.raises(ArchiveError, match="hdfs:///archive has no host; add the NameNode's"):
         HdfsClient("hdfs:///archive", {})
+
+
+def test_files_of_tables_are_written_once_listed_and_deleted(place: str) -> None:
+    storage = FileStorage(place, file_client_at(place), "group/id")
+    assert not storage.has_marker()
+    assert storage.list_table_folders() == []
+    storage.probe()
+    storage.mark()
+    folders = [storage.table_folder("../größe 100%", partition) for partition in (1, 10)]
+    for folder in folders:
+        storage.put(f"{folder}/_lists/a", b"first")
+    path = f"{folders[0]}/_lists/a"
+    storage.put(path, b"second")
+    assert storage.get(path) == b"first"
+    assert storage.list_table_folders() == folders
+    assert storage.list_sizes(folders[0]) == {path: 5}
+    for _ in range(2):
+        storage.delete(path)
+    assert storage.get(path) is None

@@ -58,6 +58,17 @@ def test_unused_file_stays_for_the_grace_period_and_during_a_lease(kafka, bucket
         assert bucket.contents() == contents
 
 
+def test_short_runs_continue_the_grace_periods_of_earlier_ones(kafka, bucket, take_over, monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: 1e9 + kafka.now)
+    for names, contents in ("a", b"a"), ("b", b"ab"), ("b", b"ab"), ("b", b"ab"), ("b", b"b"):
+        kafka.now += 0.6 * GRACE_SECONDS
+        run = take_over()
+        run.store.remover.grace_seconds = GRACE_SECONDS
+        run.write(int(kafka.now), names)
+        asyncio.run(run.store.remover.leave_notes(kafka))
+        assert bucket.contents() == contents
+
+
 def test_late_upload_of_a_zombie_is_removed_but_no_file_of_another_deployment(bucket, take_over):
     Owner(Kafka(), storage=bucket.open("group/2")).write(1, "o")
     owner = take_over()

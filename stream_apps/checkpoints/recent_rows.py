@@ -5,12 +5,18 @@ from itertools import groupby
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.ipc
+import pyarrow.parquet as pq
 from numpy.typing import NDArray
-
-from fluvial.stream_apps.views.storage.file_format import deserialize_rows, pack_rows
 
 
 def pack_recent_rows(segments: Iterable[NDArray[np.uint8]]) -> list[bytes]:
     """Return the small segments of a checkpoint as one file, or as several if the table's columns have changed."""
-    parts = (deserialize_rows(pa.py_buffer(segment)) for segment in segments)
-    return [bytes(pack_rows(pa.concat_tables(group))) for _, group in groupby(parts, lambda rows: rows.schema)]
+    parts = (pa.ipc.open_stream(pa.py_buffer(segment)).read_all() for segment in segments)
+    return [_as_parquet(pa.concat_tables(group)) for _, group in groupby(parts, lambda rows: rows.schema)]
+
+
+def _as_parquet(rows: pa.Table) -> bytes:
+    sink = pa.BufferOutputStream()
+    pq.write_table(rows, sink, compression="zstd")
+    return bytes(sink.getvalue())

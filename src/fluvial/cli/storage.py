@@ -1,0 +1,120 @@
+"""``fluvial storage``: find, verify, back up and restore the files of tables and views."""
+
+import shlex
+import sys
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from fluvial.cli.console import columns
+from fluvial.cli.options import archive_place, existing_archive
+from fluvial.cli.settings import settings_and_catalog, settings_for
+from fluvial.errors import LostFileError, StorageError
+
+if TYPE_CHECKING:
+    from fluvial.operations.files.restore import PartitionRestore
+
+
+def register(app: typer.Typer) -> None:
+    """Add the commands."""
+    storage = typer.Typer(no_args_is_help=True, help="Find, verify, back up and restore the files of tables.")
+    for command in (path, verify, backup, restore):
+        storage.command()(command)
+    app.add_typer(storage, name="storage")
+
+
+def path() -> None:
+    """Print the folder of this deployment in storage.url.
+
+    Example: fluvial storage path
+    """
+    from fluvial.operations.files.backup import require_storage
+    from fluvial.stream_apps.checkpoints.opening import open_checkpoints
+
+    typer.echo(require_storage(open_checkpoints(settings_for({}))))
+
+
+def verify() -> None:
+    """Read all files, and name the missing and damaged ones.
+
+    Example: fluvial storage verify
+    """
+    from fluvial.operations.files.checking import FileChecker
+    from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
+    from fluvial.stream_apps.checkpoints.storage import LOST_HINT
+
+    settings = settings_for({})
+    store = open_checkpoints(settings)
+    store.check_storage()
+    checker = FileChecker()
+    with lease_files(settings):
+        lost_files = checker.find_lost_files(settings, store)
+    for lost in lost_files:
+        typer.echo(f"{lost.owner}: {lost.problem}")
+    if lost_files:
+        raise LostFileError("files are missing or damaged", hint=LOST_HINT)
+    typer.echo(f"All files are intact: {len(checker.problems):,}")
+
+
+def backup(
+    target: Annotated[str, typer.Argument(parser=archive_place, help="A directory or URL for this backup alone.")],
+) -> None:
+    """Copy all tables, or bring their copy up to date.
+
+    Workers may run meanwhile. Files that the tables no longer have are deleted from the backup.
+
+    Example: fluvial storage backup s3://backups/fluvial
+    """
+    from fluvial.operations.files.backup import back_up, open_backup
+
+    for copied in back_up(settings_for({}), open_backup(target)):
+        table = copied.table
+        megabytes = sum(file.stored_bytes for file in copied.new_files) / 1e6
+        typer.echo(
+            f"{table.name}[{table.partition}]: before offset {table.component['next_offset']:,}; "
+            f"copied {len(copied.new_files):,} of {len(table.files):,} files, {megabytes:,.1f} MB"
+        )
+
+
+def restore(
+    source: Annotated[
+        str, typer.Argument(parser=existing_archive, help="A backup, or the folder of a former deployment.")
+    ],
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask before tables are set back to the backup.")] = False,
+) -> None:
+    """Replace lost files, or whole tables, from a backup.
+
+    Intact tables stay as they are. It prints the command that rebuilds the views.
+
+    Example: fluvial storage restore s3://backups/fluvial
+    """
+    from fluvial.operations.files.backup import open_backup
+    from fluvial.operations.files.restore import Restore
+
+    restoring = Restore(*settings_and_catalog(), open_backup(source))
+    restores = restoring.plan()
+    for name in sorted(restoring.undeclared_tables):
+        typer.echo(f"Table {name} is not declared, and is not restored.")
+    if restoring.is_storage_lost:
+        typer.echo(
+            f"{restoring.storage} is lost, and is set up again. Make sure that storage.url is right and mounted."
+        )
+    rows = [(one.table.name, one.table.partition, len(one.files), _describe(one)) for one in restores]
+    typer.echo(columns(("table", "partition", "files", "action"), rows) if rows else "No table needs the backup.")
+    is_set_back = any(one.is_set_back for one in restores)
+    if (is_set_back or restoring.is_storage_lost) and not yes:
+        if not sys.stdin.isatty():
+            raise StorageError("nothing was restored", hint="confirm with --yes")
+        typer.confirm("Restore?", abort=True)
+    options = "".join(f" --rebuild {shlex.quote(owner)}" for owner in restoring.run(restores))
+    if options or is_set_back:
+        typer.echo(f"Next: fluvial apply{options}")
+    elif restores:
+        typer.echo("Restored. Restart the workers that have reported these files.")
+
+
+def _describe(partition: "PartitionRestore") -> str:
+    if not partition.is_set_back:
+        return "replace the lost files"
+    loss = f"; {partition.lost_offsets:,} later records are lost" if partition.lost_offsets else ""
+    return f"set back to offset {partition.table.component['next_offset']:,}{loss}"

@@ -1,0 +1,1 @@
+"""Check, back up and restore the files of tables and views."""

@@ -1,0 +1,65 @@
+"""Finds the files of the newest checkpoints that are missing or damaged. All functions block."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from fluvial.errors import LostFileError
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.segments import DIRECTORY, RELEASED_DIRECTORY, file_of
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, read_all_checkpoints
+
+
+@dataclass(frozen=True, slots=True)
+class LostFile:
+    """``owner`` is the view that needs it, or ``table:NAME``."""
+
+    owner: str
+    problem: str
+
+
+def list_files(component: Mapping[str, Any]) -> list[StoredFile]:
+    """Return the files of a loaded component."""
+    return [file_of(part) for part in component["arrays"].values() if isinstance(part, Immutable)]
+
+
+def find_needed_files(settings: Settings, store: CheckpointStore) -> Iterator[tuple[str, StoredFile]]:
+    """Yield the files of the workers' checkpoints, each with its owner."""
+    places = {
+        stored.place
+        for stored in read_all_checkpoints(settings)
+        if stored.place.generation == settings.worker.generation and not stored.place.is_seed
+        for newest in stored.complete()[:1]
+        if any(DIRECTORY in arrays or RELEASED_DIRECTORY in arrays for arrays in newest.manifest.arrays.values())
+    }
+    for group in store.load_in_groups(sorted(places, key=str)):
+        for snapshot in filter(None, group.values()):
+            for name, component in snapshot["components"].items():
+                yield from ((component.get("owner", name), file) for file in list_files(component))
+
+
+class FileChecker:
+    """Downloads each file once. ``problems`` says by name what is wrong with it, and is empty for an intact file."""
+
+    def __init__(self) -> None:
+        self.problems: dict[str, str] = {}
+
+    def find_problem(self, file: StoredFile) -> str:
+        """Return what is wrong with a file.
+
+        Raises:
+            StorageUnavailableError: that is unknown.
+        """
+        if file.name not in self.problems:
+            try:
+                file.fetch()
+                self.problems[file.name] = ""
+            except LostFileError as error:
+                self.problems[file.name] = error.message
+        return self.problems[file.name]
+
+    def find_lost_files(self, settings: Settings, store: CheckpointStore) -> list[LostFile]:
+        """Check all files of the workers' checkpoints."""
+        needed_files = find_needed_files(settings, store)
+        return [LostFile(owner, problem) for owner, file in needed_files if (problem := self.find_problem(file))]
