@@ -40,7 +40,7 @@ MEMBERS = {
     "operations.rebuild": (f"{VIEWS}.rebuild", f"{PIPELINES}.rebuild"),
     "operations.audit": (f"{VIEWS}.audit", f"{PIPELINES}.audit"),
     "operations.erase": (f"{VIEWS}.erase", f"{PIPELINES}.erasure"),
-    "serving.sql": (f"{VIEWS}.read.sql",),
+    "serving.sql": (f"{VIEWS}.read.sql", f"{VIEWS}.read.tables", f"{VIEWS}.read.table_scans"),
     "serving.alerts": (f"{PIPELINES}.alerts",),
     "stream_apps": (f"{VIEWS}.erase.state", f"{VIEWS}.results.records"),
     "plan": (f"{VIEWS}.plan", f"{PIPELINES}.plan", "stream_apps.bridge"),

@@ -27,6 +27,7 @@ from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.transport.partitioner import partition_for
 from support import mysql
 from support.api import api_client
+from support.commands import Commands, environment
 from support.sql_tables import sql_api
 from support.table_rows import AN_UUID, COLUMNS, MOMENT, ROWS, workspace
 from support.waiting import until
@@ -207,6 +208,15 @@ def test_raw_rows_need_their_own_grant(database, catalog, tables, grant, readabl
             database.collect("SELECT count(*) FROM readings", options)
     else:
         assert database.collect("SELECT count(*) AS n FROM readings", options)[0].to_pylist() == [{"n": rows}]
+
+
+def test_a_key_with_a_prefix_gets_only_the_raw_tables_that_it_names(tmp_path):
+    (tmp_path / "tables.sql").write_text(DECLARATIONS)
+    commands = Commands(environment(Settings(), FLUVIAL_WORKER__DECLARATIONS="tables.sql"), tmp_path)
+    add = ("keys", "add", "--prefix", "a/", "--read")
+    assert "raw:" not in commands.run(*add, "all", "results").out
+    assert "raw:readings" in commands.run(*add, "raw:all", "rows").out
+    assert "cannot restrict raw:parts" in commands.run(*add, "raw:parts", "parts", code=1).err
 
 
 async def test_an_incomplete_column_is_a_warning(database, store, tables, caplog):
