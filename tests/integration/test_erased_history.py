@@ -15,6 +15,7 @@ from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_all_che
 from fluvial.transport.admin import admin_client
 from support.browsing import served_api
 from support.commands import Commands, environment
+from support.deployment import configured
 from support.view_deployments import ViewDeployment, deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -138,7 +139,7 @@ def test_views_keep_only_their_current_rows(cluster_settings, tmp_path):
 
 def test_idle_partitions_delete_their_former_checkpoints_and_segments(cluster_settings, tmp_path):
     sql = TABLES + "CREATE MATERIALIZED VIEW typical AS SELECT mode(note) AS note, mode(customer) AS who FROM orders"
-    with deployed_views(cluster_settings, tmp_path, sql) as views:
+    with deployed_views(configured(cluster_settings, storage={"url": None}), tmp_path, sql) as views:
         kafka = views.settings.kafka
         topic = segment_topic(kafka.topic(checkpoint_topic(views.settings.worker.group)))
 
