@@ -18,16 +18,18 @@ from fluvial.run.applying import Application
 from fluvial.sinks.tables import declared_target
 from fluvial.storage.archive.locations import file_client_at
 from fluvial.stream_apps.checkpoints import removal
+from fluvial.stream_apps.checkpoints.index import StoredRecord
 from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
-from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, scan
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
 from fluvial.stream_apps.views.workspace import Workspace, open_workspace
 from fluvial.testing.inputs import encode_rows
 from fluvial.testing.kafka import HEARTBEAT_SECONDS
 from fluvial.testing.loop import Process, StuckError, Trace, current_process
 from fluvial.testing.memory import Deployment
-from fluvial.testing.simulation import PARTITIONS, SINKS_GROUP, Message, Plan
+from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS, SINKS_GROUP, Message, Plan
 from fluvial.transport.messages import PlainRecord
 from support.dataflows import shared_workspace
 from support.deployment import configured
@@ -151,14 +153,25 @@ class SqlDeployment(SimulatedDeployment):
                 if tp.topic in view.topics.values() and covered < end:
                     yield f"the checkpoint of {view.name} covers {covered} of {end} in {tp.topic}[{tp.partition}]"
 
+    def _load_last_two_checkpoints(self, storage: FileStorage) -> Iterator[dict[str, Any]]:
+        """Workers keep the older one in case the newer one is damaged."""
+        places = {StateId(topic, number, 0): number for topic in self.deployment.plans for number in range(PARTITIONS)}
+        hidden_keys = set[bytes]()
+
+        def read(spans: Any) -> Iterator[StoredRecord]:
+            return (record for record in self.kafka.read(CHECKPOINTS, spans) if record.key not in hidden_keys)
+
+        for _ in range(2):
+            store = CheckpointStore(self.settings.kafka, CHECKPOINTS, PARTITIONS, read, storage=storage)
+            yield from store.load(places).values()
+            hidden_keys.update(newest.key for stored in scan(read, places).values() for newest in stored.complete()[:1])
+
     def _find_wrong_files(self) -> Iterator[str]:
-        """Compare the store with what the newest checkpoints and lists name, without regard to links."""
-        checkpoints = open_checkpoints(self.settings)
-        storage = checkpoints.storage
-        places = [StateId(topic, partition, 0) for topic in self.deployment.plans for partition in range(PARTITIONS)]
+        """Compare the store with what checkpoints and lists name, without regard to links."""
+        storage = open_checkpoints(self.settings).storage
         needed_names = {
             part.stored_file.name
-            for snapshot in checkpoints.load(places).values()
+            for snapshot in self._load_last_two_checkpoints(storage)
             for component in snapshot["components"].values()
             for part in component["arrays"].values()
             if isinstance(part, Immutable)

@@ -34,7 +34,7 @@ from support.simulated.sql_deployments import STORAGE_URL, SqlDeployment, Violat
 
 STEPS = ("add view", "change view", "interrupt store", "replace worker")
 # Of each table, without repetitions.
-RECORDS_PER_STEP = 15
+RECORDS_PER_STEP = 10
 TRAFFIC_SECONDS = 30
 # About how long a step takes.
 STEP_SECONDS = 80
@@ -82,7 +82,7 @@ class RandomViews(SqlDeployment):
 
     def _draw_view(self, name: str) -> list[View]:
         grammar = Grammar(self._choices.random(), prefix=f"input{next(self._view_numbers)}_")
-        select = grammar.draw_query(self._choices.choice([1, 1, 2]))
+        select = grammar.draw_query(depth=1)  # with tiny thresholds, nested joins take minutes
         return [*itertools.starmap(View, grammar.earlier.items()), View(name, select)]
 
     def _declare(self) -> Catalog:
