@@ -45,12 +45,14 @@ from fluvial.stream_apps.views.storage.folder import CacheFolder
 
 log = logging.getLogger(__name__)
 
-MAX_RECENT_BYTES = 256 << 20
+MAX_RECENT_BYTES = 192 << 20
 # The parts of the limit that decoded copies may take.
 RECENT_SHARE = 0.25
 FREQUENT_SHARE = 0.4
 # A decoded copy that was not read for so long is dropped, if there is a packed one.
 IDLE_SECONDS = 60.0
+# A promoted copy earns that time by its lookups. After a merge, a single refresh may touch all pages, and no later one.
+IDLE_SECONDS_PER_LOOKUP = 1.0
 # After a failed write, the limit is this part of the cache's size, for so long.
 FULL_DISK_SHARE = 0.8
 FULL_DISK_SECONDS = 60.0
@@ -93,6 +95,12 @@ class CacheEntry:
     was_unpacked: bool = False
     is_removed: bool = False
     used_at: float = 0.0
+    lookups: int = 0
+
+    @property
+    def promoted_until(self) -> float:
+        """When its promoted copy is dropped, unless it is read again."""
+        return self.used_at + min((1 + self.lookups) * IDLE_SECONDS_PER_LOOKUP, IDLE_SECONDS)
 
 
 class Tier:
@@ -220,6 +228,7 @@ class DiskCache:
 
     def promote(self, entry: CacheEntry) -> None:
         """Protect a decoded copy from new segments and scans, if these have displaced it before."""
+        entry.lookups += 1
         if entry.was_unpacked and entry in self.recent.copies:
             with self._lock:
                 if copy := self.recent.pop(entry):
@@ -227,9 +236,13 @@ class DiskCache:
             self.evict()
 
     def demote(self, entry: CacheEntry) -> None:
-        """Drop a promoted copy."""
-        with self._lock:
-            self.frequent.pop(entry)
+        """Let a promoted copy compete with the recent ones again."""
+        entry.lookups = 0
+        if entry in self.frequent.copies:
+            with self._lock:
+                if copy := self.frequent.pop(entry):
+                    self.recent.add(entry, copy)
+            self._shrink_recent(self._recent_limit)
 
     def remove(self, entry: CacheEntry) -> None:
         """Delete the copies of a segment. The garbage collector may call it under the lock; then `evict` deletes them."""
@@ -246,15 +259,19 @@ class DiskCache:
     def evict(self, needed_bytes: int = 0) -> None:
         """Drop idle copies, and those beyond the limits that can be fetched again."""
         limit = self.limit_bytes
-        idle_before = time.monotonic() - IDLE_SECONDS
+        now = time.monotonic()
         with self._lock:
             self._drop_removed()
             # Decoded copies keep their shares when unsent files exceed the rest, or a large merge would thrash.
-            for tier, max_bytes in ((self.recent, self._recent_limit), (self.frequent, FREQUENT_SHARE * limit)):
-                while tier.copies and (tier.size_bytes > max_bytes or tier.oldest.used_at < idle_before):
-                    if tier is self.recent and not self._is_packed(tier.oldest):
-                        break
-                    tier.pop(tier.oldest)
+            for entry in [entry for entry in self.frequent.copies if entry.promoted_until < now]:
+                self.frequent.pop(entry)
+            while self.frequent.size_bytes > FREQUENT_SHARE * limit:
+                self.frequent.pop(self.frequent.oldest)
+            for entry in list(self.recent.copies):
+                if self.recent.size_bytes <= self._recent_limit and now <= entry.used_at + IDLE_SECONDS:
+                    break
+                if self._is_packed(entry):
+                    self.recent.pop(entry)
             while self.uploaded.copies and self.used_bytes + needed_bytes > limit:
                 self.uploaded.pop(self.uploaded.oldest)
 

@@ -94,8 +94,10 @@ class Page:
         """Return its rows, and where each region begins and ends among them."""
         rows = self.open()
         begins, ends = regions.locate(keys_of(rows))
-        if not self.segment.is_small and (ends - begins).sum() < LOOKUP_SHARE * self.rows:
+        if (ends - begins).sum() < LOOKUP_SHARE * self.rows:
             self.segment.promote()
+        else:
+            self.segment.demote()
         return rows, begins, ends
 
     def build_index(self, memory: Budget) -> None:

@@ -32,6 +32,7 @@ def small_pages(monkeypatch):
     monkeypatch.setattr(store, "SEALED_ROWS", PAGE_ROWS)
     monkeypatch.setattr(store, "SEGMENT_BYTES", 40 * PAGE_ROWS)
     monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
+    monkeypatch.setattr(cache, "IDLE_SECONDS_PER_LOOKUP", cache.IDLE_SECONDS)
 
 
 @pytest.fixture
@@ -209,6 +210,15 @@ def test_lookups_keep_their_pages_decoded_until_they_are_idle(tmp_path, monkeypa
     monkeypatch.setattr(cache, "IDLE_SECONDS", -1)
     process.cache.evict()
     assert not list(tmp_path.glob("*/*.arrow"))
+
+
+def test_reading_whole_pages_ends_their_promotion(tmp_path, monkeypatch):
+    monkeypatch.setattr(cache, "MAX_RECENT_BYTES", 20_000)
+    process = Process(tmp_path, LARGE)
+    process.fill(5)
+    process.store.read(region(-LAST, LAST))
+    process.store.read(Regions(np.arange(SCOPES), np.full(SCOPES, -LAST), np.full(SCOPES, LAST)))
+    assert len(list(tmp_path.glob("*/*.arrow"))) == 1
 
 
 def test_large_groups_are_counted_without_their_files(tmp_path, decodings):
