@@ -79,6 +79,8 @@ def test_same_log_gives_the_records_that_the_release_has_published(recording, mo
     """The old worker may have published them before it was killed. Other records would leave orphan rows."""
     use_tiny_thresholds(monkeypatch)
     for moment in recording["moments"]:
+        if moment is recording["moments"][-1]:  # every read of a file decodes it
+            monkeypatch.setattr("fluvial.stream_apps.views.storage.cache.MAX_RECENT_BYTES", 0)
         worker = restore(recording, moment)
         for place, stage in worker.stages.items():
             append_recorded(worker, recording["logs"][place])
