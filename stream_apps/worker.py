@@ -455,6 +455,10 @@ class Worker:
             await self.publish_and_wait(output)
         return ledger
 
+    async def checkpoint_at_end(self) -> None:
+        """See `CheckpointWriter.finish`."""
+        await self._checkpoints.finish()
+
     async def checkpoint(self) -> None:
         """Write a checkpoint of every partition that has advanced."""
         await self._checkpoints.write_each(self._states.values())

@@ -106,7 +106,8 @@ def restore(
         if not sys.stdin.isatty():
             raise StorageError("nothing was restored", hint="confirm with --yes")
         typer.confirm("Restore?", abort=True)
-    options = "".join(f" --rebuild {shlex.quote(owner)}" for owner in restoring.run(restores))
+    damaged_names = ",".join(restoring.run(restores))
+    options = f" --rebuild {shlex.quote(damaged_names)}" if damaged_names else ""
     if options or is_set_back:
         typer.echo(f"Next: fluvial apply{options}")
     elif restores:

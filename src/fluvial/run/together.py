@@ -207,7 +207,7 @@ async def _caught_up(
     while has_dirty_views:
         await wait_for_worker()
         has_dirty_views = await worker.extension(ViewTasks).mark_dirty_views()
-    await worker.checkpoint()  # for the ledger: a stop may leave out large states
+    await worker.checkpoint_at_end()  # for the ledger: a stop may leave out large states
     if sink.app.batch_topic_names:
         await _wait_for_no_lag(
             partial(progress.positions, settings.sink.group, sink.app.batch_topic_names),

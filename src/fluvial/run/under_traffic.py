@@ -44,6 +44,7 @@ async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: W
         await asyncio.sleep(FLUSH_SECONDS)
         await worker.checkpoint()
     await worker.publish_open_rows()
+    await worker.checkpoint_at_end()
     await GroupProgress(settings.kafka).wait_for_sink(settings.sink.group, sink.app.batch_topic_names, Patience())
 
 
