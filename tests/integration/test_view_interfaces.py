@@ -15,7 +15,6 @@ from support.chromium import chromium
 from support.deployment import configured
 from support.ports import PORTS
 from support.view_deployments import deployed_views
-from support.waiting import until
 
 __all__ = ["chromium"]
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -60,15 +59,7 @@ def views(cluster_settings, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def api(views):
-    with views.commands.started("api"), httpx.Client(base_url=views.settings.api.url, timeout=60) as client:
-
-        def is_serving():
-            try:
-                return client.get("/v1/tables").is_success
-            except httpx.TransportError:
-                return False
-
-        until(is_serving, 180)
+    with views.serving_api() as client:
         yield client
 
 

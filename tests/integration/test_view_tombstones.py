@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
+import httpx
 import numpy as np
 import pytest
 from cassandra import ReadFailure, WriteTimeout
@@ -12,7 +13,10 @@ from fluvial.declare.tables import Table
 from fluvial.serving.api.reader import SelectSession
 from fluvial.serving.query import describe_table, known_keys, plan, read, read_latest, read_pages, series
 from fluvial.sinks.tables import prepare_insert
+from support import mysql
 from support.bulk_loads import stream_row_deletions
+from support.deployment import configured
+from support.ports import PORTS
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration]
@@ -106,6 +110,16 @@ def follow_positions(session, table, keys, order):
     return ids
 
 
+def assert_api_reads(views, names, ids):
+    api = views.settings.api
+    with views.serving_api() as client:
+        rows = client.get("/v1/query", params={"table": "by_queue", "key": "mail"}).json()["rows"]
+        assert sorted(row["id"] for row in rows) == ids[:30]
+        with mysql.connect(httpx.URL(api.mysql_url).port) as connection:
+            for name in names:
+                assert [row[0] for row in mysql.fetch(connection, f"SELECT id FROM {name} ORDER BY id")] == ids
+
+
 @pytest.mark.parametrize(
     "departures", [pytest.param(105_000, marks=pytest.mark.extended), pytest.param(1_000_000, marks=pytest.mark.soak)]
 )
@@ -115,7 +129,8 @@ def test_queues_are_read_after_many_departures(cluster_settings, tmp_path, depar
         {"id": n, "queue": "mail" if n < 30 else "print", "due": NOON + timedelta(hours=n % 3 - 1), "status": "open"}
         for n in ids
     ]
-    with deployed_views(cluster_settings, tmp_path, QUEUES) as views:
+    api = {"url": f"http://127.0.0.1:{PORTS.pick()}", "mysql_url": f"mysql://127.0.0.1:{PORTS.pick()}"}
+    with deployed_views(configured(cluster_settings, api=api), tmp_path, QUEUES) as views:
         views.publish("jobs", jobs)
         views.catch_up()
         session = SelectSession(views.session)
@@ -140,6 +155,7 @@ def test_queues_are_read_after_many_departures(cluster_settings, tmp_path, depar
         assert sorted(known_keys(session, tables["by_queue"])) == [("mail",), ("print",)]
         for source in (*tables, "by_queue WHERE queue IN ('mail', 'print')", "by_time WHERE due > '2026-01-01'"):
             assert select_ids(views, source) == ids
+        assert_api_reads(views, tables, ids)
 
         assert "No problems found" in views.commands.run("audit", "--recompute").out
         assert "a plain CQL scan of by_queue fails" in views.commands.run("doctor").out

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pyarrow as pa
 from cassandra.metadata import protect_name
 
@@ -27,6 +28,7 @@ from fluvial.stream_apps.views.results.layout import ViewLayout, carrier_type
 from fluvial.stream_apps.views.results.rows import restore_rows
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
+from support.waiting import until
 
 
 class ViewDeployment:
@@ -52,6 +54,20 @@ class ViewDeployment:
 
     def catch_up(self, *options: str) -> None:
         self.commands.run("run", "--until-caught-up", *options)
+
+    @contextmanager
+    def serving_api(self) -> Iterator[httpx.Client]:
+        """Run `fluvial api`, and provide a client once it answers."""
+        with self.commands.started("api"), httpx.Client(base_url=self.settings.api.url, timeout=120) as client:
+
+            def is_serving() -> bool:
+                try:
+                    return client.get("/v1/tables").is_success
+                except httpx.TransportError:
+                    return False
+
+            until(is_serving, 180)
+            yield client
 
     def read(self, view: str) -> pa.Table:
         """Return the rows in Cassandra, without the help of the declaration."""
