@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import backfill
+import buildings
 import environments
 import flink_jobs
 import joins
@@ -348,6 +349,7 @@ JSON_TOPICS = {
 }
 
 VIEWS = {
+    "buildings": Case(buildings.measure_application, "buildings"),
     "view-median": Case(views.measure_backfill, "views"),
     "view-compiled": Case(views.measure_against_pipeline, "views"),
     "view-changing": Case(views.measure_changes, "views"),
@@ -362,6 +364,7 @@ for _name in ("median", "late", "changing", "totals", "lag", "interval-join", "k
 VIEWS["view-memory"] = Case(partial(views.measure_in_stages, "memory", "median", 10), "view-memory")
 # In the middle of its window.
 SLOW_VIEWS = {"view-live-hour-median": Case(partial(views.measure_live, "live-hour-median", 5_000, 1_800), "views")}
+SLOW_VIEWS["buildings-small-cache"] = Case(buildings.measure_small_cache, "buildings")
 
 SUITES: Mapping[str, Mapping[str, Case]] = {
     "headline": HEADLINE,

@@ -1,6 +1,7 @@
 """The bytes that topics and tables take in the files of a local cluster."""
 
 import subprocess
+from collections import Counter
 from pathlib import Path
 
 import jvm
@@ -8,6 +9,11 @@ from bench import Bench
 from processes import MeasuredFailedError
 
 from fluvial.operations.cluster import LocalCluster
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import pack_block
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints
+from fluvial.stream_apps.checkpoints.snapshots import Immutable
+from fluvial.stream_apps.checkpoints.store import read_all_checkpoints
 
 
 def topic_bytes(cluster: LocalCluster, topic: str) -> int:
@@ -37,3 +43,17 @@ def table_bytes(cluster: LocalCluster, keyspace: str, table: str) -> int:
     """Return the size of a table's SSTables, with their indexes and filters."""
     folder: Path = cluster.directory / "cassandra-1" / "data" / "data" / keyspace
     return sum(file.stat().st_size for file in folder.glob(f"{table}-*/*.db"))
+
+
+def measure_checkpoints(settings: Settings) -> Counter[str]:
+    """Return the compressed size of the newest checkpoints and their files, by table or view."""
+    sizes = Counter[str]()
+    places = [stored.place for stored in read_all_checkpoints(settings)]
+    for snapshot in open_checkpoints(settings).load(places).values():
+        for name, component in snapshot["components"].items():
+            for part in component["arrays"].values():
+                if isinstance(part, Immutable):
+                    sizes[name] += part.stored_file.stored_bytes
+                elif part.size:
+                    sizes[name] += len(pack_block(part, shuffled=False))
+    return sizes

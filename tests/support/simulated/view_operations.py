@@ -29,17 +29,7 @@ from fluvial.transport.gaps import MissingOffsetsError
 from support.deployment import configured
 from support.simulated.operations import draw_long_plan
 from support.simulated.runs import START_MS
-from support.simulated.shop import (
-    LABELS,
-    TRAVELLERS,
-    UPSTREAM,
-    VIEWS,
-    VISITED_REGIONS,
-    Row,
-    Shop,
-    SqlFile,
-    write_sql,
-)
+from support.simulated.shop import LABELS, TRAVELLERS, UPSTREAM, VIEWS, VISITED_REGIONS, Row, Shop, SqlFile, write_sql
 from support.simulated.sql_deployments import SqlDeployment, ViolationError
 
 STEPS = (

@@ -1,0 +1,184 @@
+"""A whole application, ``buildings.sql``: what it stores, and which costs grow with its history. DuckDB checks all rows."""
+
+import asyncio
+import shutil
+import statistics
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+
+import duckdb
+import processes
+import pyarrow as pa
+import pyarrow.parquet as pq
+from bench import Bench, Result
+from buildings_input import DEVICES, INTERVAL_US, draw_readings, list_devices
+from deployments import Deployment, compile_kernels, new_deployment
+from stored_bytes import measure_checkpoints
+
+from fluvial import Fluvial
+from fluvial.formats.avro.registry import Registry
+from fluvial.library.events import encode_table_rows
+from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
+from fluvial.transport.publisher import Publisher
+
+DECLARATIONS = Path(__file__).with_name("buildings.sql")
+ROWS_PER_FILE = 500_000
+DISK_SAMPLE_SECONDS = 1.0
+QUERY_RUNS = 7
+LATE_EVENTS = 1_000
+EVENTS_PER_DAY = DEVICES * 86_400_000_000 // INTERVAL_US
+# 50 million events get 500 MB.
+EVENTS_PER_CACHE_MB = 100_000
+
+
+class _Application:
+    """A deployment, and a Parquet copy of all that was published to it. Its history will end now, with ``events`` readings."""
+
+    def __init__(self, deployment: Deployment, folder: Path, events: int) -> None:
+        self.deployment = deployment
+        self.readings = 0
+        self.peak_disk_bytes = 0
+        self._folder = folder
+        self._cache = Path(deployment.settings.worker.view_cache_dir)
+        self._catalog = load_catalog(deployment.settings)
+        self._file_numbers = count()
+        self._start_us = int(time.time()) * 1_000_000 - events // DEVICES * INTERVAL_US
+
+    def publish(self, table: str, rows: pa.Table) -> None:
+        """Publish rows, and wait until Kafka has them."""
+        pq.write_table(rows, self._folder / f"{table}-{next(self._file_numbers)}.parquet")
+        settings = self.deployment.settings
+        topic = self._catalog.tables[table].topic
+        schema = self._catalog.schema_of(topic)
+        with Registry(settings.registry) as registry:
+            records = encode_table_rows(rows, schema, registry.schema_id(f"{topic}-value", schema))
+
+        async def publish() -> None:
+            async with Publisher(settings.kafka) as publisher:
+                await publisher.publish(topic, records.keys, records.values)
+
+        asyncio.run(publish())
+
+    def publish_until(self, end: int) -> None:
+        """Publish the next readings, until there are so many."""
+        for first in range(self.readings, end, ROWS_PER_FILE):
+            self.publish("readings", draw_readings(range(first, min(first + ROWS_PER_FILE, end)), self._start_us))
+        self.readings = end
+
+    def publish_late(self) -> None:
+        """Publish readings between those of the first day, and repetitions of these."""
+        end = min(self.readings, EVENTS_PER_DAY)
+        rows = draw_readings(range(0, end, end // LATE_EVENTS + 1), self._start_us + INTERVAL_US // 2)
+        self.publish("readings", pa.concat_tables([rows, rows]))
+
+    def catch_up(self) -> processes.Usage:
+        """Process the log in a new process, and watch the size of its cache."""
+        with ThreadPoolExecutor(1) as pool:
+            run = pool.submit(self.deployment.run, "run", "--until-caught-up")
+            while wait([run], DISK_SAMPLE_SECONDS).not_done:
+                with suppress(FileNotFoundError):  # evicted meanwhile
+                    size = sum(path.stat().st_size for path in self._cache.rglob("*"))
+                    self.peak_disk_bytes = max(self.peak_disk_bytes, size)
+            return run.result()
+
+    def measure_costs(self) -> dict[str, float]:
+        """Return the seconds of a takeover without a disk, which finds one new reading, and those of a query."""
+        shutil.rmtree(self._cache)
+        self._cache.mkdir()
+        self.publish_until(self.readings + 1)
+        takeover = self.catch_up()
+        return {
+            "seconds until a takeover reads the log": takeover.start_seconds,
+            "seconds until it has updated all views and ended": takeover.seconds,
+            "seconds for the SELECT of one device and hour": statistics.median(asyncio.run(self._time_queries())),
+        }
+
+    async def _time_queries(self) -> list[float]:
+        start = f"TIMESTAMPTZ '{datetime.fromtimestamp(self._start_us / 1e6, UTC).isoformat()}'"
+        hour = f"event_time >= {start} AND event_time < {start} + INTERVAL 1 HOUR"
+        seconds = []
+        async with Fluvial(settings=self.deployment.settings) as app:
+            for number in range(QUERY_RUNS):
+                began = time.perf_counter()
+                rows = await app.sql(f"FROM readings WHERE device = 'device-{100 + number:04}' AND {hour}")
+                seconds.append(time.perf_counter() - began)
+                if len(rows) != min(360, self.readings // DEVICES):
+                    raise processes.MeasuredFailedError(f"the SELECT has returned {len(rows)} rows")
+        return seconds
+
+    async def check(self) -> int:
+        """Return the number of rows of all views, or raise `MeasuredFailedError` if one differs from DuckDB's."""
+        row_count = 0
+        with duckdb.connect(self._folder / "expected.duckdb", config={"memory_limit": "6GB"}) as database:
+            database.execute("SET TimeZone = 'UTC'")
+            for table in self._catalog.tables:
+                files = str(self._folder / f"{table}-*.parquet")
+                database.execute(f"CREATE TABLE {table} AS SELECT DISTINCT * FROM read_parquet(?)", [files])
+            async with Fluvial(settings=self.deployment.settings) as app:
+                for view in self._catalog.views:
+                    database.execute(f"CREATE TABLE {view.name} AS {view.declared.select}")
+                    expected = database.table(view.name).to_arrow_table()
+                    stored = await app.sql(f"FROM {view.name}", max_read=self.readings)
+                    if difference := compare_rows(list_rows(expected), list_rows(stored.select(expected.schema.names))):
+                        raise processes.MeasuredFailedError(f"{view.name} differs from SQL: {difference}")
+                    row_count += len(expected)
+        return row_count
+
+
+def measure_application(bench: Bench) -> Result:
+    """With the default settings."""
+    return _measure(bench, bench.sizes.view_records // 2, {})
+
+
+def measure_small_cache(bench: Bench) -> Result:
+    """With ten times the events, and a cache of ten bytes for each."""
+    events = 5 * bench.sizes.view_records
+    return _measure(bench, events, {"view_disk_mb": events // EVENTS_PER_CACHE_MB})
+
+
+def _measure(bench: Bench, events: int, limits: dict[str, int]) -> Result:
+    with tempfile.TemporaryDirectory(dir=bench.build) as name:
+        folder = Path(name)
+        for part in ("cache", "storage"):
+            (folder / part).mkdir()
+        worker = {
+            "declarations": str(DECLARATIONS),
+            "shipped": False,
+            "view_cache_dir": str(folder / "cache"),
+            **limits,
+        }
+        with new_deployment(bench, "buildings", worker=worker, storage={"url": str(folder / "storage")}) as deployment:
+            compile_kernels(bench, deployment, "views")
+            return _run(_Application(deployment, folder, events), events)
+
+
+def _run(application: _Application, events: int) -> Result:
+    application.publish("devices", list_devices())
+    figures = {}
+    backfills = []
+    for history in (events // 10, events):
+        application.publish_until(history)
+        backfills.append(application.catch_up())
+        figures |= {f"{name}, after {history:,} events": value for name, value in application.measure_costs().items()}
+    application.publish_late()
+    late = application.catch_up()
+    figures["seconds for late events of the first day"] = late.seconds
+    figures["peak bytes per event on the worker's disk"] = application.peak_disk_bytes / events
+    durable_bytes = measure_checkpoints(application.deployment.settings)
+    figures["durable bytes per event"] = durable_bytes.total() / events
+    figures |= {f"of these, {name}": size / events for name, size in durable_bytes.most_common(6)}
+    return Result(
+        "",
+        events,
+        sum(run.seconds for run in backfills),
+        sum(run.cpu_seconds for run in backfills),
+        max(run.peak_mb for run in (*backfills, late)),
+        f"all {asyncio.run(application.check()):,} rows equal SQL",
+        figures=figures,
+    )
