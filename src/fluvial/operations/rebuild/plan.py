@@ -36,12 +36,7 @@ from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.rebuilds import operator_owners
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
-from fluvial.stream_apps.views.rebuild.plan import (
-    Damage,
-    ViewPlanner,
-    find_altered_tables,
-    plan_retentions,
-)
+from fluvial.stream_apps.views.rebuild.plan import Damage, ViewPlanner, find_altered_tables, plan_retentions
 from fluvial.stream_apps.views.rebuild.removals import (
     find_abandoned_topics,
     find_irreplaceable_states,
