@@ -38,7 +38,8 @@ class GapAdvisor:
         )
         if all(self._has_stored_records(gap) for gap in gaps):
             return (
-                f"1. compute the rows again from the stored tables: `fluvial apply --rebuild {tables}`. "
+                "the view is new or was left out, or its checkpoints are lost or damaged. "
+                f"1. Compute the rows again from the stored tables: `fluvial apply --rebuild {tables}`. "
                 f"2. Or, with incomplete results, {self._describe_skipping(gaps)}"
             )
         if not all(map(self.can_skip, gaps)):

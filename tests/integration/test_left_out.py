@@ -12,6 +12,7 @@ from fluvial.operations.audit.ledger import read_ledger
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_topic
 from fluvial.transport.admin import admin_client
 from fluvial.transport.messages import write_records
+from support.deployment import configured
 from support.view_deployments import ViewDeployment, deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -108,8 +109,7 @@ def test_a_left_out_view_catches_up_unless_its_records_are_gone(shops):
     assert views.differences() == {}
 
 
-def test_damaged_checkpoints_hold_back_only_their_views(shops):
-    views = shops.views
+def damage_checkpoints_of_visits(views):
     kafka = views.settings.kafka
     checkpoints = kafka.topic(checkpoint_topic(views.settings.worker.group))
     values = {record.key.decode(): record.value for record in read_topic(kafka, checkpoints, {0: (0, None)})}
@@ -119,6 +119,11 @@ def test_damaged_checkpoints_hold_back_only_their_views(shops):
         if value and key.startswith(kafka.topic("visits")) and key.rpartition("|")[2].isdecimal()
     }
     write_records(kafka, checkpoints, damaged_chunks, 0)
+
+
+def test_damaged_checkpoints_hold_back_only_their_views(shops):
+    views = shops.views
+    damage_checkpoints_of_visits(views)
     rows = views.read("visited")
     shops.sell(20)
 
@@ -130,3 +135,34 @@ def test_damaged_checkpoints_hold_back_only_their_views(shops):
 
     views.commands.run("apply", "--rebuild", "visited")
     assert views.differences() == {}
+
+
+def test_a_table_without_its_state_does_not_start_again_unasked(cluster_settings, tmp_path):
+    with deployed_views(configured(cluster_settings, storage={"url": ""}), tmp_path, OLDER_SQL) as views:
+        shops = Shops(views)
+        shops.sell(20)
+        views.catch_up()
+        shops.expire()
+        damage_checkpoints_of_visits(views)
+        shops.sell(20)
+        assert "Error: table:visits, visited cannot continue" in shops.fail_to_catch_up()
+        assert views.differences("shops") == {}
+
+        views.catch_up("--from-available", "all")
+        assert "Table visits lacks up to" in views.commands.run("plan").out
+
+
+def test_a_type_can_only_be_narrowed_while_the_log_is_whole(cluster_settings, tmp_path):
+    with deployed_views(cluster_settings, tmp_path, OLDER_SQL.replace("BIGINT", "INTEGER")) as views:
+        shops = Shops(views)
+        shops.sell(20)
+        views.catch_up()
+        shops.declare(OLDER_SQL.replace("BIGINT", "SMALLINT"))
+        views.commands.run("apply", "--yes")
+        assert views.differences() == {}
+
+        shops.expire()
+        shops.declare(OLDER_SQL.replace("BIGINT", "TINYINT"))
+        change = shops.plan("--incomplete")["table:sales"]
+        assert change["reasons"] == ["column sales.pieces is stored as SMALLINT, but declared as TINYINT"]
+        assert "add a column with a new name" in change["needs"][0]

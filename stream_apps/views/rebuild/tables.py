@@ -1,6 +1,6 @@
 """Plans what happens to a stored table. Its rows may be the only ones left, so each change begins with them."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from fluvial.formats.avro.sql_types import SQL_TABLE
@@ -15,6 +15,8 @@ from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, F
 from fluvial.stream_apps.views.rebuild.plan import ALL_RECORDS, Damage
 from fluvial.stream_apps.views.rebuild.table_changes import LogFate, TableRecipe
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
+from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.widening import TYPE_REMEDY, find_type_conflicts
 from fluvial.transport.deployment import AcceptedLoss, Rebuild, RebuildInput
 
 _IDENTITY = (
@@ -50,6 +52,9 @@ class TablePlanner:
         self._new_copy: NewCopy | None = damage.new_copies.get(self._topic)
         self._former = FormerTable(checkpoints, sources.catalog.plans()[self._topic], step, sources.registry)
         self._has_other_rules = any(one["fingerprint"] != step.digest for one in self._former.own_components)
+        self._type_conflicts = self._find_type_conflicts(
+            TableHistory.from_json(one["history"]) for one in self._former.own_components
+        )
         self._is_named = not {step.name, step.table.name}.isdisjoint(options.rebuild)
         self._fate = self._find_fate()
         self._moves = list(self._find_moves())
@@ -150,12 +155,17 @@ class TablePlanner:
         )
         losses = dict(self._list_losses())
         needs = () if self._options.incomplete else tuple(filter(None, losses.values()))
+        if self._keeps_rows and self._find_type_conflicts(one.history for one in self._inputs.partitions):
+            needs = (f"an archive of all its records (--archive), or {TYPE_REMEDY}", *needs)
         effects = tuple(self._list_effects())
         return rebuild, Change(
             self.step.name, "rebuild", generation, tuple(self.reasons), effects, None, tuple(losses), needs
         )
 
     # --- reasons
+
+    def _find_type_conflicts(self, histories: Iterable[TableHistory]) -> list[str]:
+        return [conflict for history in histories for conflict in find_type_conflicts(self._table, history)]
 
     def _find_fate(self) -> LogFate:
         former = self._former
@@ -204,6 +214,7 @@ class TablePlanner:
             yield "it is declared again"
         elif self._has_other_rules or last.digest not in ("", self.step.digest):
             yield from describe_changes(former.description, self.step.describe())
+        yield from self._type_conflicts
         if self._is_named:
             yield "--rebuild names it"
         if any(one["generation"] > self._deployment.generation(self.step.name) for one in former.own_components):
@@ -236,7 +247,8 @@ class TablePlanner:
     def _choose_inputs(self, recipe: TableRecipe) -> TableInputs:
         sources = self._sources
         last = self._last
-        rereads = self._fate == "same" and (recipe.rereads or self._has_other_rules or self._is_named)
+        has_changed = self._has_other_rules or bool(self._type_conflicts)
+        rereads = self._fate == "same" and (recipe.rereads or has_changed or self._is_named)
         cut = self._new_copy.cut if self._new_copy else None
         recipe = replace(
             recipe,

@@ -54,11 +54,18 @@ class EventTable(StoredTable):
         return stores
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
+        return self._add(records, offsets, self.stores.get(IDENTITIES, self.store))
+
+    def add_distinct(self, records: pa.Table, offsets: I64) -> None:
+        """Store events that repeat no stored one. Looking up a whole history would read the index again for each part."""
+        self._add(records, offsets, None)
+
+    def _add(self, records: pa.Table, offsets: I64, searched_index: Store | None) -> pa.Table:
         self.note_keys(records)
         events = with_sign(with_columns(records, {ID: offsets << _PARTITION_BITS | self.partition}), ADDED)
         index = self.stores.get(IDENTITIES, self.store)
         if self.declared.identity:
-            events = self._index_new_events(events, index)
+            events = self._index_new_events(events, index, searched_index)
         if not self.declared.identity or index is not self.store:
             keys = {SCOPE: np.zeros(len(events), np.int64), POSITION: self._find_times(events)}
             self.store.write(match_names(with_columns(events, keys), self.store.schema))
@@ -81,7 +88,7 @@ class EventTable(StoredTable):
     def _find_times(self, events: pa.Table) -> I64:
         return positions_of(events, Access(position=self.declared.time))
 
-    def _index_new_events(self, events: pa.Table, index: Store) -> pa.Table:
+    def _index_new_events(self, events: pa.Table, index: Store, searched_index: Store | None) -> pa.Table:
         """Add the events that are no repetitions to an index, and return them."""
         table = self.declared
         ids = numbers_of(events, ID)
@@ -92,9 +99,10 @@ class EventTable(StoredTable):
         positions = self._find_times(events) if index is self.store else hash_rows(identities, names, seed=1) >> 3
         order = sort_keys((scopes, positions, ids))
         order = order[starts_of(scopes[order], positions[order])]
-        regions = Regions(scopes[order], positions[order], positions[order])
-        begins, ends = regions.locate(keys_of(index.read(regions, KEY_COLUMNS)))
-        order = order[begins == ends]
+        if searched_index is not None:
+            regions = Regions(scopes[order], positions[order], positions[order])
+            begins, ends = regions.locate(keys_of(searched_index.read(regions, KEY_COLUMNS)))
+            order = order[begins == ends]
         entries = match_names(with_columns(events, {SCOPE: scopes, POSITION: positions}), index.schema)
         index.write(take_rows(entries, order))
         is_new = np.zeros(len(events), np.bool_)

@@ -18,7 +18,7 @@ from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
-from fluvial.stream_apps.views.tables.events import FIRST_RENUMBERED_OFFSET, SEALED_BYTES, offset_of_event
+from fluvial.stream_apps.views.tables.events import FIRST_RENUMBERED_OFFSET, SEALED_BYTES, EventTable, offset_of_event
 from fluvial.stream_apps.views.tables.history import Period
 from fluvial.stream_apps.views.tables.packing import EVENT_IDS, unpack_events
 from fluvial.stream_apps.views.tables.stored import StoredTable, match_names
@@ -26,6 +26,7 @@ from fluvial.stream_apps.views.workspace import Workspace
 
 # The prefix of a copy among the arrays of a view.
 COPY = "input"
+_SHORT_RUN_PAGES = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,12 +102,12 @@ class CopiedRows:
         """Fill an empty table with what `read` has yielded, which may have got further columns."""
         next_offset = FIRST_RENUMBERED_OFFSET
         for rows in parts:
-            if self.table.primary_key:
+            if not isinstance(table, EventTable):
                 table.note_keys(rows)
                 table.store.write(match_names(rows, table.store.schema))
                 continue
             offsets = offset_of_event(numbers_of(rows, ID)) if self.has_ids else next_offset + np.arange(len(rows))
-            table.apply(match_names(rows, table.store.schema).drop_columns(list(KEY_COLUMNS)), offsets)
+            table.add_distinct(match_names(rows, table.store.schema).drop_columns(list(KEY_COLUMNS)), offsets)
             next_offset += len(rows)
 
     def _read_stored(self) -> Iterator[pa.Table]:
@@ -125,11 +126,13 @@ class CopiedRows:
 
     def _sort_by_id(self, parts: Iterable[pa.Table], end_offset: int | None) -> Iterator[pa.Table]:
         """Sort on disk, so that a copy need not fit into the memory."""
+        # Each segment of a long run has events of all ages. Left unmerged, each would be read again for every range of ids.
+        is_nearly_sorted = all(len(run.pages) <= _SHORT_RUN_PAGES and not run.removals for run in self.store.runs)
         store = None
         for part in parts:
             rows = part if end_offset is None else take_rows(part, offset_of_event(numbers_of(part, ID)) < end_offset)
             store = store or Store(
-                self.workspace, rows.schema, is_by_time=True, policy=MergePolicy(sealed_bytes=SEALED_BYTES)
+                self.workspace, rows.schema, is_by_time=is_nearly_sorted, policy=MergePolicy(sealed_bytes=SEALED_BYTES)
             )
             store.write(with_columns(rows, dict.fromkeys((SCOPE, POSITION), np.zeros(len(rows), np.int64))))
         for rows in () if store is None else store.scan():
