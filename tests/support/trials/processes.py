@@ -144,6 +144,9 @@ class Processes:
                 m.process.wait()
 
     def _has_started(self, name: str) -> bool:
+        if name == "ticker" and (process := self.by_name[name].process):  # it does not log its start
+            caught_signals = Path(f"/proc/{process.pid}/status").read_text().partition("SigCgt:")[2].split()[0]
+            return bool(int(caught_signals, 16) >> (signal.SIGTERM - 1) & 1)
         log = (self.folder / f"{name}.log").read_text(errors="replace").rpartition(STARTED)[2]
         return "starting " in log.rpartition(": restarting")[2]
 

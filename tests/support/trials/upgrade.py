@@ -46,6 +46,15 @@ ADDED_VIEW = "CREATE MATERIALIZED VIEW sites AS SELECT site, count(*) AS reading
 RULES_OF_0_1 = "\n".join(line for line in RULES.splitlines() if "hashtag_authors" not in line)
 
 
+def old_environment(settings: Settings) -> dict[str, str]:
+    """Leave out the storage, which releases do not know, and the place of this version's kernels."""
+    return {
+        name: value
+        for name, value in environment(settings).items()
+        if "NUMBA_CACHE" not in name and not name.startswith("FLUVIAL_STORAGE")
+    }
+
+
 class UpgradeTrial(ConvergenceTrial):
     """``old_program`` is the command `fluvial` of the old version."""
 
@@ -181,10 +190,7 @@ class UpgradeTrial(ConvergenceTrial):
             files += f",{self._rides_file}"
         # The old version does not know the setting of bulk loads.
         settings = configured(self.settings, worker={"declarations": files}, cassandra={"bulk_load": False})
-        # Importing this version has told numba where its own kernels are.
-        variables = {name: value for name, value in environment(settings).items() if "NUMBA_CACHE" not in name}
-        variables = {name: value for name, value in variables.items() if not name.startswith("FLUVIAL_STORAGE")}
-        self._old_environment = variables
+        variables = self._old_environment = old_environment(settings)
         subprocess.run([self._old_program, "init", "--quiet"], env=variables, cwd=self.folder, check=True)
         producer = PlainProducer(
             self.settings, load_catalog(self.settings), SHIPPED_TOPICS, random.Random(self.rng.random())
