@@ -18,6 +18,7 @@ from fluvial import Declaration
 from fluvial.formats.avro.schema import read_datum
 from fluvial.operations.rebuild.changes import PlanOptions
 from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.checkpoints.removal import SWEEP_SECONDS
 from fluvial.stream_apps.views.audit.reference import Row, compare_rows, list_rows
 from fluvial.stream_apps.views.declare.definitions import View
 from fluvial.stream_apps.views.operator import ViewOperator
@@ -30,7 +31,7 @@ from fluvial.transport.deployment import read_deployment
 from support import dataflows
 from support.dataflows import START, TABLES, random_records, rows_by_sql
 from support.random_views import Grammar
-from support.simulated.sql_deployments import STORAGE_URL, SqlDeployment, ViolationError
+from support.simulated.sql_deployments import STORAGE_URL, SURVEY_SECONDS, SqlDeployment, ViolationError
 
 STEPS = ("add view", "change view", "interrupt store", "replace worker")
 # Of each table, without repetitions.
@@ -48,7 +49,7 @@ SELECT meter AS k, date_trunc('hour', t) AS t, count(*) AS n, max(power) AS x FR
 
 
 def _draw_plan(seed: int, duration: float) -> Plan:
-    """Return a plan whose faults are spread over all steps. With slower fetches, the first step would outlast them."""
+    """Return a plan whose faults are spread over all steps. With slower servers, the first step would outlast them."""
     plan = draw_plan(seed)
     stretch = duration / plan.duration
     return replace(
@@ -56,6 +57,7 @@ def _draw_plan(seed: int, duration: float) -> Plan:
         duration=duration,
         # Damage to the only checkpoint needs `fluvial apply`. It is a step of `OperatedViews`.
         faults=tuple(replace(fault, at=stretch * fault.at) for fault in plan.faults if fault.kind != "bit flip"),
+        replica_conditions=replace(plan.replica_conditions, slow=0.0, lost=0.0, hot=0.0),
         fetch_wait=(0.5, 2.5),
         max_fetch_records=max(plan.max_fetch_records, 15),
         checkpoint_seconds=max(plan.checkpoint_seconds, 7.0),
@@ -101,6 +103,7 @@ class RandomViews(SqlDeployment):
         self.occurrences["expired events"] = sum(bool(record.value) for record in self.expired_records["readings"])
         await self._wait_until_none(self._find_forks)
         if self.settings.storage.url:
+            await asyncio.sleep(SURVEY_SECONDS + 2 * SWEEP_SECONDS)  # until the workers have decided about every file
             await self._wait_until_none(self._find_wrong_files, poll_seconds=15)
         await self.run_command("select", self._require_equal_tables)
         self.occurrences["failed requests"] = self.store.failures.total()

@@ -1,0 +1,61 @@
+"""Random views and their tables equal DuckDB over everything ever sent, although Kafka and the caches keep little of it."""
+
+import random
+
+import pytest
+
+from fluvial.stream_apps.checkpoints import removal
+from fluvial.stream_apps.views.backfill import Backfill
+from support.dataflows import use_tiny_thresholds
+from support.simulated.sql_deployments import STORAGE_URL
+from support.simulated.stored_tables import STEPS, RandomViews
+
+pytestmark = pytest.mark.extended
+
+FIXED_SEEDS = (2,)
+SEED_COST = 200
+
+
+@pytest.fixture(autouse=True)
+def _tiny_thresholds(monkeypatch):
+    use_tiny_thresholds(monkeypatch)
+
+
+def run_steps(seed, steps, storage_url=STORAGE_URL):
+    deployment = RandomViews(seed, steps, storage_url)
+    deployment.run()
+    print(steps, deployment.plan, deployment.occurrences, *deployment.trace.lines, sep="\n")
+    return deployment
+
+
+def test_views_and_tables_equal_sql_after_each_step(seed):
+    deployment = run_steps(seed, random.Random(seed).sample(STEPS, len(STEPS)))
+
+    assert deployment.find_violations() == []
+    if seed in FIXED_SEEDS:  # in others, a fault of the plan may kill the zombie
+        faults = {"expired events", "downloads after eviction", "failed requests", "zombies", "removed files"}
+        assert set(+deployment.occurrences) == faults
+
+
+def test_kafka_holds_the_files_without_a_store():
+    assert run_steps(2, ["add view"], storage_url=None).find_violations() == []
+
+
+def test_changes_that_are_lost_during_a_backfill_are_found(monkeypatch):
+    take_portion = Backfill.take_portion
+    monkeypatch.setattr(Backfill, "take_portion", lambda backfill, new_changes: take_portion(backfill, None))
+
+    assert "differs from SQL" in run_steps(2, ["add view"]).find_violations()[0]
+
+
+def test_removal_of_needed_files_is_found(monkeypatch):
+    monkeypatch.setattr(removal, "read_linked_names", lambda records: set())
+    monkeypatch.setattr(removal, "select_listed", lambda storage, names: set())
+
+    assert "missing" in run_steps(2, []).find_violations()[0]
+
+
+def test_files_that_are_never_removed_are_found(monkeypatch):
+    monkeypatch.setattr(removal.FileRemover, "add_candidates", lambda *arguments: None)
+
+    assert "unused files are left" in run_steps(2, []).find_violations()[0]
