@@ -85,7 +85,7 @@ class Sales:
         self.send([5])
 
     def _process(self, key, value, headers=()):
-        offset = self.stage.next_offset
+        offset = self.stage.live_offset
         return self.stage.process(columns_of("sales", 0, [PlainRecord(offset, 0, key, value, headers)], offset + 1))
 
 
