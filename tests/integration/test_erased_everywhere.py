@@ -45,11 +45,13 @@ NEWEST = Pipeline(READINGS, key="sensor_id", window=Latest(), aggregates={"unit"
 DECLARATION = Declaration((HOURS, NEWEST), alerts=AlertRule("high", "hours", Threshold(above=0), column="peak"))
 """
 # Services, and commands that write, manage servers, or read another system's topic. `plot` draws what `query` prints, and
-# `compare` and `promote` need a side table, which is erased like any other.
+# `compare` and `promote` need a side table, which is erased like any other. `storage` prints no rows, and
+# test_erased_tables.py searches its files.
 NOT_ASKED = {
     "alerts notify", "api", "apply", "archive", "compare", "compile", "copier", "demo", "down", "erase", "feed", "gateway",
     "import", "infer", "init", "keys add", "keys list", "keys revoke", "lookups delete", "lookups load", "lookups set",
     "plot", "promote", "push", "run", "simulate", "sink", "ticker", "up", "worker",
+    "storage backup", "storage path", "storage restore", "storage verify",
 }  # fmt: skip
 
 

@@ -56,15 +56,15 @@ def list_incomplete(views: ViewDeployment) -> set[str]:
     return {one.view for one in find_incomplete_views(views.settings, load_catalog(views.settings).views)}
 
 
-def test_a_view_over_deleted_records_is_neither_audited_nor_added(views):
+def test_a_view_over_deleted_records_is_audited_and_added(views):
     run = views.commands.run
     expire(views, views.settings.kafka.topic("sales"))
     views.publish("sales", SALES)
     views.catch_up()
-    # The remaining records give the same buyers, and other counts.
-    output = run("audit", "--recompute", code=2).out
-    assert output.count("UNDECIDED") == 2
-    assert not any(claim in output for claim in ("equal", "should be", "WRONG", "No problems found"))
+    # The remaining records alone would give other counts.
+    output = run("audit", "--recompute").out
+    assert "12 rows of views are equal" in output
+    assert "compared with the stored rows of sales" in output
     assert "rows of views were not compared" in run("audit").out
     assert list_incomplete(views) == set()
     run("init")
