@@ -156,8 +156,8 @@ def ensure_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_second
         created |= _create(admin, request, timeout_seconds)
     raced = {s.name for s in missing} - created.keys()
     compared = [s for s in specs if s.name in existing or s.name in raced]
-    if raced:
-        existing = _existing(admin, raced, timeout_seconds)
+    if missing:  # callers use the new topics at once
+        existing = _existing(admin, {s.name for s in missing}, timeout_seconds)
     configs = _configs(admin, [s.name for s in compared], timeout_seconds)
     findings = {s.name: _created_finding(s, created[s.name]) for s in missing if s.name in created}
     for s in compared:
