@@ -129,7 +129,7 @@ def test_damaged_checkpoints_hold_back_only_their_views(shops):
 
     error = shops.fail_to_catch_up()
     assert "Error: visited cannot continue" in error
-    assert "lost or damaged" in error
+    assert "from the stored tables: `fluvial apply --rebuild visited`" in error
     assert views.read("visited") == rows
     assert views.differences("shops,sizes") == {}
 
