@@ -33,7 +33,7 @@ IncompleteOption = Annotated[
     ),
 ]
 RebuildOption = Annotated[
-    str,
+    list[str] | None,
     typer.Option(
         metavar="NAMES",
         help="Also rebuild these unchanged pipelines, views, tables or copies of external topics, comma separated.",
@@ -57,7 +57,7 @@ def register(app: typer.Typer) -> None:
 def plan(
     archive: ArchiveOption = None,
     incomplete: IncompleteOption = False,
-    rebuild: RebuildOption = "",
+    rebuild: RebuildOption = None,
     drop_removed: DropRemovedOption = False,
     keep_copies: KeepCopiesOption = False,
     output: TextOrJsonOption = "text",
@@ -73,7 +73,9 @@ def plan(
 
     from fluvial.operations.rebuild.changes import PlanOptions
 
-    _, _, changes = _plan(archive, PlanOptions(incomplete, names(rebuild), drop_removed, keep_copies=keep_copies))
+    _, _, changes = _plan(
+        archive, PlanOptions(incomplete, names(",".join(rebuild or ())), drop_removed, keep_copies=keep_copies)
+    )
     if output == "json":
         shown = {
             "changes": [asdict(c) for c in changes.changes],
@@ -93,7 +95,7 @@ def plan(
 def apply(
     archive: ArchiveOption = None,
     incomplete: IncompleteOption = False,
-    rebuild: RebuildOption = "",
+    rebuild: RebuildOption = None,
     drop_removed: DropRemovedOption = False,
     keep_copies: KeepCopiesOption = False,
     wait: Annotated[
@@ -121,7 +123,7 @@ def apply(
     from fluvial.operations.rebuild.changes import PlanOptions
     from fluvial.run.applying import Application
 
-    options = PlanOptions(incomplete, names(rebuild), drop_removed, waits=wait, keep_copies=keep_copies)
+    options = PlanOptions(incomplete, names(",".join(rebuild or ())), drop_removed, waits=wait, keep_copies=keep_copies)
     settings, catalog, changes = _plan(archive, options)
     _print_plan(changes)
     changes.require_applicable()

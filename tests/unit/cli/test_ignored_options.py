@@ -107,3 +107,16 @@ def test_plot_in_the_terminal_has_the_wanted_title(
     draw_in_terminal(data, query, (), "Week 1")
     shown = [line for line in capsys.readouterr().out.splitlines() if line.startswith("Week 1")]
     assert [line[: len(title)] for line, title in zip(shown, titles, strict=True)] == titles
+
+
+@pytest.mark.parametrize("command", ["plan", "apply"])
+def test_every_repetition_of_rebuild_counts(command, monkeypatch):
+    requested = []
+
+    def record(_archive, options):
+        requested.extend(options.rebuild)
+        stop()
+
+    monkeypatch.setattr("fluvial.cli.change._plan", record)
+    run(command, "--rebuild", "a,b", "--rebuild", "c")
+    assert sorted(requested) == ["a", "b", "c"]
