@@ -9,6 +9,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.run.ticker import live_topics
 from fluvial.settings import settings_from
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.dead_letters import DeadLetterLimit
@@ -64,3 +65,9 @@ def test_a_view_is_behind_by_its_oldest_dirty_or_unread_record() -> None:
     assert lag_after(PlainRecord(2, 30_000, mark.key, None, mark.headers), 4) == 70
     assert lag_after(PlainRecord(3, 40_000, mark.key, None, mark.headers), 4) == 0
     assert read(VIEW_FAILURES) == 2
+
+
+def test_a_table_without_views_counts_its_misplaced_records():
+    sql = "CREATE TABLE taps (card VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'card', time = 't');"
+    catalog = Catalog([Declaration.from_sql(sql)])
+    assert key_fields(catalog, catalog.plans()) == {"taps": "card"}
