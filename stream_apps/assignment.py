@@ -11,8 +11,8 @@ from faust.types import TP
 
 from fluvial.errors import CheckpointError, StorageUnavailableError
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
-from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.moved_sources import require_same_sources
 from fluvial.stream_apps.operators.protocol import ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState

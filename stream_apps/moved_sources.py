@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from fluvial.errors import CheckpointError
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
 

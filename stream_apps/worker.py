@@ -24,8 +24,9 @@ from fluvial.plan.steps import Step
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.admission import Admission
 from fluvial.stream_apps.assignment import Assignment
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS, SWEEP_SECONDS
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.file_waits import use_waiter

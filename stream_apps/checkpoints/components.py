@@ -6,14 +6,9 @@ from typing import Any, NamedTuple
 
 from fluvial.errors import CheckpointError
 from fluvial.stream_apps.checkpoints.index import ReadTopic, RecordsByKey, StoredRecord
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, StoredManifest, group_by_place, read_snapshots
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
-from fluvial.stream_apps.checkpoints.store import (
-    StateId,
-    StoredCheckpoints,
-    StoredManifest,
-    group_by_place,
-    read_snapshots,
-)
 
 # Only a later manifest says whose a chunk is. Beyond so many bytes, chunks are dropped, and the needed ones read again.
 MAX_BUFFERED_BYTES = 64 << 20

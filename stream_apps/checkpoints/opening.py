@@ -7,10 +7,11 @@ from contextlib import AbstractContextManager, nullcontext
 
 from fluvial.settings import Settings
 from fluvial.storage.archive.locations import file_client_at
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.leases import hold_lease
 from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS
 from fluvial.stream_apps.checkpoints.storage import FileStorage, escape_name
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.publisher import Publisher

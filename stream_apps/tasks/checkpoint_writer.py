@@ -10,7 +10,8 @@ from typing import Any, TypeVar
 from faust.types import TP
 
 from fluvial.errors import FluvialError, LostFileError, LostStateError, StorageError, StorageUnavailableError
-from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, NEWEST_MS, CheckpointStore, StateId, contested_error
+from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId
+from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, CheckpointStore, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.app import BatchApp

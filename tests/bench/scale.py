@@ -32,7 +32,9 @@ from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic, read_topic
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import read_topic
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY

@@ -12,8 +12,8 @@ from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import pack_block
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
-from fluvial.stream_apps.checkpoints.store import read_all_checkpoints
 
 
 def topic_bytes(cluster: LocalCluster, topic: str) -> int:

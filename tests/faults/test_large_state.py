@@ -8,7 +8,8 @@ from confluent_kafka.admin import AdminClient
 
 from fluvial.operations.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Publisher

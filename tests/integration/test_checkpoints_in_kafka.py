@@ -10,8 +10,10 @@ from confluent_kafka.admin import AdminClient
 from fluvial.diagnostics import failpoints
 from fluvial.operations.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore, StateId, read_topic
+from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Publisher

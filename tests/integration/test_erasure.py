@@ -19,7 +19,8 @@ from fluvial.formats.avro.schema import DatumWriter
 from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config
 from support.commands import Commands, environment

@@ -9,7 +9,8 @@ import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 
 from fluvial.operations.audit.ledger import read_ledger
-from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_topic
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.transport.admin import admin_client
 from fluvial.transport.messages import write_records
 from support.deployment import configured

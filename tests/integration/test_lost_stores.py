@@ -23,7 +23,7 @@ from fluvial.run.sink import build_sink
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.transport.admin import admin_client
 from fluvial.transport.erased import store_erased
 from fluvial.transport.publisher import ProducerRecord

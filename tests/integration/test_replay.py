@@ -16,7 +16,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
 from fluvial.storage.archive.reader import archived_partitions, read_archive
-from fluvial.stream_apps.checkpoints.store import CheckpointFollower
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS

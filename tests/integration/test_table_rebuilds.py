@@ -14,7 +14,8 @@ from fluvial.diagnostics import failpoints
 from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.rebuild.deployed import delete_checkpoints
 from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_all_checkpoints
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.transport.admin import admin_client
 from support.commands import Commands, environment
 from support.other_systems import source_topic

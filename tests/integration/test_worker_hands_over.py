@@ -12,7 +12,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.operations.audit.ledger import read_ledger
 from fluvial.run.worker import build_worker
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.app import FetchOptions

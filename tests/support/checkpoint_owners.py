@@ -7,9 +7,10 @@ from functools import partial
 from fluvial.settings import KafkaSettings
 from fluvial.storage.archive.objects import StoredObject
 from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.segments import SegmentInMemory
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
 
 HERE = StateId("readings", 0, 0)
 CHECKPOINTS = "checkpoints"

@@ -15,8 +15,8 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
 from fluvial.storage.log.sources import ArchiveSource, archived_ranges
+from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
-from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, checkpoint_topic
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput

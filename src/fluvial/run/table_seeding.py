@@ -21,8 +21,8 @@ from fluvial.operations.rebuild.reach import now_ms
 from fluvial.plan.graph import Catalog
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing
-from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.publishing import publish_output

@@ -27,8 +27,8 @@ from fluvial.run.memory import reuse_batch_memory
 from fluvial.run.overtaken import run_without_overtaken
 from fluvial.run.repair import DeferredLog
 from fluvial.settings import Settings, load_settings, secrets_of
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints, open_checkpoints_for_writing
-from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.stream_apps.encoding import TopicEncoders
 from fluvial.stream_apps.first_offsets import TableLogs, settle_first_offsets, settle_table_offsets
 from fluvial.stream_apps.loading import load_catalog

@@ -23,8 +23,9 @@ from fluvial.run.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import declared_target, result_target
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.segments import segment_topic
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.plan.result_table import cql_type

@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from fluvial.errors import ProvisioningError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.pipelines.operators.windows.forgetting import (
     FORGET_EVERY_OFFSETS,
     ForgettingOffsets,

@@ -31,7 +31,8 @@ from fluvial.storage.cassandra import connected
 from fluvial.storage.log.bounds import read_logs
 from fluvial.storage.log.sources import TopicSource
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.shared_state import SHARES
 from fluvial.stream_apps.views.audit.comparison import ViewComparison
 from fluvial.stream_apps.views.audit.inputs import TableInput

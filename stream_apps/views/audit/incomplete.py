@@ -14,7 +14,8 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.plan.planned import PlannedView

@@ -13,7 +13,7 @@ from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.storage.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.validation import validate_records
 from fluvial.stream_apps.views.audit.reference import ViewReference

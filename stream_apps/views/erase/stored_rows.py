@@ -12,7 +12,7 @@ from fluvial.operations.erase.topics import Subject
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files, remove_unused_files
-from fluvial.stream_apps.checkpoints.store import StoredCheckpoints, read_all_checkpoints
+from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, read_all_checkpoints
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.declare.definitions import SqlTable

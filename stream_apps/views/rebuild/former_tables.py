@@ -13,16 +13,16 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.checkpoints.components import select_component
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_storage
-from fluvial.stream_apps.checkpoints.store import (
-    CheckpointStore,
+from fluvial.stream_apps.checkpoints.reading import (
     StoredCheckpoints,
     StoredManifest,
-    checkpoint_topic,
     read_all_checkpoints,
     read_snapshots,
     read_topic,
 )
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.tables.batches import open_table

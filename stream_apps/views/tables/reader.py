@@ -24,8 +24,10 @@ from fluvial.formats.columnar.records import RecordColumns, before_offset
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.components import ComponentFollower, StoredComponent
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_storage
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic, read_topic
+from fluvial.stream_apps.checkpoints.reading import read_topic
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.first_offsets import FirstOffsets, read_table_offsets
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput, ignore_progress
 from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds

@@ -19,10 +19,12 @@ from fluvial.sinks.tables import declared_target
 from fluvial.storage.archive.locations import file_client_at
 from fluvial.stream_apps.checkpoints import removal
 from fluvial.stream_apps.checkpoints.index import StoredRecord
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints
+from fluvial.stream_apps.checkpoints.reading import scan
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, scan
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
 from fluvial.stream_apps.views.workspace import Workspace, open_workspace
 from fluvial.testing.inputs import encode_rows

@@ -14,7 +14,8 @@ import psutil
 
 from fluvial.errors import FluvialError
 from fluvial.operations.cluster import LocalCluster
-from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.transport.admin import partition_counts
 from support.all_tables import EXAMPLES, STATEMENTS, Event, expected_tables
 from support.programs import FLUVIAL

@@ -10,7 +10,8 @@ from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings, WorkerSettings
 from fluvial.stream_apps.assignment import Assignment
 from fluvial.stream_apps.checkpoints.format import Manifest, pack_manifest
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord, manifest_key
+from fluvial.stream_apps.checkpoints.keys import StateId, manifest_key
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.transport.deployment import DeploymentRecord, Rebuild
 from support.stages import Stages

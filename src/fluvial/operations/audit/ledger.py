@@ -10,7 +10,8 @@ from fluvial.declare.topics import JOIN_SUFFIX
 from fluvial.formats.columnar.records import EVERY_PARTITION
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.groups import GroupProgress
 

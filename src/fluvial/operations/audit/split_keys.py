@@ -28,14 +28,8 @@ from fluvial.settings import Settings
 from fluvial.storage.cassandra import CassandraError, connected
 from fluvial.storage.log.replays import DONE, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.storage.log.sources import log_extent
-from fluvial.stream_apps.checkpoints.store import (
-    CheckpointFollower,
-    Clocks,
-    StateId,
-    checkpoint_topic,
-    read_clocks,
-    read_topic,
-)
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower, Clocks, read_clocks, read_topic
 from fluvial.stream_apps.pipelines.engine.layout import NO_TIME
 from fluvial.stream_apps.pipelines.engine.windows import stored_keys
 from fluvial.stream_apps.pipelines.oracle.comparison import Identity

@@ -40,8 +40,9 @@ from fluvial.storage.archive.erasing import count_archived, erase_archived
 from fluvial.storage.archive.reader import Place
 from fluvial.storage.cassandra import DRIVER_ERRORS, cassandra_errors, connected
 from fluvial.storage.log.sources import TopicSource
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.segments import segment_topic
-from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_all_checkpoints
 from fluvial.stream_apps.pipelines.erasure import AggregateErasure
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.erase.run import ViewErasure

@@ -13,9 +13,10 @@ from fluvial.paths import object_url
 from fluvial.settings import Settings
 from fluvial.storage.archive.locations import file_client_at
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, read_all_checkpoints
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, TABLE_PREFIX, ListedTable, read_list, write_list
 
 CONCURRENT_COPIES = 8

@@ -6,9 +6,10 @@ from typing import Any
 
 from fluvial.errors import LostFileError
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.segments import DIRECTORY, RELEASED_DIRECTORY, file_of
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, read_all_checkpoints
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 
 
 @dataclass(frozen=True, slots=True)

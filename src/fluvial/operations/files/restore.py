@@ -17,10 +17,10 @@ from fluvial.operations.files.checking import FileChecker, list_files
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, format_version, read_list
 from fluvial.stream_apps.shared_state import attach_sources
 from fluvial.transport.admin import KafkaAdmin

@@ -26,7 +26,8 @@ from fluvial.producers.external.names import copier_id, letter_topic
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.sinks.tables import READINGS_TOPIC
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.views.audit.incomplete import IncompleteView, find_incomplete_views
 from fluvial.transport.admin import MISSING_GROUP, KafkaAdmin
 from fluvial.transport.groups import CommittedOffsets

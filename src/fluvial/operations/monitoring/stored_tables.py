@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.transport.admin import KafkaAdmin, partition_counts, partitions_of
 from fluvial.transport.offsets import PartitionId

@@ -9,7 +9,8 @@ from fluvial.operations.rebuild import ChangeError
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, checkpoint_topic, read_all_checkpoints
+from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, add_owners
 from fluvial.stream_apps.rebuilds import list_needed_seeds, seed_name
 from fluvial.transport.admin import partition_counts

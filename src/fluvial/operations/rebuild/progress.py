@@ -9,7 +9,8 @@ from fluvial.operations.rebuild.deployed import Deployed
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, plan_steps
 from fluvial.stream_apps.views.plan.planned import PlannedView

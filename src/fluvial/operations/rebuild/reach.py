@@ -21,7 +21,7 @@ from fluvial.operations.rebuild.deployed import Deployed
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.storage.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
-from fluvial.stream_apps.checkpoints.store import NEWEST_MS
+from fluvial.stream_apps.checkpoints.keys import NEWEST_MS
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.deployment import Horizon
 

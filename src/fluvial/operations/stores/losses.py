@@ -29,7 +29,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.plan.results import ResultTable
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import cassandra_errors, connected
-from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
 from fluvial.transport.groups import CommittedOffsets

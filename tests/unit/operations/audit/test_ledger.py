@@ -7,7 +7,7 @@ import pytest
 
 from fluvial.operations.audit import ledger
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.groups import GroupPosition
 

@@ -20,7 +20,9 @@ from fluvial.operations.monitoring.pipeline import (
 from fluvial.run.api import CachedPipelineView
 from fluvial.settings import CassandraSettings, Settings, SinkSettings
 from fluvial.stream_apps.checkpoints.format import Manifest, pack_manifest
-from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, StoredRecord, manifest_key
+from fluvial.stream_apps.checkpoints.keys import StateId, manifest_key
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
+from fluvial.stream_apps.checkpoints.store import StoredRecord
 from support.cql_nodes import HOSTS, cql_nodes
 from support.running_sink import CATALOG
 from support.unreachable import silent_port

@@ -22,8 +22,8 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId
 from fluvial.stream_apps.pipelines.plan.descriptions import declaration_digest
 from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps, with_dependents
 from fluvial.stream_apps.rebuilds import StageRebuilds

@@ -9,7 +9,8 @@ from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints import components
 from fluvial.stream_apps.checkpoints.components import ComponentFollower
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
 
 PLACE = StateId("readings", 0, 0)
 

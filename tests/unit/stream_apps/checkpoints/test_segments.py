@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from fluvial.errors import LostFileError
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.segments import SegmentInMemory
-from fluvial.stream_apps.checkpoints.store import StateId
 from support.checkpoint_owners import CHECKPOINTS, HERE, SEGMENTS, Kafka, Owner
 
 

@@ -9,9 +9,9 @@ import pytest
 from fluvial.errors import LostFileError, StorageError, StorageUnavailableError
 from fluvial.stream_apps.checkpoints import segments
 from fluvial.stream_apps.checkpoints.index import write_keys
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.list_writer import LIST_SECONDS
 from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS, SURVEY_SECONDS
-from fluvial.stream_apps.checkpoints.store import StateId
 from support.checkpoint_owners import CHECKPOINTS, HERE, Bucket, Kafka, Owner
 
 

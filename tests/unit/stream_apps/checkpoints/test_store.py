@@ -20,8 +20,10 @@ from fluvial.stream_apps.checkpoints.format import (
     unpack_block,
     unpack_manifest,
 )
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.reading import read_clocks
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, stored_field
-from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore, StateId, StoredRecord, read_clocks
+from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore, StoredRecord
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session, Tumbling
 from fluvial.stream_apps.pipelines.engine.windows import Aggregation

@@ -17,10 +17,11 @@ import pytest
 from fluvial.errors import CheckpointError, PublishError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints import segments
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.links import read_linked_names
 from fluvial.stream_apps.checkpoints.segments import SegmentInMemory, segment_topic
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
 from support.checkpoint_owners import Bucket
 
 HERE = StateId("readings", 0, 0)

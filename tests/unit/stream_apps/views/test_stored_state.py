@@ -14,7 +14,8 @@ import pytest
 from fluvial.declare.declaration import Declaration
 from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.views.plan.nodes import Access
 from fluvial.stream_apps.views.storage import segments

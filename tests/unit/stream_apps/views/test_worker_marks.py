@@ -9,7 +9,7 @@ from faust.types import TP
 
 from fluvial import Declaration
 from fluvial.settings import KafkaSettings, WorkerSettings
-from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage_factory import StageFactory

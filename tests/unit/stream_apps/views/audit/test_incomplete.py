@@ -8,7 +8,7 @@ import pytest
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.audit.incomplete import describe_losses, describe_table_lacks, describe_worker_gaps
 from fluvial.stream_apps.views.tables.history import Period, TableHistory

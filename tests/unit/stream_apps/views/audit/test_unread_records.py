@@ -6,7 +6,7 @@ import pytest
 
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.views.audit import incomplete
 from fluvial.transport.groups import GroupPosition

@@ -11,7 +11,7 @@ from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_top
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.erase import stored_rows

@@ -11,7 +11,8 @@ from fluvial.operations.rebuild.services import settings_without
 from fluvial.run.overtaken import run_without_overtaken
 from fluvial.settings import KafkaSettings, Settings, WorkerSettings
 from fluvial.stream_apps.assignment import Assignment
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.first_offsets import TableLogs
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.transport.deployment import DeploymentRecord

@@ -1,0 +1,49 @@
+"""The names of checkpoints in Kafka: their topic, and the keys of their records."""
+
+from dataclasses import dataclass
+
+MANIFEST = "manifest"
+# The manifest value with the event time that the partition has reached, epoch ms.
+NEWEST_MS = "newest_ms"
+
+
+def checkpoint_topic(group: str) -> str:
+    """Return the checkpoint topic of a worker group."""
+    return f"{group}.checkpoints"
+
+
+@dataclass(frozen=True, slots=True)
+class StateId:
+    """Identifies the state that a checkpoint belongs to: a partition of a source topic, and a generation."""
+
+    topic: str
+    partition: int
+    generation: int
+
+    @property
+    def prefix(self) -> str:
+        """The prefix of its record keys."""
+        return f"{self.topic}|{self.partition}|{self.generation}|"
+
+    @property
+    def is_seed(self) -> bool:
+        """Whether it is a state that `fluvial apply` has prepared. No topic has such a name."""
+        return "@" in self.topic
+
+    def __str__(self) -> str:
+        return f"{self.topic}[{self.partition}]"
+
+
+def chunk_key(place: StateId, writer: str, number: int) -> bytes:
+    """Return the key of a chunk."""
+    return f"{place.prefix}{writer}|{number}".encode()
+
+
+def claim_key(place: StateId) -> bytes:
+    """Return the key whose value is the name of the newest writer. Compaction keeps that value, so no reader misses it."""
+    return f"{place.prefix}writer|claim".encode()
+
+
+def manifest_key(place: StateId, writer: str, slot: int) -> bytes:
+    """Return the key of a manifest."""
+    return f"{place.prefix}{writer}|{MANIFEST}{slot}".encode()

@@ -1,0 +1,368 @@
+"""Reads checkpoints: one pass through the topic to find them, then only the blocks that the newest ones need.
+
+Memory is limited to the returned arrays and some megabytes of fetched records. Ledgers can be followed, reading only new
+records, and the clocks of a worker can be read without its windows.
+"""
+
+import json
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+from numpy.typing import NDArray
+
+from fluvial.errors import CheckpointError, TransportError
+from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.checkpoints.format import (
+    Manifest,
+    StoredBlock,
+    digest,
+    empty_array,
+    unpack_block,
+    unpack_manifest,
+)
+from fluvial.stream_apps.checkpoints.index import ReadTopic, StoredRecord
+from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
+from fluvial.stream_apps.checkpoints.keys import MANIFEST, StateId, checkpoint_topic, chunk_key
+from fluvial.stream_apps.checkpoints.links import LINKS, link_key, released_link_key
+from fluvial.stream_apps.checkpoints.segments import SegmentStore
+from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS, Immutable
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
+
+log = logging.getLogger(__name__)
+
+READ_TIMEOUT_SECONDS = 60.0
+# The arrays with clocks (`Aggregation.state`, `EventRekeyer.state`): a small part of a checkpoint.
+CLOCKS = frozenset({"windows.first_keys", "time", *RELEASED_CLOCKS})
+CLOCK_PREFIXES = ("keys.", "record_keys.", "windows.partition", "windows.keys")
+# Next offset and arrays by component.
+Clocks = Mapping[str, tuple[int, Mapping[str, NDArray[Any]]]]
+
+
+@dataclass(frozen=True, slots=True)
+class StoredManifest:
+    """A manifest in the topic, and its writer."""
+
+    key: bytes
+    writer: str
+    manifest: Manifest
+
+    def keys(self, place: StateId) -> dict[bytes, int]:
+        """Return the numbers of its chunks by record key."""
+        return {chunk_key(place, self.writer, n): n for n in self.manifest.chunks()}
+
+    def links(self, place: StateId) -> set[bytes]:
+        """Return the keys of its links. Manifests of 0.3 don't list theirs."""
+        return {link_key(place.prefix + self.writer, number) for number in self.manifest.values.get(LINKS, ())}
+
+    def list_records(self, place: StateId) -> set[bytes]:
+        """Return the keys of all records that its checkpoint consists of."""
+        return {self.key, *self.keys(place), *self.links(place)}
+
+    def lacks_repairs_of(self, other: "StoredManifest") -> bool:
+        """Return whether another writer has processed the same records, and has done the repairs that are due here."""
+        own = self.manifest
+        theirs = other.manifest
+        if self.writer == other.writer or not own.has_due_repairs or theirs.has_due_repairs:
+            return False
+        return own.next_offset == theirs.next_offset and own.values["components"] == theirs.values["components"]
+
+
+@dataclass(slots=True)
+class StoredCheckpoints:
+    """The topic's records of one place: the newest offset of each key that is not deleted, and the manifests.
+
+    ``obsolete`` has the keys that are left of the same partition in lower generations.
+    """
+
+    place: StateId
+    keys: dict[bytes, int] = field(default_factory=dict)
+    manifests: dict[bytes, StoredManifest] = field(default_factory=dict)
+    obsolete: set[bytes] = field(default_factory=set)
+
+    def complete(self) -> list[StoredManifest]:
+        """Return the manifests whose records all exist, newest first. A rebuild sets the offset back, in a new revision."""
+        there = [m for m in self.manifests.values() if m.list_records(self.place) <= self.keys.keys()]
+        there.reverse()  # repairs change the state without another record, so of equal offsets the later manifest counts
+
+        def progress(stored: StoredManifest) -> tuple[int, int, bool]:
+            # A former owner may write last. In an idle partition, the ledger would show its repairs as pending for good.
+            is_outdated = any(map(stored.lacks_repairs_of, there))
+            return stored.manifest.values.get("revision", 0), stored.manifest.next_offset, not is_outdated
+
+        return sorted(there, key=progress, reverse=True)
+
+    def take(self, writer: str, what: str, record: StoredRecord) -> None:
+        """Add a record."""
+        key = record.key
+        self.manifests.pop(key, None)
+        if record.value is None:
+            self.keys.pop(key, None)
+            return
+        self.keys[key] = record.offset
+        if what.startswith(MANIFEST):
+            try:
+                self.manifests[key] = StoredManifest(key, writer, unpack_manifest(record.value))
+            except CheckpointError as e:
+                log.warning("%s: %s", self.place, e)
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedCheckpoint:
+    """A loaded snapshot, the keys of all its records, and the offset of its manifest."""
+
+    snapshot: dict[str, Any]
+    keys: frozenset[bytes]
+    manifest_offset: int
+    manifest: Manifest
+
+
+def scan(
+    read: ReadTopic, at: Mapping[StateId, int], before: Mapping[StateId, StoredCheckpoints] | None = None
+) -> dict[StateId, StoredCheckpoints]:
+    """Return the records of each place; ``at`` maps places to partitions of the topic. Blocking.
+
+    ``before`` has earlier results to extend, if ``read`` continues after them.
+
+    Raises:
+        CheckpointError: the topic cannot be read.
+    """
+    found = {place: before[place] if before else StoredCheckpoints(place) for place in at}
+    by_prefix = {place.prefix: found[place] for place in at}
+    by_partition = {f"{place.topic}|{place.partition}": found[place] for place in at}
+    for record in read(dict.fromkeys(at.values(), (0, None))):
+        head, _, what = record.key.decode(errors="replace").rpartition("|")
+        prefix, _, writer = head.rpartition("|")
+        here = by_prefix.get(f"{prefix}|")
+        if here is not None:
+            here.take(writer, what, record)
+            continue
+        partition, _, generation = prefix.rpartition("|")
+        successor = by_partition.get(partition)
+        if successor is not None and generation.isdecimal() and int(generation) < successor.place.generation:
+            if record.value is None:
+                successor.obsolete.discard(record.key)
+            else:
+                successor.obsolete.add(record.key)
+    return found
+
+
+def group_by_place(records: Iterable[StoredRecord]) -> list[StoredCheckpoints]:
+    """Return the checkpoints of all places among some records."""
+    checkpoints: dict[StateId, StoredCheckpoints] = {}
+    for record in records:
+        match record.key.decode(errors="replace").split("|"):
+            case [topic, partition, generation, writer, part] if partition.isdecimal() and generation.isdecimal():
+                place = StateId(topic, int(partition), int(generation))
+                checkpoints.setdefault(place, StoredCheckpoints(place)).take(writer, part, record)
+    return list(checkpoints.values())
+
+
+def read_snapshots(
+    read: ReadTopic,
+    at: Mapping[StateId, int],
+    found: Mapping[StateId, StoredCheckpoints],
+    segments: SegmentStore | None = None,
+) -> dict[StateId, LoadedCheckpoint]:
+    """Return the newest complete and undamaged snapshot of each place. Blocking.
+
+    Raises:
+        CheckpointError: the topic cannot be read.
+    """
+    left = {place: f.complete() for place, f in found.items()}
+    done: dict[StateId, LoadedCheckpoint] = {}
+    for place, f in found.items():
+        for m in f.manifests.values():
+            if m not in left[place]:
+                log.warning(
+                    "%s: ignoring the checkpoint at offset %d: chunks are missing", place, m.manifest.next_offset
+                )
+    while any(left.values()):
+        trying = {place: _Assembly(place, listed.pop(0)) for place, listed in left.items() if listed}
+        _fill(read, at, found, list(trying.values()))
+        for place, a in trying.items():
+            if segments is not None and a.is_complete and a.error is None:
+                _add_segments(segments, at[place], found[place], a)
+            error = a.error or (None if a.is_complete else "chunks are missing")
+            if error is None:
+                keys = {*a.listed.keys(place), a.listed.key, *a.links}
+                offset = found[place].keys[a.listed.key]
+                done[place] = LoadedCheckpoint(a.snapshot(), frozenset(keys), offset, a.listed.manifest)
+                left[place] = []
+            else:
+                log.warning("%s: ignoring the checkpoint at offset %d: %s", place, a.listed.manifest.next_offset, error)
+    return done
+
+
+class _Assembly:
+    """A snapshot that is being assembled from chunks."""
+
+    def __init__(self, place: StateId, listed: StoredManifest) -> None:
+        self.place = place
+        self.listed = listed
+        self.error: str | None = None
+        self.arrays: dict[str, dict[str, Any]] = {}
+        self.links = listed.links(place)
+        self._blocks: dict[int, tuple[StoredBlock, Any, bool]] = {}
+        self._pieces: dict[int, bytes] = {}
+        try:
+            for component, arrays in listed.manifest.arrays.items():
+                self.arrays[component] = {name: empty_array(stored) for name, stored in arrays.items()}
+                for name, stored in arrays.items():
+                    row = 0
+                    for b in stored.blocks:
+                        out = self.arrays[component][name][row : row + b.rows]
+                        self._blocks |= dict.fromkeys(b.chunks, (b, out, stored.shuffled))
+                        row += b.rows
+        except CheckpointError as e:
+            self.error = str(e)
+
+    @property
+    def is_complete(self) -> bool:
+        return not self._blocks
+
+    def take(self, number: int, value: bytes) -> None:
+        if self.error is not None or number not in self._blocks:
+            return
+        block, out, shuffled = self._blocks[number]
+        self._pieces[number] = value
+        if any(n not in self._pieces for n in block.chunks):
+            return
+        pieces = [self._pieces.pop(n) for n in block.chunks]
+        for n in block.chunks:
+            del self._blocks[n]
+        try:
+            if digest(pieces) != block.digest:
+                raise CheckpointError("a block is damaged: wrong digest", hint="an older checkpoint or the log is used")
+            unpack_block(b"".join(pieces), out, shuffled)
+        except CheckpointError as e:
+            self.error = str(e)
+
+    def snapshot(self) -> dict[str, Any]:
+        values: dict[str, Any] = json.loads(json.dumps(self.listed.manifest.values))
+        values.pop(LINKS, None)
+        for name, component in values["components"].items():
+            component["arrays"] = self.arrays[name]
+        return values
+
+
+def _fill(
+    read: ReadTopic, at: Mapping[StateId, int], found: Mapping[StateId, StoredCheckpoints], trying: list[_Assembly]
+) -> None:
+    wanted: dict[bytes, tuple[_Assembly, int, int]] = {}
+    spans: dict[int, tuple[int, int]] = {}
+    for a in trying:
+        for key, number in a.listed.keys(a.place).items():
+            offset = found[a.place].keys[key]
+            partition = at[a.place]
+            wanted[key] = (a, number, offset)
+            low, high = spans.get(partition, (offset, offset))
+            spans[partition] = (min(low, offset), max(high, offset))
+    for record in read(spans):
+        target = wanted.get(record.key)
+        if target is not None and record.value is not None and record.offset == target[2]:
+            target[0].take(target[1], record.value)
+
+
+def _add_segments(store: SegmentStore, partition: int, stored: StoredCheckpoints, assembly: _Assembly) -> None:
+    """Replace the directories of a snapshot by segments. Forks get the same segment for the same file."""
+    segments: dict[str, Immutable] = {}
+    for arrays in assembly.arrays.values():
+        for name, file in store.pop_directory(arrays, partition).items():
+            if file.name not in segments:
+                segments[file.name] = store.keep(file)
+            arrays[name] = segments[file.name]
+    if LINKS not in assembly.listed.manifest.values:
+        owner = assembly.place.prefix + assembly.listed.writer
+        assembly.links = {released_link_key(owner, name) for name in segments}
+        if not assembly.links <= stored.keys.keys():
+            assembly.error = "links to its files are missing"
+
+
+def read_topic(kafka: KafkaSettings, topic: str, spans: Mapping[int, tuple[int, int | None]]) -> Iterator[StoredRecord]:
+    """Yield the records of partitions, each from a first through a last offset (None: the end). Blocking.
+
+    Raises:
+        CheckpointError: the topic cannot be read.
+    """
+    ranges = {partition: (first, None if last is None else last + 1) for partition, (first, last) in spans.items()}
+    # Both topics are read in the name of one group, which permissions list.
+    options = ReadOptions(f"{topic.removesuffix(segment_topic(''))}-reader", LARGE_FETCHES, READ_TIMEOUT_SECONDS)
+    try:
+        for partition, record in read_range(kafka, topic, ranges, options):
+            yield StoredRecord(partition, record.offset, record.key or b"", record.value)
+    except TransportError as e:
+        raise CheckpointError(e.message, hint=f"run `fluvial init`; {e.hint}") from None
+
+
+def read_all_checkpoints(settings: Settings) -> list[StoredCheckpoints]:
+    """Return the checkpoints of all topics, also of those that are no longer declared. Blocking.
+
+    Raises:
+        TransportError, CheckpointError: Kafka does not answer.
+    """
+    name = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    partitions = range(KafkaAdmin.connect(settings.kafka).partition_counts().get(name, 0))
+    return group_by_place(read_topic(settings.kafka, name, dict.fromkeys(partitions, (0, None))))
+
+
+class CheckpointFollower:
+    """The newest checkpoint of each `StateId`. Blocking and not thread-safe."""
+
+    def __init__(
+        self,
+        kafka: KafkaSettings,
+        topic: str,
+        partitions: int,
+        places: Iterable[StateId],
+        read: ReadTopic | None = None,
+    ) -> None:
+        """``partitions`` is the topic's partition count; ``read`` replaces reading from Kafka."""
+        self._read = read or partial(read_topic, kafka, topic)
+        self._at = {place: place.partition % partitions for place in places}
+        self._found = {place: StoredCheckpoints(place) for place in self._at}
+        self._next: dict[int, int] = {}
+
+    def poll(self) -> dict[StateId, Manifest]:
+        """Return the newest complete manifest of each place that has one.
+
+        Raises:
+            CheckpointError: the topic cannot be read.
+        """
+        scan(self._read_new, self._at, self._found)
+        newest = {place: f.complete()[:1] for place, f in self._found.items()}
+        return {place: found[0].manifest for place, found in newest.items() if found}
+
+    def _read_new(self, spans: Mapping[int, tuple[int, int | None]]) -> Iterator[StoredRecord]:
+        for record in self._read({p: (self._next.get(p, 0), None) for p in spans}):
+            yield record
+            self._next[record.partition] = record.offset + 1
+
+
+def read_clocks(read: ReadTopic, places: Iterable[StateId], partitions: int) -> dict[StateId, Clocks]:
+    """Return the clocks of each place that has a checkpoint; ``partitions`` is the topic's partition count. Blocking.
+
+    Raises:
+        CheckpointError: the topic cannot be read.
+    """
+    at = {place: place.partition % partitions for place in places}
+    found = {place: _clocks_only(f) for place, f in scan(read, at).items()}
+    return {
+        place: {name: (int(c["next_offset"]), c["arrays"]) for name, c in chosen.snapshot["components"].items()}
+        for place, chosen in read_snapshots(read, at, found).items()
+    }
+
+
+def _clocks_only(found: StoredCheckpoints) -> StoredCheckpoints:
+    """Return the same checkpoints without all other arrays."""
+    manifests = {}
+    for key, listed in found.manifests.items():
+        arrays = {
+            component: {n: a for n, a in stored.items() if n in CLOCKS or n.startswith(CLOCK_PREFIXES)}
+            for component, stored in listed.manifest.arrays.items()
+        }
+        manifests[key] = StoredManifest(key, listed.writer, replace(listed.manifest, arrays=arrays))
+    return StoredCheckpoints(found.place, found.keys, manifests)
