@@ -105,8 +105,6 @@ class UpgradeTrial(ConvergenceTrial):
             self._require_refusal_of_unstored_column()
             self._require_refusal_by_old_worker()
         self._add_views()
-        if self._had_views:
-            self._start_service(self.workers[0])
 
         self._rides.stop()
         self._tolls.stop()
@@ -139,7 +137,7 @@ class UpgradeTrial(ConvergenceTrial):
         self._end_phase("copies converted")
 
     def _require_refusal_by_old_worker(self) -> None:
-        """It takes the place of the first new worker, which stays stopped."""
+        """It takes the place of the first new worker for a moment."""
         self.stop(self.workers[0])
         command = [self._old_program, "worker"]
         outcome = subprocess.run(
@@ -153,6 +151,11 @@ class UpgradeTrial(ConvergenceTrial):
         )
         if outcome.returncode != 1 or "upgrade this worker" not in outcome.stderr:
             self.add_violation(f"the old worker has not refused the new checkpoints: {outcome.stderr[-1000:]}")
+        log_file = self.folder / f"{self.workers[0]}.log"
+        log_length = len(log_file.read_text())
+        self._start_service(self.workers[0])
+        # It must have read the declarations before they change.
+        assert self.wait_until(lambda: "starting " in log_file.read_text()[log_length:], START_SECONDS)
         self._wait_for_progress()
 
     def _require_refusal_of_unstored_column(self) -> None:
