@@ -1,5 +1,6 @@
 """Reachability checks: servers that answer, do not answer, or are of another kind."""
 
+import ctypes
 import socket
 import sys
 import time
@@ -181,3 +182,15 @@ def test_passwords_in_addresses_are_masked(opened: ExitStack) -> None:
     (found,) = unreachable(Settings(registry=registry), ["registry"])
     assert "secret" not in str(found)
     assert str(port) in str(found)
+
+
+@pytest.mark.slow
+def test_a_pause_of_the_process_is_no_slow_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    def answer_after_a_pause(_kafka: KafkaSettings) -> None:
+        time.sleep(0.05)
+        ctypes.PyDLL(None).usleep(1_200_000)  # holds the interpreter's lock, like a long garbage collection
+        time.sleep(0.05)
+
+    monkeypatch.setattr(servers, "ANSWER_TIMEOUT_SECONDS", 1.0)
+    monkeypatch.setattr(servers, "_probe_kafka", answer_after_a_pause)
+    assert unreachable(Settings(), ["kafka"]) == []
