@@ -53,7 +53,10 @@ def _describe_growth(cost: Cost) -> str:
 def format_view(view: dict[str, Any]) -> list[str]:
     """Return the lines for what `describe_view` has returned."""
     primary_key = ", ".join([f"({', '.join(view['partition_key'])})", *view["clustering"]])
-    stored = [f"every row of {table} ({', '.join(columns)})" for table, columns in view["stored_columns"].items()]
+    stored = [
+        f"every row of {table} ({', '.join(columns)}), in the shared table"
+        for table, columns in view["stored_columns"].items()
+    ]
     for rows in dict.fromkeys(step["stores"] for step in view["steps"] if step["stores"]):
         numbers = [str(step["step"]) for step in view["steps"] if step["stores"] == rows]
         stored.append(f"the {rows} of step {', '.join(numbers)}")
@@ -64,8 +67,8 @@ def format_view(view: dict[str, Any]) -> list[str]:
         "repartitions": [f"{view['repartitions']}, in {view['shuffle_topic']}" if view["repartitions"] else "none"],
         "cost grows with": view["grows_with"] or ["the changed rows only"],
         "memory": [f"what a change reads must fit into {view['memory_mb']:,} MB (worker.view_memory_mb)"],
-        "disk": [*stored, f"up to {view['disk_mb']:,} MB for all views of a worker (worker.view_disk_mb)"],
-        "needs its input": ["until a checkpoint covers it; a rebuild needs all of it"],
+        "disk": [*stored, f"a cache of up to {view['disk_mb']:,} MB for all views of a worker (worker.view_disk_mb)"],
+        "needs its input": ["until a checkpoint covers it; a rebuild reads the stored tables"],
         "table": [f"{view['view']}, primary key ({primary_key})"],
     }
     rows = [("" if index else name, line) for name, lines in facts.items() for index, line in enumerate(lines)]
