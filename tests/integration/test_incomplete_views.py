@@ -139,11 +139,13 @@ def test_a_gap_of_a_sink_is_reported_until_a_rebuild(views):
 @pytest.mark.extended
 def test_a_lost_log_is_remembered_although_the_new_one_begins_at_zero(views):
     run = views.commands.run
-    # With its checkpoints, the table would keep its rows.
-    lost_topics = map(views.settings.kafka.topic, ("sales", f"{views.settings.worker.group}.checkpoints"))
-    delete_topics(admin_client(views.settings.kafka), list(lost_topics))
+    kafka = views.settings.kafka
+    delete_topics(admin_client(kafka), [kafka.topic("sales")])
     run("init")
     assert run("audit", "--recompute", code=1).out.count("UNDECIDED") == 2
+    # With its checkpoints, the table would keep its rows.
+    delete_topics(admin_client(kafka), [kafka.topic(f"{views.settings.worker.group}.checkpoints")])
+    run("init")
     run("apply", "--incomplete", "--yes")
     assert list_incomplete(views) == {"counts", "buyers"}
     for sql in (SQL + TOTAL, SQL.replace("count(*)", "2 * count(*)")):

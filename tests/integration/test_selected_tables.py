@@ -108,6 +108,26 @@ def test_a_reader_follows_log_checkpoints_and_erasures(views, tmp_path):
             count_readings(database)
 
 
+def test_a_view_over_a_topic_is_its_own_preview_with_files_in_kafka(cluster_settings, tmp_path):
+    select = "SELECT sensor_id, count(*) AS n, max(value) AS peak FROM iot_readings GROUP BY ALL"
+    settings = configured(cluster_settings, storage={"url": None})
+    rows = [
+        {"sensor_id": device, "metric": "power", "event_time": NOON + timedelta(minutes=minute), "value": float(minute)}
+        for minute in [0, *range(500)]
+        for device in DEVICES
+    ]
+    with deployed_views(settings, tmp_path, f"CREATE MATERIALIZED VIEW peaks AS {select};") as views:
+        views.publish("iot_readings", rows)
+        views.catch_up()
+        delete_events(views, "iot_readings")
+        with Database(views.session, views.settings, views.catalog) as database:
+            for source in (f"({select})", "peaks"):
+                peaks = database.query(f"FROM {source} WHERE sensor_id = 'd3'")
+                assert peaks.to_pylist() == [{"sensor_id": "d3", "n": 500, "peak": 499.0}]
+            assert len(database.query('FROM "iot.readings"')) == 4_000
+
+
+# Last, because the browser's event loop runs until the end of the module.
 def test_every_interface_has_the_history_and_the_newest_rows(views, request):
     views.catch_up()
     delete_events(views)
@@ -151,22 +171,3 @@ def test_every_interface_has_the_history_and_the_newest_rows(views, request):
             page.locator(".schema summary").get_by_text("readings").click()
             page.get_by_role("link", name="Show some rows").click()
             expect(page.locator(".result tbody tr")).to_have_count(100, timeout=60_000)
-
-
-def test_a_view_over_a_topic_is_its_own_preview_with_files_in_kafka(cluster_settings, tmp_path):
-    select = "SELECT sensor_id, count(*) AS n, max(value) AS peak FROM iot_readings GROUP BY ALL"
-    settings = configured(cluster_settings, storage={"url": None})
-    rows = [
-        {"sensor_id": device, "metric": "power", "event_time": NOON + timedelta(minutes=minute), "value": float(minute)}
-        for minute in [0, *range(500)]
-        for device in DEVICES
-    ]
-    with deployed_views(settings, tmp_path, f"CREATE MATERIALIZED VIEW peaks AS {select};") as views:
-        views.publish("iot_readings", rows)
-        views.catch_up()
-        delete_events(views, "iot_readings")
-        with Database(views.session, views.settings, views.catalog) as database:
-            for source in (f"({select})", "peaks"):
-                peaks = database.query(f"FROM {source} WHERE sensor_id = 'd3'")
-                assert peaks.to_pylist() == [{"sensor_id": "d3", "n": 500, "peak": 499.0}]
-            assert len(database.query('FROM "iot.readings"')) == 4_000
