@@ -130,9 +130,9 @@ def scan(
     Raises:
         CheckpointError: the topic cannot be read.
     """
-    found = {place: before[place] if before else StoredCheckpoints(place) for place in at}
-    by_prefix = {place.prefix: found[place] for place in at}
-    by_partition = {f"{place.topic}|{place.partition}": found[place] for place in at}
+    by_place = {place: before[place] if before else StoredCheckpoints(place) for place in at}
+    by_prefix = {place.prefix: by_place[place] for place in at}
+    by_partition = {f"{place.topic}|{place.partition}": by_place[place] for place in at}
     for record in read(dict.fromkeys(at.values(), (0, None))):
         head, _, what = record.key.decode(errors="replace").rpartition("|")
         prefix, _, writer = head.rpartition("|")
@@ -147,7 +147,7 @@ def scan(
                 successor.obsolete.discard(record.key)
             else:
                 successor.obsolete.add(record.key)
-    return found
+    return by_place
 
 
 def group_by_place(records: Iterable[StoredRecord]) -> list[StoredCheckpoints]:
@@ -164,7 +164,7 @@ def group_by_place(records: Iterable[StoredRecord]) -> list[StoredCheckpoints]:
 def read_snapshots(
     read: ReadTopic,
     at: Mapping[StateId, int],
-    found: Mapping[StateId, StoredCheckpoints],
+    by_place: Mapping[StateId, StoredCheckpoints],
     segments: SegmentStore | None = None,
 ) -> dict[StateId, LoadedCheckpoint]:
     """Return the newest complete and undamaged snapshot of each place. Blocking.
@@ -172,9 +172,9 @@ def read_snapshots(
     Raises:
         CheckpointError: the topic cannot be read.
     """
-    left = {place: f.complete() for place, f in found.items()}
+    left = {place: f.complete() for place, f in by_place.items()}
     done: dict[StateId, LoadedCheckpoint] = {}
-    for place, f in found.items():
+    for place, f in by_place.items():
         for m in f.manifests.values():
             if m not in left[place]:
                 log.warning(
@@ -182,14 +182,14 @@ def read_snapshots(
                 )
     while any(left.values()):
         trying = {place: _Assembly(place, listed.pop(0)) for place, listed in left.items() if listed}
-        _fill(read, at, found, list(trying.values()))
+        _fill(read, at, by_place, list(trying.values()))
         for place, a in trying.items():
             if segments is not None and a.is_complete and a.error is None:
-                _add_segments(segments, at[place], found[place], a)
+                _add_segments(segments, at[place], by_place[place], a)
             error = a.error or (None if a.is_complete else "chunks are missing")
             if error is None:
                 keys = {*a.listed.keys(place), a.listed.key, *a.links}
-                offset = found[place].keys[a.listed.key]
+                offset = by_place[place].keys[a.listed.key]
                 done[place] = LoadedCheckpoint(a.snapshot(), frozenset(keys), offset, a.listed.manifest)
                 left[place] = []
             else:
@@ -250,19 +250,19 @@ class _Assembly:
 
 
 def _fill(
-    read: ReadTopic, at: Mapping[StateId, int], found: Mapping[StateId, StoredCheckpoints], trying: list[_Assembly]
+    read: ReadTopic, at: Mapping[StateId, int], by_place: Mapping[StateId, StoredCheckpoints], trying: list[_Assembly]
 ) -> None:
-    wanted: dict[bytes, tuple[_Assembly, int, int]] = {}
+    chunk_targets: dict[bytes, tuple[_Assembly, int, int]] = {}
     spans: dict[int, tuple[int, int]] = {}
     for a in trying:
         for key, number in a.listed.keys(a.place).items():
-            offset = found[a.place].keys[key]
+            offset = by_place[a.place].keys[key]
             partition = at[a.place]
-            wanted[key] = (a, number, offset)
+            chunk_targets[key] = (a, number, offset)
             low, high = spans.get(partition, (offset, offset))
             spans[partition] = (min(low, offset), max(high, offset))
     for record in read(spans):
-        target = wanted.get(record.key)
+        target = chunk_targets.get(record.key)
         if target is not None and record.value is not None and record.offset == target[2]:
             target[0].take(target[1], record.value)
 
@@ -323,7 +323,7 @@ class CheckpointFollower:
         """``partitions`` is the topic's partition count; ``read`` replaces reading from Kafka."""
         self._read = read or partial(read_topic, kafka, topic)
         self._at = {place: place.partition % partitions for place in places}
-        self._found = {place: StoredCheckpoints(place) for place in self._at}
+        self._by_place = {place: StoredCheckpoints(place) for place in self._at}
         self._next: dict[int, int] = {}
 
     def poll(self) -> dict[StateId, Manifest]:
@@ -332,9 +332,9 @@ class CheckpointFollower:
         Raises:
             CheckpointError: the topic cannot be read.
         """
-        scan(self._read_new, self._at, self._found)
-        newest = {place: f.complete()[:1] for place, f in self._found.items()}
-        return {place: found[0].manifest for place, found in newest.items() if found}
+        scan(self._read_new, self._at, self._by_place)
+        newest = {place: f.complete()[:1] for place, f in self._by_place.items()}
+        return {place: complete[0].manifest for place, complete in newest.items() if complete}
 
     def _read_new(self, spans: Mapping[int, tuple[int, int | None]]) -> Iterator[StoredRecord]:
         for record in self._read({p: (self._next.get(p, 0), None) for p in spans}):
@@ -349,20 +349,20 @@ def read_clocks(read: ReadTopic, places: Iterable[StateId], partitions: int) -> 
         CheckpointError: the topic cannot be read.
     """
     at = {place: place.partition % partitions for place in places}
-    found = {place: _clocks_only(f) for place, f in scan(read, at).items()}
+    by_place = {place: _clocks_only(f) for place, f in scan(read, at).items()}
     return {
         place: {name: (int(c["next_offset"]), c["arrays"]) for name, c in chosen.snapshot["components"].items()}
-        for place, chosen in read_snapshots(read, at, found).items()
+        for place, chosen in read_snapshots(read, at, by_place).items()
     }
 
 
-def _clocks_only(found: StoredCheckpoints) -> StoredCheckpoints:
+def _clocks_only(checkpoints: StoredCheckpoints) -> StoredCheckpoints:
     """Return the same checkpoints without all other arrays."""
     manifests = {}
-    for key, listed in found.manifests.items():
+    for key, listed in checkpoints.manifests.items():
         arrays = {
             component: {n: a for n, a in stored.items() if n in CLOCKS or n.startswith(CLOCK_PREFIXES)}
             for component, stored in listed.manifest.arrays.items()
         }
         manifests[key] = StoredManifest(key, listed.writer, replace(listed.manifest, arrays=arrays))
-    return StoredCheckpoints(found.place, found.keys, manifests)
+    return StoredCheckpoints(checkpoints.place, checkpoints.keys, manifests)
