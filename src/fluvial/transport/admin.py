@@ -47,6 +47,7 @@ _NO_COORDINATOR = (
     KafkaError.NOT_COORDINATOR,
 )
 _COORDINATOR_POLL_SECONDS = 0.1
+_MAX_STEPS_AFTER_FAILURE = 3
 
 _ADMIN_OPTIONS = {
     # Most requests go to the broker that the last metadata named as controller. If that is down, they all fail until the next
@@ -286,15 +287,17 @@ def probe_kafka(kafka: KafkaSettings, timeout_seconds: float, step_seconds: floa
     with kafka_errors("create a client"):
         client = admin_client(kafka, {"log_level": 0, "error_cb": errors.append})
     deadline = time.monotonic() + timeout_seconds
+    steps_since_failure = 0
     while True:
-        # A host name may have several addresses, so the first error is not conclusive.
-        have_all_failed = any(error.code() == KafkaError._ALL_BROKERS_DOWN for error in errors)
+        # A host name may have several addresses, so the first error is not conclusive. But a second one may never come.
+        steps_since_failure += any(error.code() == KafkaError._ALL_BROKERS_DOWN for error in errors)
         earlier_errors = len(errors)
         with suppress(KafkaException):
             client.list_topics(timeout=step_seconds)
             return None
         client.poll(0)
-        if (have_all_failed and len(errors) > earlier_errors) or time.monotonic() > deadline:
+        has_failed_again = steps_since_failure > 0 and len(errors) > earlier_errors
+        if has_failed_again or steps_since_failure >= _MAX_STEPS_AFTER_FAILURE or time.monotonic() > deadline:
             return {error.name(): error.str() for error in errors}
 
 

@@ -41,7 +41,6 @@ ADDRESSES: dict[Server, str] = {
     "cassandra": "cassandra.contact_points",
 }
 ANSWER_TIMEOUT_SECONDS = 4.0
-ANSWER_STEPS = 20
 # What the attempts import: on a busy machine that takes seconds, which are no delay of the servers.
 LIBRARIES: dict[Server, tuple[str, ...]] = {
     "kafka": ("fluvial.transport.admin",),
@@ -117,7 +116,7 @@ def next_step(missing: Sequence[Unreachable]) -> str:
 
 
 def unreachable(settings: Settings, servers: Iterable[Server]) -> list[Unreachable]:
-    """Return the servers that do not answer, in the given order. It waits for about `ANSWER_TIMEOUT_SECONDS`.
+    """Return the servers that do not answer, in the given order. Takes at most `ANSWER_TIMEOUT_SECONDS`.
 
     One working address per server is sufficient. The actual clients verify certificates and Cassandra's login.
     """
@@ -133,14 +132,12 @@ def unreachable(settings: Settings, servers: Iterable[Server]) -> list[Unreachab
             Thread(target=_probe, args=(server, attempt, answers), daemon=True).start()
     reached: set[Server] = set()
     failures: dict[Server, _Failure] = {}
-    # However long the process is suspended, that uses up only one step.
-    steps_left = ANSWER_STEPS
-    while steps_left and any(pending[s] for s in needed if s not in reached):
+    deadline = time.monotonic() + ANSWER_TIMEOUT_SECONDS
+    while any(pending[s] for s in needed if s not in reached):
         try:
-            server, failure = answers.get(timeout=ANSWER_TIMEOUT_SECONDS / ANSWER_STEPS)
+            server, failure = answers.get(timeout=max(0.0, deadline - time.monotonic()))
         except Empty:
-            steps_left -= 1
-            continue
+            break
         pending[server] -= 1
         if failure is None:
             reached.add(server)

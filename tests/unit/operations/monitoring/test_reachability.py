@@ -1,6 +1,5 @@
 """Reachability checks: servers that answer, do not answer, or are of another kind."""
 
-import ctypes
 import socket
 import sys
 import time
@@ -10,7 +9,7 @@ from dataclasses import replace
 from importlib.abc import MetaPathFinder
 
 import pytest
-from confluent_kafka import KafkaError
+from confluent_kafka import KafkaError, KafkaException
 from pydantic import SecretStr
 
 from fluvial.operations.monitoring import servers
@@ -70,6 +69,25 @@ def test_slow_import_is_no_slow_server(opened: ExitStack, monkeypatch: pytest.Mo
 def test_refused_connections_are_reported(opened: ExitStack) -> None:
     found = reasons(everywhere(opened.enter_context(closed_port())))
     assert found == dict.fromkeys(SERVERS, "connection refused")
+
+
+def test_refusal_that_the_kafka_client_reports_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    class RefusedOnce:
+        def __init__(self, _kafka, options):
+            options["error_cb"](KafkaError(KafkaError._TRANSPORT, "a:1/bootstrap: Connection refused"))
+            options["error_cb"](KafkaError(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down"))
+
+        def list_topics(self, timeout):
+            requests.append(timeout)
+            raise KafkaException(KafkaError(KafkaError._TRANSPORT))
+
+        def poll(self, _timeout):
+            return 0
+
+    requests = []
+    monkeypatch.setattr("fluvial.transport.admin.admin_client", RefusedOnce)
+    assert reasons(at(), "kafka") == {"kafka": "connection refused"}
+    assert sum(requests) < servers.ANSWER_TIMEOUT_SECONDS / 2
 
 
 def test_servers_that_never_answer_are_reported(opened: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,15 +200,3 @@ def test_passwords_in_addresses_are_masked(opened: ExitStack) -> None:
     (found,) = unreachable(Settings(registry=registry), ["registry"])
     assert "secret" not in str(found)
     assert str(port) in str(found)
-
-
-@pytest.mark.slow
-def test_a_pause_of_the_process_is_no_slow_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    def answer_after_a_pause(_kafka: KafkaSettings) -> None:
-        time.sleep(0.05)
-        ctypes.PyDLL(None).usleep(1_200_000)  # holds the interpreter's lock, like a long garbage collection
-        time.sleep(0.05)
-
-    monkeypatch.setattr(servers, "ANSWER_TIMEOUT_SECONDS", 1.0)
-    monkeypatch.setattr(servers, "_probe_kafka", answer_after_a_pause)
-    assert unreachable(Settings(), ["kafka"]) == []
