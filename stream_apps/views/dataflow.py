@@ -1,6 +1,6 @@
 """Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
@@ -18,6 +18,8 @@ from fluvial.stream_apps.views.nodes.map_queue import MapQueue
 from fluvial.stream_apps.views.nodes.portions import INITIAL_MEMORY_MB
 from fluvial.stream_apps.views.nodes.ranking import Ranker
 from fluvial.stream_apps.views.nodes.recomputing import Recomputer
+from fluvial.stream_apps.views.nodes.reducing import Reducer
+from fluvial.stream_apps.views.nodes.running import RunningRecomputer
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.nodes.summaries import Summary
 from fluvial.stream_apps.views.plan.nodes import (
@@ -25,12 +27,15 @@ from fluvial.stream_apps.views.plan.nodes import (
     SIGN,
     Accumulate,
     DeltaJoin,
+    Distinct,
     Exchange,
     Fold,
     Leaders,
     Map,
     Node,
     Recompute,
+    Reduce,
+    RunningWindow,
     Scan,
 )
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -55,6 +60,15 @@ TABLE = -1
 # While a node is behind, a refresh runs the nodes again: at most so often, and until it has so much to publish.
 PASSES_PER_REFRESH = 8
 OUTPUT_BYTES = 8 << 20
+_RUNNERS: Mapping[type[Node], Callable[..., StatefulNode]] = {
+    Accumulate: Accumulator,
+    DeltaJoin: Joiner,
+    Distinct: Accumulator,
+    Fold: Folder,
+    Leaders: Ranker,
+    Reduce: Reducer,
+    RunningWindow: RunningRecomputer,
+}
 
 
 @dataclass(slots=True)
@@ -95,7 +109,9 @@ class Dataflow:
         self._scans = [number for number, node in own.items() if isinstance(node, Scan)]
         self._last_readers = {one: node for node in view.nodes for one in node.inputs}
         self.stateful = {
-            number: self._open_node(node, partition) for number, node in own.items() if isinstance(node, Recompute)
+            number: _RUNNERS.get(type(node), Recomputer)(node, view.types, workspace, partition)
+            for number, node in own.items()
+            if isinstance(node, Recompute)
         }
         self.purges = Purges(view, place)
         #: The changes since the last refresh.
@@ -105,19 +121,6 @@ class Dataflow:
         self._recomputers = [runner for runner in self.stateful.values() if isinstance(runner, Recomputer)]
         # The oversized rows of nodes that do not notice when such a row is removed.
         self._untracked_oversized = 0
-
-    def _open_node(self, node: Recompute, partition: int) -> StatefulNode:
-        arguments = (self._view.types, self._workspace, partition)
-        match node:
-            case Fold():
-                return Folder(node, *arguments)
-            case Accumulate():
-                return Accumulator(node, *arguments)
-            case Leaders():
-                return Ranker(node, *arguments)
-            case DeltaJoin():
-                return Joiner(node, *arguments)
-        return Recomputer(node, *arguments)
 
     @property
     def is_dirty(self) -> bool:
@@ -237,7 +240,8 @@ class Dataflow:
         names = [ID, SIGN, *self._view.nodes[channel].columns]
         changes = pa.concat_tables(segment.open(names) for segment in self.inbox[channel])
         # These find the net effect themselves, and the order of an exchange's changes follows from the log.
-        if isinstance(self._last_readers.get(self._view.nodes[channel]), DeltaJoin | Accumulate):
+        readers = [node for node in self._view.nodes if self._view.nodes[channel] in node.inputs]
+        if readers and all(isinstance(reader, DeltaJoin | Accumulate) for reader in readers):
             return changes
         return consolidate(changes)
 

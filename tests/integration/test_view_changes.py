@@ -14,6 +14,7 @@ from confluent_kafka import TopicPartition
 from fluvial.diagnostics import failpoints
 from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
 from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.views.plan import versions
 from fluvial.transport.admin import admin_client
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views
@@ -105,18 +106,45 @@ def test_a_changed_view_is_rebuilt_erased_and_audited(shop):
 
 
 @pytest.mark.extended
-def test_a_view_that_an_earlier_version_has_planned_is_rebuilt(cluster_settings, tmp_path, monkeypatch):
+def test_a_view_with_an_unknown_plan_is_rebuilt(cluster_settings, tmp_path, monkeypatch):
     with deployed_views(cluster_settings, tmp_path, sql_of(items=ITEMS)) as views:
         shop = Shop(views)
         shop.sell(SALES)
         with monkeypatch.context() as earlier_version:
-            earlier_version.setattr("fluvial.stream_apps.views.plan.planner.summarize", lambda builder, node: node)
+            earlier_version.setattr("fluvial.stream_apps.views.plan.versions.summarize", lambda builder, node: node)
             views.catch_up()
         shop.expire("sales")
         shop.sell([("b", "rum", 16)])
         assert "after an upgrade" in shop.plan()["items"]["reasons"][0]
         shop.run("apply", "--yes")
         assert shop.rows("items") == [("rum", 18), ("tea", 5), (None, 8)]
+
+
+@pytest.mark.extended
+def test_a_view_keeps_its_earlier_plan_until_it_is_rebuilt(cluster_settings, tmp_path, monkeypatch):
+    latest = "SELECT item, arg_max(buyer, event_time) AS buyer FROM sales GROUP BY ALL"
+    with deployed_views(cluster_settings, tmp_path, sql_of(items=latest)) as views:
+        [view] = views.catalog.views
+        shop = Shop(views)
+
+        def read_digests():
+            return {state.fingerprint for state in read_deployed(views.settings, ()).current("items", "items")}
+
+        shop.sell(SALES)
+        with monkeypatch.context() as earlier_version:
+            earlier_version.setattr(versions, "_plan_version_2", versions._plan_version_1)
+            views.catch_up()
+        assert shop.plan() == {}
+        for topics_without_checkpoints in ([], list(view.topics.values())):
+            delete_checkpoints(views.settings, topics_without_checkpoints)
+            shop.sell(SALES[: 2 + len(topics_without_checkpoints)])
+            views.catch_up()
+            assert (read_digests(), views.differences()) == ({view.original.digest}, {})
+        shop.expire("sales")
+        assert "3 rows of views are equal" in shop.run("audit", "--recompute")
+        shop.run("apply", "--rebuild", "items", "--yes")
+        assert (read_digests(), views.differences()) == ({view.digest}, {})
+        assert view.digest != view.original.digest
 
 
 @pytest.mark.extended

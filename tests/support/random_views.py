@@ -196,7 +196,53 @@ class Grammar:
         return f"WITH shared AS ({self.draw_query(depth)}) {body}"
 
 
-def draw_view(seed, depth):
+class IncrementalGrammar(Grammar):
+    """Mostly draws what rules of the planner make incremental."""
+
+    def draw_query(self, depth):
+        if depth <= 0:
+            return self._pick(*SOURCES)
+        productions = (self._group, self._group, self._slide, self._share, self._run, self._test, self._group_join)
+        return self._pick(*productions)(depth - 1)
+
+    def _aggregates(self):
+        integers = (
+            f"{self._pick('first', 'last', 'any_value')}(n ORDER BY {self._total_order()})",
+            f"{self._pick('arg_max', 'min_by', 'arg_min_null')}(n, [x, n])",
+            f"{self._pick('bool_and', 'bool_or', 'count_if')}({self._condition()})",
+            self._pick("count(DISTINCT n)", "sum(n)"),
+        )
+        doubles = ("stddev(x)", "stddev_pop(n)", "variance(x)", "max(x)")
+        # The irrational term keeps rounding errors away from the steps.
+        return f"({self._aggregate(integers)})::BIGINT AS n, floor(4 * {self._aggregate(doubles)} + pi()) / 4 AS x"
+
+    def _run(self, depth):
+        tied = f"ORDER BY {self._pick(*'tnx')}{self._direction()}"
+        order = self._pick(tied, f"ORDER BY {self._total_order()} ROWS UNBOUNDED PRECEDING")
+        n = self._pick("rank()", self._aggregate(("count(*)", "count(x)", "sum(n)", "min(n)")))
+        x = self._aggregate(("sum(x)", "avg(x)", "max(x)", "median(x)"))
+        window = f"WINDOW w AS ({self._partition()} {order}) {self._pick('', f'QUALIFY {x} OVER w > 1')}"
+        columns = f"k, t, ({n} OVER w)::BIGINT AS n, floor(4 * {x} OVER w) / 4 AS x"
+        return f"SELECT {columns} FROM {self._input(depth)} {window}"
+
+    def _test(self, depth):
+        left, right = self._inputs(depth)
+        value, item = self._pick("kk", "nn", "nx", "tt")
+        items = f"(SELECT {item} FROM {right} WHERE {self._condition()})"
+        return self._pick(
+            f"FROM {left} WHERE {value} {self._pick('', 'NOT')} IN {items}",
+            f"SELECT k, t, ({value} IN {items})::BIGINT AS n, x FROM {left}",
+            f"FROM {left} a {self._pick('SEMI', 'ANTI')} JOIN {items} b ON a.{value} = b.{item}",
+        )
+
+    def _group_join(self, depth):
+        others = f"{self._input(depth)} b(k2, t2, n2, x2)"
+        sides = " JOIN ".join(self._rng.sample([f"({self._pick(*SOURCES[:2])})", others], 2))
+        columns = f"{self._pick('k', 'k2')} AS k, {self._pick('t2', *BUCKETS)} AS t, {super()._aggregates()}"
+        return f"SELECT {columns} FROM {sides} ON {self._pick('k = k2', 'n = n2', 'n = x2')} GROUP BY 1, 2"
+
+
+def draw_view(seed, depth, grammar_class=Grammar):
     """Return a query with so many nested productions, and the views that it reads."""
-    grammar = Grammar(seed)
+    grammar = grammar_class(seed)
     return grammar.draw_query(depth), grammar.earlier

@@ -21,6 +21,7 @@ from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedColumns
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.rebuild.plan_versions import choose_versions
 from fluvial.testing.memory import Deployment
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -77,7 +78,8 @@ def load_snapshots(moment):
 class ViewWorker:
     """All stages of one view, with their logs. A *place* is a topic and a partition."""
 
-    def __init__(self, sql, recorded_schemas=None):
+    def __init__(self, sql, recorded_schemas=None, digest=""):
+        self._digest = digest
         self.deployment = deploy(sql)
         [self.view] = self.deployment.catalog.views
         self._recorded_schemas = recorded_schemas or self.deployment.schemas
@@ -93,7 +95,7 @@ class ViewWorker:
             {self.deployment.ids[topic]: schema, RECORDED_SCHEMA_ID: self._recorded_schemas[topic]}
         )
         return PartitionStage(
-            self.deployment.plans[topic],
+            choose_versions(self.deployment.plans[topic], {self.view.name: self._digest}),
             partition,
             Decoder(schema, registry),
             limit=DeadLetterLimit(ratio=0.5, run=5),

@@ -41,6 +41,7 @@ from fluvial.stream_apps.rebuilds import view_generations
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
+from fluvial.stream_apps.views.rebuild.plan_versions import keep_deployed_plans
 from fluvial.stream_apps.views.tasks import ViewTasks
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker, WorkerServices
@@ -132,6 +133,7 @@ def building_worker(
 
             deployment = record_raised_generation(settings, catalog, registry, deployment)
         require_deployed(settings, catalog, deployment)
+        plans = keep_deployed_plans(settings, plans, deployment)
         factory = _new_factory(settings, catalog, registry, plans, partitions, deployment)
         factory = replace(
             factory,

@@ -125,8 +125,8 @@ class ViewAuditor:
     def _is_deployed(self) -> bool:
         states = [manifest.values["components"].get(self._view.name) for manifest in self._checkpoints.poll().values()]
         if self._rebuild is not None:
-            return self._rebuild.status == "done" and self._rebuild.digest == self._view.digest
-        return all(state["fingerprint"] == self._view.digest for state in states if state)
+            return self._rebuild.status == "done" and self._rebuild.digest in self._view.digests
+        return all(state["fingerprint"] in self._view.digests for state in states if state)
 
     def _open_logs(self, registry: Registry) -> dict[str, TableInput]:
         view = self._view

@@ -7,8 +7,15 @@ import pyarrow as pa
 
 from fluvial.stream_apps.views.nodes.partials import fold_partial
 from fluvial.stream_apps.views.nodes.summaries import Summary
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Accumulate
-from fluvial.stream_apps.views.storage.changes import ADDED, numbers_of, take_rows, with_columns, with_sign
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Accumulate, Distinct
+from fluvial.stream_apps.views.storage.changes import (
+    ADDED,
+    drop_unchanged,
+    numbers_of,
+    take_rows,
+    with_columns,
+    with_sign,
+)
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS, Store
@@ -41,3 +48,7 @@ class Accumulator(Summary):
             columns[column] = fold_partial(partial, results, changes, group_of_change, signs)
         new = with_sign(with_columns(groups, columns), ADDED).select(previous.schema.names)
         return take_rows(new, numbers_of(new, next(iter(node.partials))) > 0)
+
+    def _replace(self, old: pa.Table, new: pa.Table) -> pa.Table:
+        changes = super()._replace(old, new)
+        return drop_unchanged(changes) if isinstance(self._node, Distinct) else changes

@@ -233,6 +233,9 @@ class Recomputer(StatefulNode):
         error = LimitExceededError(f"its step '{self._node.description}' reads {rows:,} rows at once ({MEMORY_HINT})")
         examples = [store.read_page(region, (), 1)[0] for store in self.stores[:-1]]
         failures.append(self._isolator.describe(region, examples, error))
+        return self._leave_out(region)
+
+    def _leave_out(self, region: Regions) -> pa.Table:
         self.oversized |= region
         return self._replace(self._output.read(region), [])
 

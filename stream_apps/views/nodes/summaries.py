@@ -14,7 +14,7 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Accumulate, Leaders
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Accumulate, Leaders, Reduce
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     Failure,
@@ -32,7 +32,7 @@ from fluvial.stream_apps.views.storage.store import Store
 class Summary(StatefulNode):
     """A row of ``output`` has changed if one of its columns ``compared`` has."""
 
-    def __init__(self, node: Accumulate | Leaders, output: Store, compared: list[str]) -> None:
+    def __init__(self, node: Accumulate | Leaders | Reduce, output: Store, compared: list[str]) -> None:
         [self._access] = node.accesses
         self._columns = [ID, SIGN, *node.columns]
         self._can_subtract = isinstance(node, Accumulate) and node.can_subtract
@@ -43,7 +43,7 @@ class Summary(StatefulNode):
 
     @abstractmethod
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
-        """Return what becomes of some output rows through changes with sort keys. How these are cut must not matter."""
+        """Return what becomes of some output rows through changes with sort keys."""
 
     def _limit_scopes(self, rows: pa.Table, failures: list[Failure]) -> pa.Table:
         """Return the output rows that fit into the memory, and report the others."""
@@ -87,13 +87,18 @@ class Summary(StatefulNode):
     def recompute_stale(self, parts: Iterator[pa.Table], failures: list[Failure]) -> pa.Table:
         """Compute the stale scopes from all rows of the input, and return the changes of the output."""
         new = self._output.empty
-        for rows in map(self._with_scopes, parts):
-            if (is_stale := is_among(numbers_of(rows, SCOPE), self._stale_scopes)).any():
-                new = self._limit_scopes(self._combine(new, take_rows(rows, is_stale)), failures)
+        for rows in self._select_stale(parts):
+            new = self._limit_scopes(self._combine(new, rows), failures)
         lasts = np.full(len(self._stale_scopes), LAST)
         old = self._output.read(Regions(self._stale_scopes, -lasts, lasts))
         self._stale_scopes = np.zeros(0, np.int64)
         return self._replace(old, new)
+
+    def _select_stale(self, parts: Iterator[pa.Table]) -> Iterator[pa.Table]:
+        """Yield the rows of stale scopes. Where these are cut differs between workers, and must not change the output."""
+        for rows in map(self._with_scopes, parts):
+            if (is_stale := is_among(numbers_of(rows, SCOPE), self._stale_scopes)).any():
+                yield take_rows(rows, is_stale)
 
     def _replace(self, old: pa.Table, new: pa.Table) -> pa.Table:
         changes = find_difference(old, hash_contents(old, self._compared), new, hash_contents(new, self._compared))

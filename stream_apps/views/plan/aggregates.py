@@ -38,7 +38,7 @@ def plan_aggregation(
     if len(sets) == 1 and all(is_total(builder, call) for call in plain_calls):
         node = _plan_totals(builder, node, key, dict(zip(results, plain_calls, strict=True)))
     else:
-        node = _recompute_groups(builder, node, key, sets, results)
+        node = recompute_groups(builder, node, key, sets, results)
     by_signature = {
         signature(group): column for group, column in zip(groups, group_columns, strict=True) if columns_of(group)
     }
@@ -49,9 +49,10 @@ def _group_by(sets: Sequence[Sequence[str]], added: Sequence[str]) -> str:
     return f"GROUP BY GROUPING SETS ({', '.join('(' + ', '.join((*added, *columns)) + ')' for columns in sets)})"
 
 
-def _recompute_groups(
+def recompute_groups(
     builder: Builder, node: Node, key: tuple[str, ...], sets: Sequence[Sequence[str]], results: dict[str, str]
 ) -> Recompute:
+    """Return a node that reads all rows of each changed group. ``results`` has the aggregate of each column."""
     common = [column for column in key if all(column in columns for columns in sets)]
     access = builder.choose_access(common)
     node = gather(node, access.scope)
@@ -71,6 +72,7 @@ def _recompute_groups(
         clauses=f"FROM __input0 {_group_by(sets, tuple(system) if access.scope else ())}",
         accesses=(access,),
         has_rows_without_input=not all(sets),
+        grouping_sets=sets,
     )
 
 
@@ -81,4 +83,4 @@ def _plan_totals(builder: Builder, node: Node, key: tuple[str, ...], calls: dict
     if key and is_gathered(node, total.accesses[0].scope):
         return Map(inputs=(total,), columns=(*key, *calls), traits=total.traits, computed=formulas)
     merged = {column: planner.merge_partitions(formula) for column, formula in formulas.items()}
-    return replace(_recompute_groups(builder, total, key, [key], merged), kind="merge")
+    return replace(recompute_groups(builder, total, key, [key], merged), kind="merge")

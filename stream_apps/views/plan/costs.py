@@ -4,7 +4,7 @@ A change makes the output dirty that lies within its mirrored reach, and computi
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fluvial.declare.durations import format_duration
 from fluvial.stream_apps.views.plan.nodes import (
@@ -14,12 +14,15 @@ from fluvial.stream_apps.views.plan.nodes import (
     Access,
     Accumulate,
     DeltaJoin,
+    Distinct,
     Exchange,
     Fold,
     Leaders,
     Map,
     Node,
     Recompute,
+    Reduce,
+    RunningWindow,
     Scan,
     Total,
     is_time,
@@ -35,11 +38,16 @@ class Cost:
         work: what is read.
         grows_with: the rows whose number decides the cost; empty if it is constant.
         grows_with_history: whether no time limits these rows.
+        is_rare: whether events in the order of their times usually cost less.
+        changed_inputs: the side of a join in which the row changes, and ``read_inputs`` those that are read.
     """
 
     work: str
     grows_with: str = ""
     grows_with_history: bool = False
+    is_rare: bool = False
+    changed_inputs: tuple[Node, ...] = ()
+    read_inputs: tuple[Node, ...] = ()
 
 
 def describe_node(view: PlannedView, node: Node) -> str:
@@ -55,6 +63,8 @@ def describe_node(view: PlannedView, node: Node) -> str:
         return " and ".join(action for action, applies in actions.items() if applies) or "select"
     if isinstance(node, Exchange):
         return f"repartition by {_list_columns(view, node.key)}" if node.key else "repartition to one partition"
+    if isinstance(node, Distinct):
+        return f"distinct {_list_columns(view, node.groups)}"
     if isinstance(node, Fold) and node.mapping is not None:
         return f"{describe_node(view, node.mapping)}, then total by {_list_columns(view, node.groups)}"
     if isinstance(node, Recompute):
@@ -67,14 +77,14 @@ def name_strategy(node: Node) -> str:
     """Return how a node finds its changed rows."""
     if isinstance(node, Fold):
         return "compiled"
-    if isinstance(node, Total | Leaders | DeltaJoin):
+    if isinstance(node, Total | Leaders | DeltaJoin | RunningWindow):
         return "incremental"
     return "recomputed" if isinstance(node, Recompute) else "per batch"
 
 
 def name_stored_rows(node: Node) -> str | None:
     """Return which of its rows a node keeps on disk."""
-    if isinstance(node, Fold | Accumulate | Leaders):
+    if isinstance(node, Fold | Accumulate | Leaders | Reduce):
         return "output"
     if isinstance(node, DeltaJoin):
         return "input"
@@ -93,8 +103,10 @@ def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
         return [Cost("a change reads the partial results of its window")]
     if isinstance(node, Leaders):
         return [Cost(f"a change reads the rows{_describe_scope(view, node.accesses[0])} that qualify so far")]
+    if isinstance(node, RunningWindow):
+        return [_running_cost(view, node.accesses[0])]
     if len(node.inputs) == 2 and node.kind in ("join", "subquery"):
-        return [_join_cost(view, node, side) for side in (0, 1)]
+        return [replace(_join_cost(view, node, side), changed_inputs=(node.inputs[side],)) for side in (0, 1)]
     return [_scope_cost(view, node.accesses[0], node.inputs)]
 
 
@@ -108,7 +120,13 @@ def _total_costs(view: PlannedView, node: Total) -> Iterator[Cost]:
     causes = {"<= 0": "the last row with a minimum or maximum", "isfinite": "nearly all of a sum of doubles"}
     if removed := " or ".join(cause for condition, cause in causes.items() if condition in node.select[IS_STALE]):
         cost = _read_all(view, f"removing or replacing {removed}", "rows", node.accesses[0])
-        yield Cost(cost.work, f"{cost.grows_with} (after some removals)", cost.grows_with_history)
+        yield Cost(cost.work, f"{cost.grows_with} (after some removals)", cost.grows_with_history, is_rare=True)
+
+
+def _running_cost(view: PlannedView, access: Access) -> Cost:
+    later = f"the following rows{_describe_scope(view, access)}"
+    grows_at_end = is_time(view.types[access.position or ID]) and not access.is_descending
+    return Cost(f"a change reads the row before it, and {later}", later, grows_with_history=not grows_at_end)
 
 
 def _scope_cost(view: PlannedView, access: Access, inputs: tuple[Node, ...]) -> Cost:
@@ -142,15 +160,15 @@ def _join_cost(view: PlannedView, node: Recompute, side: int) -> Cost:
     is_alone = isinstance(node, DeltaJoin) or own.position == ID or _is_unique(node.inputs[side], own)
     if is_alone and _is_unique(node.inputs[1 - side], other):
         return Cost(f"{change} reads one row of {other_step}")
-    if _is_whole_scope(own):
-        return _read_all(view, change, f"rows of {other_step if is_alone else 'both sides'}", other)
-    if _is_whole_scope(other):
-        return _read_all(view, change, f"rows of {other_step}", other)
+    if _is_whole_scope(own) and not is_alone:
+        return _read_all(view, change, "rows of both sides", other)
+    if _is_whole_scope(own) or _is_whole_scope(other):
+        return replace(_read_all(view, change, f"rows of {other_step}", other), read_inputs=(node.inputs[1 - side],))
     if other.before.rows or other.after.rows:
         return Cost(f"{change} reads the nearest row of {other_step}")
     if own.before.rows or own.after.rows:
         between = f"the rows of {other_step}{same} to which a row is nearest"
-        return Cost(f"{change} reads {between}", between, grows_with_history=True)
+        return Cost(f"{change} reads {between}", between, grows_with_history=True, is_rare=True)
     widest = max(own, other, key=lambda access: access.before.distance + access.after.distance)
     nearby = f"the rows{same} within {_describe_span(widest)}"
     return Cost(f"{change} reads {nearby}", nearby)
@@ -167,7 +185,9 @@ def _is_whole_scope(access: Access) -> bool:
 
 
 def _is_unique(node: Node, access: Access) -> bool:
-    return node.traits.is_unique and set(node.traits.key) <= set(access.scope)
+    # Partial results have one row per partition, however many events there are.
+    is_unique = node.traits.is_unique or (isinstance(node, Exchange) and node.inputs[0].traits.is_unique)
+    return is_unique and set(node.traits.key) <= set(access.scope)
 
 
 def _describe_span(access: Access) -> str:

@@ -1,7 +1,7 @@
 """The stored form of a plan, whose digest says whether a view can continue from a checkpoint.
 
-Another digest for the same statement forces a rebuild, which needs records that Kafka may have deleted. So the texts in this file
-never change. Nobody sees them, and classes and messages can change without them.
+Another digest for the same statement forces a rebuild. So the texts in this file never change.
+Nobody sees them, and classes and messages can change without them.
 
 The names, order and defaults of the fields of these classes are stored too. Fields that have their default are left out, so
 adding one changes no digest.
@@ -20,6 +20,7 @@ STORED_CLASSES: Mapping[type, str] = {
     nodes.Access: "Access",
     nodes.Accumulate: "Accumulate",
     nodes.DeltaJoin: "DeltaJoin",
+    nodes.Distinct: "Distinct",
     nodes.Exchange: "Exchange",
     nodes.Fold: "Fold",
     nodes.Join: "Join",
@@ -28,6 +29,8 @@ STORED_CLASSES: Mapping[type, str] = {
     nodes.Partial: "Partial",
     nodes.Reach: "Reach",
     nodes.Recompute: "Recompute",
+    nodes.Reduce: "Reduce",
+    nodes.RunningWindow: "RunningWindow",
     nodes.Scan: "Scan",
     nodes.Total: "Total",
     nodes.Union: "Union",

@@ -6,7 +6,7 @@ its inputs as ``__input0``, ``__input1`` and so on. Fields are part of the store
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -183,6 +183,8 @@ class Recompute(Node):
         accesses: one for each input.
         has_rows_without_input: whether it must be computed before any row has arrived, like ``SELECT count(*)``.
         fallback: why it runs a whole query, if it does.
+        grouping_sets: the columns of each, if it is an aggregate.
+        rank_limit: the greatest rank that it keeps, if it is a top N by rank.
     """
 
     kind: Kind
@@ -191,6 +193,8 @@ class Recompute(Node):
     accesses: tuple[Access, ...]
     has_rows_without_input: bool = False
     fallback: Fallback | None = field(default=None, repr=False)
+    grouping_sets: Sequence[Sequence[str]] = field(default=(), repr=False)
+    rank_limit: int = field(default=0, repr=False)
 
     @property
     def description(self) -> str:
@@ -212,7 +216,7 @@ class Join(Recompute):
 
 @dataclass(frozen=True, slots=True)
 class Partial:
-    """``function(argument) FILTER (condition)``, for count, sum, min or max of a column or a constant."""
+    """``function(argument) FILTER (condition)``, of a column or a constant. Compiled loops know count, sum, min and max."""
 
     function: str
     argument: str = "1"
@@ -265,6 +269,21 @@ class Accumulate(Total):
     """
 
     can_subtract: bool
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Distinct(Accumulate):
+    """Counts the rows of each group, and passes on a change only when a group appears or disappears."""
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Reduce(Total):
+    """A total that runs its statement, but stores only its output. An erasure makes it read its input again."""
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class RunningWindow(Recompute):
+    """Window functions over all earlier rows. Instead of these, its statement reads its own preceding rows as ``__input1``."""
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -1,8 +1,8 @@
 """A planned view, and the layout of its table. Importing this loads neither DuckDB nor Arrow."""
 
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal
 
@@ -60,6 +60,7 @@ class PlannedView:
         labels: what people would call each; see `describe_column`.
         event_times: the time field of the topic of each table.
         alert_columns: of an alert, those of the last node with its key as a text, its time in ms, its value and its bound.
+        earlier_plans: its ``nodes`` in each earlier version of the planner.
     """
 
     declared: View
@@ -75,6 +76,7 @@ class PlannedView:
     labels: Mapping[str, str]
     event_times: Mapping[str, str] = field(default_factory=dict)
     alert_columns: tuple[str, ...] = ()
+    earlier_plans: tuple[tuple[Node, ...], ...] = ()
 
     @property
     def name(self) -> str:
@@ -82,9 +84,30 @@ class PlannedView:
         return self.declared.name
 
     @cached_property
+    def versions(self) -> "tuple[PlannedView, ...]":
+        """Itself with the plan of each version, the oldest first."""
+        plans = self.earlier_plans
+        earlier = (replace(self, nodes=nodes, earlier_plans=plans[:number]) for number, nodes in enumerate(plans))
+        return (*earlier, self)
+
+    @property
+    def original(self) -> "PlannedView":
+        """Itself with its first plan, which decides all that must not depend on the version."""
+        return self.versions[0]
+
+    @property
+    def digests(self) -> set[str]:
+        """The digests of the states from which workers can continue."""
+        return {version.digest for version in self.versions}
+
+    def as_deployed(self, digests: Collection[str]) -> "PlannedView":
+        """Return the newest version that has one of some stored digests; itself if none has."""
+        return next((version for version in reversed(self.versions) if version.digest in digests), self)
+
+    @cached_property
     def layout(self) -> ViewLayout:
         """How its table and result topic store its rows."""
-        return derive_layout(self)
+        return derive_layout(self.original)
 
     @property
     def shuffle_topic(self) -> str:
@@ -106,13 +129,13 @@ class PlannedView:
     def route(self) -> list[str]:
         """The topics in the order in which changes pass them. Its own is repeated for each exchange of the longest way."""
         exchanges: dict[Node, int] = {}
-        for node in self.nodes:
+        for node in (node for version in self.versions for node in version.nodes):
             exchanges[node] = isinstance(node, Exchange) + max((exchanges[one] for one in node.inputs), default=0)
-        return [*self.table_topics.values(), *[self.shuffle_topic] * exchanges[self.nodes[-1]]]
+        return [*self.table_topics.values(), *[self.shuffle_topic] * max(exchanges.values())]
 
     def needs_keys_together(self, table_name: str) -> bool:
         """Return whether its rows are wrong if a record key of a table has records in several partitions."""
-        own = [node for node in self.nodes if isinstance(node, Recompute) and node.traits.place == table_name]
+        own = [node for node in self.original.nodes if isinstance(node, Recompute) and node.traits.place == table_name]
         return bool(self.tables[table_name].primary_key) or any(
             one.traits.partitioning and set(one.traits.partitioning) <= set(access.scope)
             for node in own

@@ -1,6 +1,6 @@
 """Plans a valid view: divides its query into nodes, prunes and rewrites them, and derives the key of its table."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -8,16 +8,11 @@ from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.alerts import plan_alert
 from fluvial.stream_apps.views.plan.builder import Builder
-from fluvial.stream_apps.views.plan.distinct_counts import split_distinct_counts
-from fluvial.stream_apps.views.plan.folds import fold_totals
 from fluvial.stream_apps.views.plan.from_clause import tables_in
 from fluvial.stream_apps.views.plan.names import Field, Relation
 from fluvial.stream_apps.views.plan.nodes import Node, Scan, is_time
-from fluvial.stream_apps.views.plan.panes import aggregate_panes
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.pruning import prune_columns
 from fluvial.stream_apps.views.plan.queries import QueryPlanner, Readable
-from fluvial.stream_apps.views.plan.summaries import summarize
 from fluvial.stream_apps.views.plan.syntax import (
     PlanTooLargeError,
     has_collation,
@@ -25,6 +20,8 @@ from fluvial.stream_apps.views.plan.syntax import (
     parse_query,
     print_query,
 )
+from fluvial.stream_apps.views.plan.traversal import count_tree_nodes, list_nodes
+from fluvial.stream_apps.views.plan.versions import apply_rules
 from fluvial.stream_apps.views.plan.windows import plan_windows
 
 MAX_STEPS = 10_000
@@ -56,14 +53,10 @@ def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], r
     by_name = {table.name: table for table in tables}
     time = next((name for name in times if name not in key), None)
     last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
-    if _count_steps(last) > MAX_STEPS:
+    if count_tree_nodes(last) > MAX_STEPS:
         raise PlanTooLargeError(f"its plan has more than {MAX_STEPS:,} steps")
-    pruned = prune_columns(last, {*result.columns, *alert_columns})
-    root = fold_totals(pruned, by_name, builder.types)
-    for rule in (aggregate_panes, split_distinct_counts, summarize):
-        root = _rewrite_nodes(root, partial(rule, builder))
-    nodes = _list_nodes(root)
-    return PlannedView(
+    nodes, *later_plans = map(list_nodes, apply_rules(builder, last, {*result.columns, *alert_columns}, by_name))
+    planned = PlannedView(
         declared=view,
         upstream=upstream,
         tables={node.table: by_name[node.table] for node in nodes if isinstance(node, Scan)},
@@ -79,6 +72,7 @@ def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], r
         labels=builder.labels,
         alert_columns=tuple(alert_columns),
     )
+    return replace(planned, nodes=later_plans[-1], earlier_plans=(nodes, *later_plans[:-1]))
 
 
 def _describe_table(table: SqlTable) -> list[tuple[str, str]]:
@@ -115,32 +109,3 @@ def _find_upstream(view: View, earlier: Sequence[View]) -> tuple[View, ...]:
             upstream.append(other)
             names.update(tables_in(parse_query(other.select)))
     return tuple(reversed(upstream))
-
-
-def _list_nodes(root: Node) -> tuple[Node, ...]:
-    """Return each node once, after its inputs. Several nodes can share an input."""
-    nodes: dict[Node, None] = {}
-
-    def visit(node: Node) -> None:
-        for source in node.inputs:
-            if source not in nodes:
-                visit(source)
-        nodes[node] = None
-
-    visit(root)
-    return tuple(nodes)
-
-
-def _count_steps(root: Node) -> int:
-    """Return how many nodes there are after pruning, which copies a shared input for each reader."""
-    steps: dict[Node, int] = {}
-    for node in _list_nodes(root):
-        steps[node] = 1 + sum(steps[source] for source in node.inputs)
-    return steps[root]
-
-
-def _rewrite_nodes(root: Node, rule: Callable[[Node], Node]) -> Node:
-    rewritten: dict[Node, Node] = {}
-    for node in _list_nodes(root):
-        rewritten[node] = rule(replace(node, inputs=tuple(rewritten[one] for one in node.inputs)))
-    return rewritten[root]

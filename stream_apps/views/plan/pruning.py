@@ -3,14 +3,30 @@
 Scan(meter, time, power, note) → count(*) GROUP BY meter        becomes        Scan(meter) → …
 """
 
+from collections import defaultdict
 from collections.abc import Set
 from dataclasses import replace
 
-from fluvial.stream_apps.views.plan.nodes import Exchange, Map, Node, Recompute, Scan, Total, columns_in
+from fluvial.stream_apps.views.plan.nodes import Accumulate, Exchange, Map, Node, Recompute, Scan, Total, columns_in
+from fluvial.stream_apps.views.plan.traversal import list_nodes
 
 
-def prune_columns(node: Node, needed: Set[str]) -> Node:
-    """Return a tree that passes on only the needed columns of a node."""
+def prune_columns(root: Node, outputs: Set[str]) -> Node:
+    """Return a plan that computes only some columns of its last node."""
+    nodes = list_nodes(root)
+    needed = defaultdict(set, {root: set(outputs)})
+    pruned: dict[Node, Node] = {}
+    for node in reversed(nodes):
+        pruned[node], reads = _prune_node(node, needed[node])
+        for source in node.inputs:
+            needed[source] |= reads
+    for node in nodes:
+        pruned[node] = replace(pruned[node], inputs=tuple(pruned[source] for source in node.inputs))
+    return pruned[root]
+
+
+def _prune_node(node: Node, needed: Set[str]) -> tuple[Node, set[str]]:
+    """Return a node with only the needed columns, and the columns that it reads."""
     columns = tuple(column for column in node.columns if column in needed)
     reads = set(columns)
     match node:
@@ -23,9 +39,11 @@ def prune_columns(node: Node, needed: Set[str]) -> Node:
             node = replace(node, computed=computed)
         case Exchange():
             reads |= set(node.key)
+        case Accumulate():
+            reads = columns_in(*node.groups, repr(node.partials))
         case Recompute():
             unused = set() if isinstance(node, Total) else set(node.columns) - needed
             select = {column: text for column, text in node.select.items() if column not in unused}
             reads = columns_in(node.clauses, *select.values(), repr(node.accesses))
             node = replace(node, select=select)
-    return replace(node, columns=columns, inputs=tuple(prune_columns(one, reads) for one in node.inputs))
+    return replace(node, columns=columns), reads

@@ -119,7 +119,7 @@ def _with_query(expression: Tree, query: Tree) -> Tree:
     return expression | {"subquery": expression["subquery"] | {"node": query}}
 
 
-def _has_only_where(query: Tree) -> bool:
+def has_only_where(query: Tree) -> bool:
     """Return whether a query has no clause after ``WHERE``."""
     return query["type"] == "SELECT_NODE" and not any(
         query[key] for key in ("group_sets", "having", "qualify", "modifiers")
@@ -127,7 +127,7 @@ def _has_only_where(query: Tree) -> bool:
 
 
 def _is_select_star(query: Tree) -> bool:
-    return _has_only_where(query) and all(
+    return has_only_where(query) and all(
         item["class"] == "STAR" and not item["replace_list"] for item in query["select_list"]
     )
 
@@ -136,7 +136,7 @@ def _pair_members(expression: Tree) -> list[tuple[str, str]]:
     """Return (a, x) and (b, y) for ``(a, b) IN (SELECT x, y …)``, and nothing for other subqueries."""
     query = expression["subquery"]["node"]
     items = query["select_list"]
-    if expression["comparison_type"] != "COMPARE_EQUAL" or not _has_only_where(query) or not all(map(column_of, items)):
+    if expression["comparison_type"] != "COMPARE_EQUAL" or not has_only_where(query) or not all(map(column_of, items)):
         return []
     child = expression["child"]
     members = arguments_of(child) if function_of(child) == "row" and len(items) > 1 else [child]

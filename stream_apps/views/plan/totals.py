@@ -24,6 +24,7 @@ from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, column_of,
 # A sum of doubles is recomputed after a removal if its terms were so much larger than it is: its rounding error is then about
 # 1e-12 of its value. Otherwise, adding and removing 1e20 would lose all other terms.
 MOST_CANCELLATION = 1e4
+BASIC_FUNCTIONS = ("count", "sum", "min", "max")
 _HAS_REMOVALS = f"min({SIGN}) < 0"
 
 
@@ -43,6 +44,11 @@ def is_total(builder: Builder, call: Tree) -> bool:
     )
 
 
+def only_if(condition: str | None, value: str) -> str:
+    """Return an expression that is null unless a condition holds."""
+    return f"CASE WHEN {condition} THEN {value} END" if condition else value
+
+
 class TotalPlanner:
     """Collects the partial columns of the aggregates over ``node``, grouped by ``key``."""
 
@@ -54,7 +60,8 @@ class TotalPlanner:
         # By partial column: its value for a changed row, and how its values are merged.
         self._of_row: dict[str, str] = {}
         self._merged: dict[str, str] = {}
-        self._extremes: list[str] = []
+        # Aggregates over all that is merged into a group, which the merges can read.
+        self._group_values: list[str] = []
         # Only an erasure removes events, which is too rare to keep further columns for.
         self._stale_conditions = ["false" if node.traits.is_changing else "true"]
         self._rows = self._add_partial("BIGINT", SIGN, "sum({})")
@@ -65,15 +72,12 @@ class TotalPlanner:
         function = function_of(call)
         argument = next(map(print_expression, arguments_of(call)), "1")
         condition = print_expression(call["filter"]) if call["filter"] else None
-        value = f"CASE WHEN {condition} THEN {argument} END" if condition else argument
+        value = only_if(condition, argument)
         if function in ("min", "max"):
             extreme = self._add_extreme(function, value, self._builder.types[argument])
             self._partials[extreme] = Partial(function, argument, condition)
             return extreme
-        count = self._rows
-        if value != "1" and value not in self._node.traits.not_null:
-            count = self._add_partial("BIGINT", f"CASE WHEN {value} IS NULL THEN 0 ELSE {SIGN} END", "sum({})")
-            self._partials[count] = Partial("count", argument, condition)
+        count = self._add_count(argument, condition)
         if function in ("count", "count_star"):
             return f"coalesce({count}, 0)"
         total = self._add_sum(value)
@@ -90,12 +94,12 @@ class TotalPlanner:
         parts = f"SELECT {self._groups}, {SIGN}, {of_row} FROM __input0 UNION ALL BY NAME FROM __input1"
         select = {column: column for column in (SCOPE, POSITION, *self._key)} | self._merged
         select[IS_STALE] = f"coalesce({_HAS_REMOVALS} AND ({' OR '.join(self._stale_conditions)}), false)"
-        if self._extremes:
+        if self._group_values:
             # A join is several times as fast as window functions, which sort.
             groups = (SCOPE, *self._key)
             names = ", ".join(f"{column} AS {column}_group" for column in groups)
             condition = " AND ".join(f"{column} IS NOT DISTINCT FROM {column}_group" for column in groups)
-            extremes = f"SELECT {names}, {', '.join(self._extremes)} FROM parts GROUP BY ALL"
+            extremes = f"SELECT {names}, {', '.join(self._group_values)} FROM parts GROUP BY ALL"
             parts = f"WITH parts AS ({parts}) FROM parts JOIN ({extremes}) ON {condition}"
         return Total(
             kind="total",
@@ -119,6 +123,14 @@ class TotalPlanner:
         self._merged[column] = merge.format(column)
         return column
 
+    def _add_count(self, argument: str, condition: str | None) -> str:
+        value = only_if(condition, argument)
+        if value == "1" or value in self._node.traits.not_null:
+            return self._rows
+        count = self._add_partial("BIGINT", f"CASE WHEN {value} IS NULL THEN 0 ELSE {SIGN} END", "sum({})")
+        self._partials[count] = Partial("count", argument, condition)
+        return count
+
     def _add_sum(self, value: str) -> str:
         sql_type = self._builder.describe([self._node], f"SELECT sum({value}) FROM __input0")[0][1]
         term = f"CAST({value} AS {sql_type})"
@@ -133,9 +145,9 @@ class TotalPlanner:
     def _add_extreme(self, function: str, value: str, sql_type: str) -> str:
         extreme = self._add_partial(sql_type, value, f"{function}({{}})")
         of_group = f"{function}({extreme}) AS {extreme}_extreme"
-        if self._node.traits.is_changing and of_group not in self._extremes:
+        if self._node.traits.is_changing and of_group not in self._group_values:
             # The group is only read again when the last row with the extreme value is removed.
-            self._extremes.append(of_group)
+            self._group_values.append(of_group)
             holders = self._add_partial("BIGINT", SIGN, f"sum({{}}) FILTER ({extreme} = {extreme}_extreme)")
             self._stale_conditions.append(f"{self._merged[holders]} <= 0")
         return extreme

@@ -37,7 +37,7 @@ from fluvial.stream_apps.views.plan.syntax import (
 )
 
 _ROW_BY_ROW = {SCOPE: SCOPE, POSITION: POSITION, IDENTITY: ID}
-_BY_ID = {"type": "ORDER_DEFAULT", "null_order": "ORDER_DEFAULT", "expression": reference(ID)}
+BY_ID = {"type": "ORDER_DEFAULT", "null_order": "ORDER_DEFAULT", "expression": reference(ID)}
 _RANKS = ("rank", "dense_rank", "rank_dense")
 _SHARES = ("percent_rank", "cume_dist", "fill")
 
@@ -63,7 +63,7 @@ def _plan_window(builder: Builder, node: Node, calls: list[Tree]) -> Recompute:
     calls = substitute(calls, dict(zip(map(signature, parts), columns, strict=True)))
     partition = [column for part in calls[0]["partitions"] if (column := column_of(part))]
     access = builder.choose_access(partition)
-    ordered = _order_scope(builder, access, calls[0]["orders"])
+    ordered = order_scope(builder, access, calls[0]["orders"])
     if ordered is not None and set(access.scope) == set(partition):
         before, after = zip(*map(_find_reach, calls), strict=True)
         access = replace(ordered, before=reduce(or_, before), after=reduce(or_, after))
@@ -85,7 +85,7 @@ def _extend_rows(node: Node, kind: Kind, results: dict[str, str], clauses: str, 
     )
 
 
-def _order_scope(builder: Builder, access: Access, orders: Sequence[Tree]) -> Access | None:
+def order_scope(builder: Builder, access: Access, orders: Sequence[Tree]) -> Access | None:
     """Return an access whose positions follow ``ORDER BY``; None if its first column cannot be a position."""
     column = column_of(orders[0]["expression"]) if orders else None
     if column is None or not (is_time(builder.types[column]) or is_number(builder.types[column])):
@@ -106,7 +106,7 @@ def _break_ties(call: Tree) -> Tree:
     has_peers = call["exclude_clause"] in ("GROUP", "TIES") or any(
         bound.startswith("EXPR") and not bound.endswith("ROWS") for bound in (call["start"], call["end"])
     )
-    return call | {"orders": [*call["orders"], _BY_ID]} if counts_rows and not has_peers else call
+    return call | {"orders": [*call["orders"], BY_ID]} if counts_rows and not has_peers else call
 
 
 def _find_reach(call: Tree) -> tuple[Reach, Reach]:
@@ -162,21 +162,23 @@ def limit_ranking(node: Node, conditions: Sequence[Tree]) -> Node:
             select[POSITION] = "0"
         clauses = f"{node.clauses} QUALIFY {node.select[rank]} <= {head}"
         traits = replace(node.traits, key=access.scope, is_unique=False)
-        return replace(node, kind="top", select=select, clauses=clauses, accesses=(access,), traits=traits)
+        return replace(
+            node, kind="top", select=select, clauses=clauses, accesses=(access,), traits=traits, rank_limit=head
+        )
     return node
 
 
 def plan_limit(builder: Builder, node: Node, orders: Sequence[Tree], limit: int, offset: int) -> Node:
     """Return some rows in the order of plain columns. Each partition passes on its own first rows only."""
     access = (
-        _order_scope(builder, Access(before=WHOLE_SCOPE, after=WHOLE_SCOPE, head=limit + offset), orders) or Access()
+        order_scope(builder, Access(before=WHOLE_SCOPE, after=WHOLE_SCOPE, head=limit + offset), orders) or Access()
     )
     # Without the table, a name would mean the result's column, in which an enum is a text.
     order_by = "ORDER BY " + ", ".join(
         f"__input0.{print_expression(order['expression'])}"
         + (" DESC" if order["type"] == "DESCENDING" else "")
         + (" NULLS FIRST" if order["null_order"] == "NULLS FIRST" else "")
-        for order in (*orders, _BY_ID)
+        for order in (*orders, BY_ID)
     )
     if not is_gathered(node, ()):
         node = exchange(_extend_rows(node, "top", {}, f"FROM __input0 {order_by} LIMIT {limit + offset}", access), ())

@@ -15,7 +15,8 @@ VIEWS = """
 CREATE MATERIALIZED VIEW gate_hour AS
 SELECT gate, date_trunc('hour', event_time) AS hour, sum(cents) AS total FROM tolls GROUP BY ALL;
 
-CREATE MATERIALIZED VIEW gate_axles AS SELECT gate, median(axles) AS typical FROM tolls GROUP BY ALL;
+-- Later versions have another plan for this one.
+CREATE MATERIALIZED VIEW gate_axles AS SELECT gate, arg_max(axles, event_time) AS latest FROM tolls GROUP BY ALL;
 """
 CHANGED_VIEW = "gate_hour"
 # Both the changed and the added view need the columns of both copies.

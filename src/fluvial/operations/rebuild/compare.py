@@ -54,6 +54,7 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
     rebuild = deployed.deployment.rebuilds.get(view.name)
     if rebuild is not None and rebuild.status != "removed":
         digests.add(rebuild.digest)
+    view = view.as_deployed(digests)
     stored = deployed.description(view.name)
     reasons = []
     if digests - {view.digest}:

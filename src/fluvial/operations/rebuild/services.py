@@ -132,7 +132,8 @@ def _mismatch(
     if isinstance(declared, TableStep):
         digest = declared.digest
     elif isinstance(declared, PlannedView):
-        digest = declared.digest
+        known_digests = [rebuild.digest] if rebuild.digest in declared.digests else rebuild.earlier_digests
+        digest = declared.as_deployed(known_digests).digest
         if digest not in rebuild.earlier_digests and not rebuild.is_unfinished:
             require_same_duckdb(name, rebuild.digest, digest)
     else:

@@ -235,7 +235,7 @@ def _is_by_id(view: PlannedView, topics_with_ids: Collection[str]) -> bool:
     """
     outputs = {column.name: output for column, output in zip(view.columns, view.outputs, strict=True)}
     # The last repartition of an alert only moves finished rows.
-    nodes = view.nodes[:-1] if view.declared.alert else view.nodes
+    nodes = view.original.nodes[:-1] if view.declared.alert else view.original.nodes
     return (
         bool(view.key)
         and all(view.topics[node.traits.place] in topics_with_ids for node in nodes)

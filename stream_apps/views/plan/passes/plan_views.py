@@ -9,10 +9,11 @@ from dataclasses import replace
 from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.plan.planned import SHUFFLE_SCHEMA
+from fluvial.stream_apps.views.plan.rereads import describe_rereads
 
 
 def plan_views(graph: GraphDraft) -> None:
-    """Fill ``views``, and add a notice for each query that cannot be divided."""
+    """Fill ``views``, and add a notice for each that reads its history again."""
     views = [view for declaration in graph.declarations for view in declaration.views]
     if not views:
         return
@@ -37,6 +38,11 @@ def plan_views(graph: GraphDraft) -> None:
             for node in planned.nodes
             if isinstance(node, Recompute) and node.fallback
         ]
+        if reread := next(describe_rereads(planned), None):
+            graph.notices.append(
+                f"{view.location}: view {view.name} can become slower as events accumulate: {reread}, however old; "
+                f"unless these are few, add a time bucket or a time limit (see `fluvial explain {view.name}`)"
+            )
         graph.views[view.name] = replace(
             planned,
             event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},

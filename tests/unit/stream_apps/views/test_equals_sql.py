@@ -1,6 +1,6 @@
 """Each statement in cases/*.sql gives DuckDB's rows. Its comment names the nodes with a state that it is planned as.
 
-Deployments store the digest of a plan, so digests.txt pins them: another plan for the same text costs users a rebuild. Running
+Deployments store the digest of a plan, so digests.txt pins that of each version: another one costs users a rebuild. Running
 this file adds the digests of new statements.
 """
 
@@ -29,16 +29,22 @@ def identify(select):
 
 
 def read_digests():
-    return dict(map(str.split, DIGESTS.read_text().splitlines()))
+    return {statement: digests for statement, *digests in map(str.split, DIGESTS.read_text().splitlines())}
+
+
+def list_digests(view):
+    return [version.digest for version in view.versions]
 
 
 @pytest.mark.parametrize(("select", "expected_nodes"), CASES)
 def test_view_equals_sql(select, expected_nodes):
     view = plan(select)
-    check_view(view, seed=len(select))
+    for digest in view.digests:
+        check_view(view.as_deployed([digest]), seed=len(select))
+    assert view.topics == view.original.topics
     kinds = [getattr(node, "kind", "exchange") for node in view.nodes if isinstance(node, Exchange | Recompute)]
     assert [kind.split()[0] for kind in kinds] == expected_nodes.split(), kinds
-    assert view.digest == read_digests()[identify(select)]
+    assert list_digests(view) == read_digests()[identify(select)]
 
 
 @pytest.mark.slow
@@ -48,5 +54,5 @@ def test_collation_of_another_view_applies():
 
 
 if __name__ == "__main__":
-    digests = {identify(case.values[0]): plan(case.values[0]).digest for case in CASES} | read_digests()
-    DIGESTS.write_text("".join(f"{statement} {digest}\n" for statement, digest in digests.items()))
+    digests = {identify(case.values[0]): list_digests(plan(case.values[0])) for case in CASES} | read_digests()
+    DIGESTS.write_text("".join(f"{statement} {' '.join(pinned)}\n" for statement, pinned in digests.items()))

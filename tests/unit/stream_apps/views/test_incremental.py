@@ -18,7 +18,8 @@ from support.dataflows import (
     use_tiny_thresholds,
 )
 
-SELECTS = [line.split("; --")[0] for line in (Path(__file__).parent / "cases/incremental.sql").read_text().splitlines()]
+CASE_FILES = [Path(__file__).parent / "cases" / name for name in ("incremental.sql", "history.sql")]
+SELECTS = [line.split("; --")[0] for path in CASE_FILES for line in path.read_text().splitlines()]
 
 
 def count_stored_rows(partitions):

@@ -3,7 +3,7 @@
 import pytest
 
 from support.dataflows import check_view, plan, use_tiny_thresholds
-from support.random_views import draw_view
+from support.random_views import IncrementalGrammar, draw_view
 from support.seeds import split_seeds
 
 
@@ -16,3 +16,14 @@ def test_random_view_equals_sql(seed, monkeypatch):
     view = plan(select, **earlier)
     check_view(view, seed)
     assert not [node.kind for node in view.nodes if getattr(node, "kind", "").startswith("whole")]
+
+
+@pytest.mark.parametrize("seed", split_seeds(range(40), default=2, unit=0))
+def test_random_incremental_view_equals_sql(seed, monkeypatch):
+    if seed % 2:
+        use_tiny_thresholds(monkeypatch)
+    select, earlier = draw_view(seed, (1, 1, 2, 2, 3)[seed % 5], IncrementalGrammar)
+    print(earlier, select)
+    view = plan(select, **earlier)
+    check_view(view, seed)
+    assert view.topics == view.original.topics

@@ -29,6 +29,8 @@ CASES = [
     for release in RELEASES
     for name, recording in read_recordings(release).items()
 ]
+# The recordings of the next release must have these.
+UNRELEASED_NODES = (nodes.Distinct, nodes.Reduce, nodes.RunningWindow)
 COPY_LAYOUTS = ["fold", "fold, no identity", "accumulate", "no identity", "total", "no version", "change data"]
 # These decide what is published at an offset. The recordings were made with smaller values, and would not notice a change.
 THRESHOLDS = {
@@ -52,8 +54,13 @@ THRESHOLDS = {
 }
 
 
+def open_worker(recording):
+    [view] = deploy(recording["sql"]).catalog.views
+    return ViewWorker(recording["sql"], recording["schemas"], view.original.digest)
+
+
 def restore(recording, moment):
-    worker = ViewWorker(recording["sql"], recording["schemas"])
+    worker = open_worker(recording)
     worker.rows = dict(moment["rows"])
     snapshots = load_snapshots(moment)
     for place, stage in worker.stages.items():
@@ -121,11 +128,11 @@ def test_a_copy_becomes_the_table_if_its_records_are_gone(name, log, monkeypatch
     moment = recording["moments"][0]
     snapshots = load_snapshots(moment)
     ends = {place: snapshot["components"]["v"]["next_offset"] for place, snapshot in snapshots.items()}
-    worker = ViewWorker(recording["sql"], recording["schemas"])
+    worker = open_worker(recording)
     start_tables(worker, snapshots, ends if log == "deleted" else {place: end // 2 for place, end in ends.items()})
     if log == "deleted after the upgrade":
         snapshots = {place: stage.state() for place, stage in worker.stages.items()}
-        worker = ViewWorker(recording["sql"], recording["schemas"])
+        worker = open_worker(recording)
         start_tables(worker, snapshots, ends)
     worker.rows = dict(moment["rows"])
     for place, stage in worker.stages.items():
@@ -142,9 +149,9 @@ def test_a_copy_becomes_the_table_if_its_records_are_gone(name, log, monkeypatch
 @pytest.mark.extended
 def test_recordings_have_every_kind_of_node():
     recordings = [recording for release in RELEASES for recording in read_recordings(release).values()]
-    recorded = [node for recording in recordings for node in deploy(recording["sql"]).catalog.views[0].nodes]
+    recorded = [node for recording in recordings for node in deploy(recording["sql"]).catalog.views[0].original.nodes]
     classes = {value for value in vars(nodes).values() if isinstance(value, type) and issubclass(value, nodes.Node)}
-    assert set(map(type, recorded)) == classes - {nodes.Node}
+    assert set(map(type, recorded)) == classes - {nodes.Node, *UNRELEASED_NODES}
     assert {node.kind for node in recorded if isinstance(node, nodes.Recompute)} == set(get_args(nodes.Kind))
 
 

@@ -4,7 +4,7 @@ SELECT meter, sum(n) AS n, avg(power) FILTER (n > 2) AS a, max(power) - min(powe
 SELECT meter, count(*) AS c, sum(amount) AS s, max(amount) AS hi, min(placed) AS lo, sum(weight) AS w, avg(amount) AS a FROM orders GROUP BY ALL; -- total exchange merge
 SELECT count(*) AS c, sum(power) AS s FROM readings WHERE n > 100; -- total exchange merge
 SELECT median(amount) AS m FROM orders; -- exchange aggregate
-SELECT meter, site, grouping(site) AS g, count(*) AS c FROM readings GROUP BY ROLLUP (meter, site); -- exchange aggregate
+SELECT meter, site, grouping(site) AS g, count(*) AS c FROM readings GROUP BY ROLLUP (meter, site); -- total exchange merge total exchange merge total exchange merge
 SELECT DISTINCT site, tags FROM readings; -- total exchange merge
 SELECT count(*) AS c FROM readings GROUP BY meter, n; -- total
 SELECT tag, count(*) AS c FROM readings, unnest(tags) AS u(tag) GROUP BY ALL; -- total exchange merge

@@ -21,7 +21,7 @@ SELECT 1 AS k, meter, count(*) AS c FROM readings GROUP BY ROLLUP (k, meter); --
 SELECT 'x' AS k, count(*) AS c FROM readings WHERE false GROUP BY k; -- total exchange merge
 SELECT 'x' AS k, count(*) AS c FROM readings WHERE false GROUP BY ALL; -- total exchange merge
 SELECT 1 AS one FROM readings HAVING true; -- total exchange merge
-SELECT n + 1 AS m, grouping(n + 1, site) AS g, sum(n + 1) AS s FROM readings GROUP BY CUBE (n + 1, site), meter; -- aggregate
+SELECT n + 1 AS m, grouping(n + 1, site) AS g, sum(n + 1) AS s FROM readings GROUP BY CUBE (n + 1, site), meter; -- total total total total
 SELECT sum(n) + 1 AS n FROM readings GROUP BY n % 3 HAVING n % 3 = 0; -- total exchange merge
 SELECT -sum(n) AS n FROM readings GROUP BY n // 3 ORDER BY n // 3 LIMIT 1; -- total exchange merge top exchange top
 SELECT -sum(n) AS n FROM readings GROUP BY n QUALIFY rank() OVER (ORDER BY n) = 1; -- total exchange merge exchange top

@@ -27,7 +27,7 @@ def plan(select):
         ("SELECT meter, median(power) FROM r GROUP BY ALL", [HISTORY]),
         ("SELECT t::DATE AS day, median(power) FROM r GROUP BY ALL", ["the rows with the same day"]),
         ("SELECT lag(power) OVER (PARTITION BY meter ORDER BY t) FROM r", []),
-        ("SELECT sum(power) OVER (PARTITION BY meter ORDER BY t) FROM r", [HISTORY]),
+        ("SELECT sum(power) OVER (PARTITION BY meter ORDER BY t) FROM r", ["the following rows with the same meter"]),
         ("FROM session(r, meter, t, INTERVAL 1 HOUR)", ["the length of a session"]),
         ("FROM r JOIN m USING (meter)", ["the rows of step 2 with the same meter, however old"]),
         ("SELECT count(DISTINCT power) FROM r", []),
@@ -52,3 +52,21 @@ def test_undivided_query_has_a_notice():
     [notice] = catalog.notices
     assert notice.startswith("<sql>:3:31: view v recomputes a whole query, because of WITH RECURSIVE")
     assert describe_view(catalog.views[0], WorkerSettings())["grows_with"] == ["step 3: all rows, however old"]
+
+
+@pytest.mark.parametrize(
+    ("select", "is_warned"),
+    [
+        ("SELECT meter, median(power) FROM r GROUP BY ALL", True),
+        ("SELECT power / sum(power) OVER (PARTITION BY meter) FROM r", True),
+        ("SELECT row_number() OVER (PARTITION BY meter ORDER BY t DESC) FROM r", True),
+        ("FROM r WHERE power > (SELECT avg(power) FROM r)", True),
+        ("SELECT meter, t::DATE, median(power) FROM r GROUP BY ALL", False),
+        ("SELECT median(area) FROM m", False),
+        ("SELECT median(peak) FROM (SELECT max(power) AS peak FROM r GROUP BY meter)", False),
+        ("FROM r LEFT JOIN m USING (meter)", False),
+        ("FROM r a ASOF JOIN r b ON a.meter = b.meter AND a.t > b.t", False),
+    ],
+)
+def test_reading_the_history_for_each_event_has_a_notice(select, is_warned):
+    assert ["can become slower as events accumulate" in notice for notice in plan(select).notices] == [True] * is_warned

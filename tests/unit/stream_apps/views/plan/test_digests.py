@@ -65,7 +65,7 @@ def test_rewording_a_message_changes_no_digest(monkeypatch):
 
 
 def test_renaming_or_moving_a_class_changes_no_digest():
-    view = plan(JOINED)
+    view = plan(JOINED).original
     alert = replace(view, declared=replace(view.declared, alert=ViewAlert("critical")))
     with ExitStack() as stack:
         for kind, attribute in product(STORED_CLASSES, ("__name__", "__qualname__", "__module__")):

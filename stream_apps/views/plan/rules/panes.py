@@ -7,15 +7,28 @@ Exchange → session → Total        becomes     Accumulate per gap → its fir
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, measure_interval, unite_columns
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Exchange, Map, Node, Partial, Recompute, Total
-from fluvial.stream_apps.views.plan.summaries import accumulate
+from fluvial.stream_apps.views.plan.nodes import (
+    POSITION,
+    SCOPE,
+    Distinct,
+    Exchange,
+    Map,
+    Node,
+    Partial,
+    Recompute,
+    Total,
+)
+from fluvial.stream_apps.views.plan.rules.summaries import accumulate
 from fluvial.stream_apps.views.plan.syntax import arguments_of, column_of, parse_expression, print_expression
+from fluvial.stream_apps.views.plan.traversal import before_exchange
 
 _INSTANTS = ("TIMESTAMP", "TIMESTAMP WITH TIME ZONE")
 
 
 def aggregate_panes(builder: Builder, node: Node) -> Node:
     """Return what replaces a node of a pruned plan, or that node."""
+    if isinstance(node, Distinct):
+        return node
     match node:
         case Total(inputs=(Map() as hop,)) if hop.source.startswith("hop("):
             windows = _hop_panes(builder, node, hop)
@@ -54,7 +67,7 @@ def _chain_panes(builder: Builder, total: Total, sessions: Recompute) -> Node | 
     of_infinity = f"({time} > '2000-01-01')::BIGINT + {1 << 62}"
     # The division rounds towards zero, so earlier times are moved away from the first pane of 1970.
     bucket = f"coalesce(epoch_us({time}) // {access.before.gap} - (epoch_us({time}) < 0)::BIGINT, {of_infinity})"
-    rows = source.inputs[0] if isinstance(source, Exchange) else source
+    rows = before_exchange(source)
     rows, [pane] = builder.compute(rows, [parse_expression(bucket)])
     keys = tuple(column for column in source.columns if column in (*access.scope, *total.groups))
     first = builder.new_column(builder.types[time], "first time")

@@ -5,7 +5,7 @@ Scan → Map(filter, time_bucket) → Total by (meter, bucket)        becomes   
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from fluvial.stream_apps.views.declare.definitions import SqlTable
@@ -19,6 +19,8 @@ from fluvial.stream_apps.views.plan.syntax import (
     parse_expression,
     print_expression,
 )
+from fluvial.stream_apps.views.plan.totals import BASIC_FUNCTIONS
+from fluvial.stream_apps.views.plan.traversal import list_nodes, rewrite_nodes
 
 _UNIT_SECONDS = {"second": 1, "minute": 60, "hour": 3_600, "day": 86_400, "week": 604_800}
 # Wider buckets could begin beyond the range of timestamps, which is an error in SQL.
@@ -28,25 +30,21 @@ _NUMBER = re.compile(r"TINYINT|SMALLINT|INTEGER|BIGINT|FLOAT|DOUBLE|DECIMAL\((\d
 
 
 def fold_totals(root: Node, tables: Mapping[str, SqlTable], types: Mapping[str, str]) -> Node:
-    """Return a pruned tree with a `Fold` for each total that fits."""
-    readers = Counter(_scanned_tables(root))
+    """Return a pruned plan with a `Fold` for each total that fits."""
+    inputs = [source for node in list_nodes(root) for source in node.inputs]
+    scans = [source for source in inputs if isinstance(source, Scan)]
+    mapped_scans = [one for source in inputs if isinstance(source, Map) and isinstance(one := source.inputs[0], Scan)]
+    readers = Counter(scan.table for scan in scans) | Counter(scan.table for scan in mapped_scans)
 
-    def rewrite(node: Node) -> Node:
+    def fold_total(node: Node) -> Node:
         match node:
             case Total(inputs=(Map(inputs=(Scan() as scan,), multiplies=False) as mapping,)) if (
-                readers[scan.table] == 1
+                readers[scan.table] == 1 and type(node) is Total
             ):
                 return _plan_fold(node, mapping, scan, tables[scan.table], types) or node
-        return replace(node, inputs=tuple(map(rewrite, node.inputs)))
+        return node
 
-    return rewrite(root)
-
-
-def _scanned_tables(node: Node) -> Iterator[str]:
-    if isinstance(node, Scan):
-        yield node.table
-    for one in node.inputs:
-        yield from _scanned_tables(one)
+    return rewrite_nodes(root, fold_total)
 
 
 def _plan_fold(total: Total, mapping: Map, scan: Scan, table: SqlTable, types: Mapping[str, str]) -> Fold | None:
@@ -81,6 +79,8 @@ def _plan_fold(total: Total, mapping: Map, scan: Scan, table: SqlTable, types: M
 
 def can_fold(partial: Partial, columns: set[str], types: Mapping[str, str]) -> bool:
     """Return whether compiled loops can compute a partial result from some columns. It cannot fail then."""
+    if partial.function not in BASIC_FUNCTIONS:
+        return False
     if partial.condition is not None and (partial.condition not in columns or types[partial.condition] != "BOOLEAN"):
         return False
     if partial.argument not in columns:

@@ -2,6 +2,7 @@
 
 Total of counts and exact sums                   becomes     Accumulate
 events → Total with extremes or doubles          becomes     events → Accumulate
+events → any other Total that cannot fail        becomes     events → Reduce
 events → top                                     becomes     events → Leaders
 events → Exchange → top                          becomes     events → Leaders → Exchange → top
 """
@@ -10,7 +11,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder
-from fluvial.stream_apps.views.plan.folds import can_fold
 from fluvial.stream_apps.views.plan.nodes import (
     Accumulate,
     DeltaJoin,
@@ -20,10 +20,12 @@ from fluvial.stream_apps.views.plan.nodes import (
     Node,
     Partial,
     Recompute,
+    Reduce,
     Scan,
     Total,
     can_be_scope,
 )
+from fluvial.stream_apps.views.plan.rules.folds import can_fold
 
 # Workers find the first rows by insertion, which is slow for more.
 MOST_LEADERS = 1_000
@@ -34,18 +36,30 @@ def summarize(builder: Builder, node: Node) -> Node:
     if type(node) is Total:
         total = accumulate(builder, node.inputs[0], node.groups, node.partials)
         return node if total is None else replace(total, columns=node.columns, traits=node.traits)
-    if type(node) is not Recompute or node.kind != "top" or " QUALIFY " not in node.clauses:
+    if type(node) is not Recompute or not node.rank_limit:
         return node
     if node.accesses[0].head > MOST_LEADERS:
         return node
     [source] = node.inputs
-    if _can_be_read_again(source):
+    if can_be_read_again(source):
         return Leaders(**vars(node))
-    if isinstance(source, Exchange) and _can_be_read_again(rows := source.inputs[0]):
+    if isinstance(source, Exchange) and can_be_read_again(rows := source.inputs[0]):
         traits = replace(rows.traits, is_changing=True)
         local = replace(Leaders(**vars(node)), inputs=(rows,), columns=rows.columns, traits=traits)
         return replace(node, inputs=(replace(source, inputs=(local,)),))
     return node
+
+
+def drop_stored_input(builder: Builder, node: Node) -> Node:
+    """Return a total of events as a `Reduce`. That cannot find a failing group, so its statement must never fail."""
+    if type(node) is not Total or not can_be_read_again(source := node.inputs[0]):
+        return node
+    types = builder.types
+    if not all(can_be_scope(types[column]) for column in node.groups):
+        return node
+    # Apart from a sum, an aggregate fails only where counting its argument would.
+    fallible = (one if one.function == "sum" else replace(one, function="count") for one in node.partials.values())
+    return Reduce(**vars(node)) if all(can_fold(one, set(source.columns), types) for one in fallible) else node
 
 
 def accumulate(
@@ -58,7 +72,7 @@ def accumulate(
     if not all(can_fold(partial, set(source.columns), types) for partial in partials.values()):
         return None
     can_subtract = all(one.function in ("count", "sum") and types[name] != "DOUBLE" for name, one in partials.items())
-    if not can_subtract and not _can_be_read_again(source):
+    if not can_subtract and not can_be_read_again(source):
         return None
     return Accumulate(
         kind="total",
@@ -74,8 +88,8 @@ def accumulate(
     )
 
 
-def _can_be_read_again(node: Node) -> bool:
+def can_be_read_again(node: Node) -> bool:
     """Return whether only an erasure removes rows of a node, and its partition can compute them all from what it stores."""
     if isinstance(node, Map):
-        return not node.multiplies and _can_be_read_again(node.inputs[0])
+        return not node.multiplies and can_be_read_again(node.inputs[0])
     return isinstance(node, Scan | DeltaJoin) and not node.traits.is_changing

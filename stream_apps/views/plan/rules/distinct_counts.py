@@ -6,12 +6,13 @@ rows ─┬─ total by day ─────────── Exchange by day �
       └─ total by (day, bidder) ─ Exchange by day ─ total by (day, bidder) ─ total by day ───┘
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, gather, is_gathered, unite_columns
-from fluvial.stream_apps.views.plan.nodes import Exchange, Node, Partial, Recompute
-from fluvial.stream_apps.views.plan.summaries import accumulate
+from fluvial.stream_apps.views.plan.mergeable import MergeablePlanner
+from fluvial.stream_apps.views.plan.nodes import Node, Partial, Recompute
+from fluvial.stream_apps.views.plan.rules.summaries import accumulate
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
@@ -20,10 +21,11 @@ from fluvial.stream_apps.views.plan.syntax import (
     parse_expression,
     print_expression,
 )
-from fluvial.stream_apps.views.plan.totals import TotalPlanner, is_total
+from fluvial.stream_apps.views.plan.totals import is_total
+from fluvial.stream_apps.views.plan.traversal import before_exchange
 
 
-def split_distinct_counts(builder: Builder, node: Node) -> Node:
+def split_distinct_counts(builder: Builder, node: Node, can_merge: Callable[[Builder, Tree], bool] = is_total) -> Node:
     """Return what replaces a node of a pruned plan, or that node."""
     if not isinstance(node, Recompute) or node.kind != "aggregate" or not node.traits.is_unique:
         return node
@@ -35,15 +37,14 @@ def split_distinct_counts(builder: Builder, node: Node) -> Node:
         call = parse_expression(node.select[column])
         if (counted := _find_counted_column(call)) and counted not in key:
             counts.setdefault(counted, {})[column] = print_expression(call["filter"]) if call["filter"] else None
-        elif is_total(builder, call):
+        elif can_merge(builder, call):
             totals[column] = call
         else:
             return node
     if not counts:
         return node
-    [source] = node.inputs
-    rows = source.inputs[0] if isinstance(source, Exchange) else source
-    planner = TotalPlanner(builder, rows, key)
+    rows = before_exchange(node.inputs[0])
+    planner = MergeablePlanner(builder, rows, key)
     results = {column: planner.merge_partitions(planner.add(call)) for column, call in totals.items()}
     branches: list[Node] = [planner.build()]
     for counted, conditions in counts.items():
@@ -52,7 +53,13 @@ def split_distinct_counts(builder: Builder, node: Node) -> Node:
         branches.append(branch)
         results |= {column: f"coalesce(sum({column}), 0)" for column in conditions}
     partials = unite_columns(builder, [gather(branch, key) for branch in branches])
-    return replace(node, kind="merge", inputs=(partials,), select={**node.select, **results})
+    return replace(
+        node,
+        kind="merge",
+        inputs=(partials,),
+        select={**node.select, **results},
+        clauses=planner.prepare_merge(node.clauses),
+    )
 
 
 def _find_counted_column(call: Tree) -> str | None:

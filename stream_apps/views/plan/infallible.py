@@ -1,0 +1,41 @@
+"""Recognises common expressions that fail for no row. A rule may move these without changing the dead letters."""
+
+from fluvial.stream_apps.views.plan.builder import Builder, columns_of
+from fluvial.stream_apps.views.plan.nodes import Node, can_be_scope, is_number, is_time
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    column_of,
+    fetch_value,
+    find,
+    function_of,
+    is_subquery,
+    print_expression,
+)
+
+_OF_ANY_TYPE = ("OPERATOR_IS_NULL", "OPERATOR_IS_NOT_NULL")
+_OF_BOOLEANS = ("OPERATOR_NOT", "CONJUNCTION_AND", "CONJUNCTION_OR")
+_ARITHMETIC = ("+", "-", "*", "/", "abs")
+_OF_TIMES = ("time_bucket", "date_trunc", "timezone", "date_part")
+
+
+def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
+    """Return whether an expression over the columns of a node is known to succeed, for times of the years 1 to 9999."""
+    if column := column_of(expression):
+        return can_be_scope(builder.types[column])
+    if find(expression, is_subquery):
+        return False
+    if not columns_of(expression):
+        return bool(fetch_value(f"try({print_expression(expression)}) IS NOT NULL"))
+    operands = find(list(expression.values()), lambda part: part["class"] != "TYPE")
+    if not all(cannot_fail(builder, node, operand) for operand in operands):
+        return False
+    query = f"SELECT {', '.join(map(print_expression, (expression, *operands)))} FROM __input0"
+    result_type, *types = (sql_type for _, sql_type in builder.describe([node], query))
+    is_floating = "DOUBLE" in types and all(map(is_number, types))
+    if expression["class"] in ("COMPARISON", "BETWEEN"):
+        return len(set(types)) == 1 or is_floating or set(types) <= {"TINYINT", "SMALLINT", "INTEGER", "BIGINT"}
+    if expression["type"] in _OF_BOOLEANS:
+        return set(types) == {"BOOLEAN"}
+    if function_of(expression) in _OF_TIMES or (expression["class"] == "CAST" and result_type == "DATE"):
+        return all(is_time(sql_type) for operand, sql_type in zip(operands, types, strict=True) if columns_of(operand))
+    return expression["type"] in _OF_ANY_TYPE or (function_of(expression) in _ARITHMETIC and is_floating)

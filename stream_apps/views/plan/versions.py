@@ -1,0 +1,59 @@
+"""The versions of the planner, which differ in their rules.
+
+Another plan has another state and other ids of rows. So a view keeps the version with which it began, until it is rebuilt, and a
+released version never changes. All plans of a view use the same topics and the same table.
+"""
+
+from collections.abc import Callable, Mapping, Set
+from functools import partial
+
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.mergeable import is_mergeable
+from fluvial.stream_apps.views.plan.nodes import Node
+from fluvial.stream_apps.views.plan.pruning import prune_columns
+from fluvial.stream_apps.views.plan.rules.distinct_counts import split_distinct_counts
+from fluvial.stream_apps.views.plan.rules.eager_aggregation import aggregate_before_join
+from fluvial.stream_apps.views.plan.rules.folds import fold_totals
+from fluvial.stream_apps.views.plan.rules.membership import match_distinct_keys, split_nullable_in
+from fluvial.stream_apps.views.plan.rules.panes import aggregate_panes
+from fluvial.stream_apps.views.plan.rules.partial_results import keep_partial_results, split_grouping_sets
+from fluvial.stream_apps.views.plan.rules.running_values import carry_running_values
+from fluvial.stream_apps.views.plan.rules.shared_subplans import share_subplans
+from fluvial.stream_apps.views.plan.rules.summaries import drop_stored_input, summarize
+from fluvial.stream_apps.views.plan.rules.window_limits import filter_in_window, order_top_rows
+from fluvial.stream_apps.views.plan.traversal import as_tree, rewrite_nodes
+
+
+def apply_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> list[Node]:
+    """Return the last node of the plan in each version, from version 1 on."""
+    tree = as_tree(root)
+    return [plan(builder, tree, outputs, tables) for plan in (_plan_version_1, _plan_version_2)]
+
+
+def _plan_version_1(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
+    root = fold_totals(prune_columns(root, outputs), tables, builder.types)
+    return _apply(builder, root, aggregate_panes, split_distinct_counts, summarize)
+
+
+def _plan_version_2(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
+    root = _apply(
+        builder,
+        prune_columns(share_subplans(builder, root), outputs),
+        split_grouping_sets,
+        keep_partial_results,
+        aggregate_before_join,
+        split_nullable_in,
+        match_distinct_keys,
+        order_top_rows,
+        carry_running_values,
+        filter_in_window,
+    )
+    root = _plan_version_1(builder, root, outputs, tables)
+    return _apply(builder, root, partial(split_distinct_counts, can_merge=is_mergeable), summarize, drop_stored_input)
+
+
+def _apply(builder: Builder, root: Node, *rules: Callable[[Builder, Node], Node]) -> Node:
+    for rule in rules:
+        root = rewrite_nodes(root, partial(rule, builder))
+    return root
