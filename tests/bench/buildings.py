@@ -5,18 +5,21 @@ import shutil
 import statistics
 import tempfile
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import duckdb
 import processes
 import pyarrow as pa
 import pyarrow.parquet as pq
 from bench import Bench, Result
-from buildings_input import DEVICES, INTERVAL_US, draw_readings, list_devices
+from buildings_input import DEVICES, INTERVAL_US, PROBE, draw_probes, draw_readings, list_devices
+from buildings_live import EVENTS_PER_SECOND, SECONDS, LiveTraffic
 from deployments import Deployment, compile_kernels, new_deployment
 from stored_bytes import measure_checkpoints
 
@@ -44,26 +47,56 @@ class _Application:
         self.deployment = deployment
         self.readings = 0
         self.peak_disk_bytes = 0
+        self.duckdb_seconds = 0.0
+        self._probes = 0
         self._folder = folder
         self._cache = Path(deployment.settings.worker.view_cache_dir)
         self._catalog = load_catalog(deployment.settings)
         self._file_numbers = count()
-        self._start_us = int(time.time()) * 1_000_000 - events // DEVICES * INTERVAL_US
+        self._end_us = int(time.time()) * 1_000_000
+        self._start_us = self._end_us - events // DEVICES * INTERVAL_US
 
     def publish(self, table: str, rows: pa.Table) -> None:
         """Publish rows, and wait until Kafka has them."""
-        pq.write_table(rows, self._folder / f"{table}-{next(self._file_numbers)}.parquet")
+        self._keep_copy(table, rows)
         settings = self.deployment.settings
         topic = self._catalog.tables[table].topic
-        schema = self._catalog.schema_of(topic)
-        with Registry(settings.registry) as registry:
-            records = encode_table_rows(rows, schema, registry.schema_id(f"{topic}-value", schema))
+        records = self._prepare_encoder(table)(rows)
 
         async def publish() -> None:
             async with Publisher(settings.kafka) as publisher:
                 await publisher.publish(topic, records.keys, records.values)
 
         asyncio.run(publish())
+
+    def _keep_copy(self, table: str, rows: pa.Table) -> None:
+        pq.write_table(rows, self._folder / f"{table}-{next(self._file_numbers)}.parquet")
+
+    def _prepare_encoder(self, table: str) -> Callable[[pa.Table], Any]:
+        topic = self._catalog.tables[table].topic
+        schema = self._catalog.schema_of(topic)
+        with Registry(self.deployment.settings.registry) as registry:
+            schema_id = registry.schema_id(f"{topic}-value", schema)
+        return lambda rows: encode_table_rows(rows, schema, schema_id)
+
+    def publish_devices(self) -> None:
+        """Publish all devices, and the first reading of the probe."""
+        self.publish("devices", list_devices())
+        self.publish("devices", pa.table({"device": [PROBE], "building": [PROBE], "max_celsius": [25.0]}))
+        self.publish("readings", self._draw_probes(1))
+
+    def _draw_probes(self, number: int) -> pa.Table:
+        first = self._probes + 1
+        self._probes += number
+        return draw_probes(range(first, first + number), self._end_us)
+
+    def measure_live(self) -> dict[str, float]:
+        """Return the delays and the CPU load while the next readings arrive."""
+        readings = draw_readings(range(self.readings, self.readings + SECONDS * EVENTS_PER_SECOND), self._start_us)
+        self.readings += len(readings)
+        probes = self._draw_probes(1 + SECONDS)
+        self._keep_copy("readings", pa.concat_tables([readings, probes]))
+        return LiveTraffic(self.deployment, self._catalog, self._prepare_encoder("readings")).measure(readings, probes)
 
     def publish_until(self, end: int) -> None:
         """Publish the next readings, until there are so many."""
@@ -115,14 +148,17 @@ class _Application:
     async def check(self) -> int:
         """Return the number of rows of all views, or raise `MeasuredFailedError` if one differs from DuckDB's."""
         row_count = 0
-        with duckdb.connect(self._folder / "expected.duckdb", config={"memory_limit": "6GB"}) as database:
+        with duckdb.connect(config={"memory_limit": "8GB", "temp_directory": str(self._folder / "spill")}) as database:
             database.execute("SET TimeZone = 'UTC'")
+            began = time.perf_counter()
             for table in self._catalog.tables:
                 files = str(self._folder / f"{table}-*.parquet")
                 database.execute(f"CREATE TABLE {table} AS SELECT DISTINCT * FROM read_parquet(?)", [files])
+            for view in self._catalog.views:
+                database.execute(f"CREATE TABLE {view.name} AS {view.declared.select}")
+            self.duckdb_seconds = time.perf_counter() - began
             async with Fluvial(settings=self.deployment.settings) as app:
                 for view in self._catalog.views:
-                    database.execute(f"CREATE TABLE {view.name} AS {view.declared.select}")
                     expected = database.table(view.name).to_arrow_table()
                     stored = await app.sql(f"FROM {view.name}", max_read=self.readings)
                     if difference := compare_rows(list_rows(expected), list_rows(stored.select(expected.schema.names))):
@@ -159,13 +195,14 @@ def _measure(bench: Bench, events: int, limits: dict[str, int]) -> Result:
 
 
 def _run(application: _Application, events: int) -> Result:
-    application.publish("devices", list_devices())
+    application.publish_devices()
     figures = {}
     backfills = []
     for history in (events // 10, events):
         application.publish_until(history)
         backfills.append(application.catch_up())
-        figures |= {f"{name}, after {history:,} events": value for name, value in application.measure_costs().items()}
+        costs = application.measure_costs() | application.measure_live()
+        figures |= {f"{name}, after {history:,} events": value for name, value in costs.items()}
     application.publish_late()
     late = application.catch_up()
     figures["seconds for late events of the first day"] = late.seconds
@@ -173,12 +210,14 @@ def _run(application: _Application, events: int) -> Result:
     durable_bytes = measure_checkpoints(application.deployment.settings)
     figures["durable bytes per event"] = durable_bytes.total() / events
     figures |= {f"of these, {name}": size / events for name, size in durable_bytes.most_common(6)}
+    row_count = asyncio.run(application.check())
+    figures["seconds in which DuckDB computes all views"] = application.duckdb_seconds
     return Result(
         "",
         events,
         sum(run.seconds for run in backfills),
         sum(run.cpu_seconds for run in backfills),
         max(run.peak_mb for run in (*backfills, late)),
-        f"all {asyncio.run(application.check()):,} rows equal SQL",
+        f"all {row_count:,} rows equal SQL",
         figures=figures,
     )

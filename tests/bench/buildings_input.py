@@ -8,6 +8,7 @@ BUILDINGS = 50
 INTERVAL_US = 10_000_000
 # A device draws its state again after so many readings.
 READINGS_PER_STATE = 200
+PROBE = "probe"
 NAMES = pa.array([f"device-{number:04}" for number in range(DEVICES)])
 STATES = pa.array(["off", "idle", "heating", "cooling"])
 
@@ -36,5 +37,19 @@ def draw_readings(numbers: range, start_us: int) -> pa.Table:
             "power": rng.integers(4_000, size=len(rounds)) / 4,
             "celsius": 15 + rng.integers(120, size=len(rounds)) / 8,
             "state": STATES.take(states[periods, devices]),
+        }
+    )
+
+
+def draw_probes(counts: range, end_us: int) -> pa.Table:
+    """Return readings of the probe in the last hour of the history. The temperature of each is its count."""
+    hour_us = end_us - end_us % 3_600_000_000
+    return pa.table(
+        {
+            "device": [PROBE] * len(counts),
+            "event_time": pa.array([hour_us + 1_000 * count for count in counts], pa.timestamp("us", "UTC")),
+            "power": [1.0] * len(counts),
+            "celsius": pa.array(counts, pa.float64()),
+            "state": ["off"] * len(counts),
         }
     )
