@@ -184,11 +184,14 @@ def main(arguments: list[str] | None = None) -> None:
     if own_command in COMMANDS_WITH_LITTLE_GARBAGE:
         gc.set_threshold(200_000)
         atexit.register(gc.freeze)
-    if (sys.argv[1:2] if arguments is None else arguments[:1]) in (["worker"], ["run"], ["copier"], ["sink"]):
+    name = arguments[0] if arguments else own_command
+    if name in ("worker", "run", "copier", "sink"):
         from fluvial.run.memory import reuse_batch_memory
 
         reuse_batch_memory()  # before the check of the servers starts threads
-    command = typer.main.get_command(build_app(["query"] if own_command == "query" else COMMAND_FILES))
+    app = build_app(["query"] if own_command == "query" else COMMAND_FILES)
+    _drop_other_commands(app, name)
+    command = typer.main.get_command(app)
     if isinstance(command, TyperGroup):
         check_first(command)
     try:
@@ -213,6 +216,17 @@ def main(arguments: list[str] | None = None) -> None:
             f"{type(e).__name__}: {_detail(e)}", "" if about_a_file else "check the servers with `fluvial status`"
         )
         sys.exit(EXIT_FAILED)
+
+
+def _drop_other_commands(app: typer.Typer, name: str) -> None:
+    """Spare Typer the analysis of all their options. Help and suggestions need them if no command has this name."""
+    named_commands = [
+        one for one in app.registered_commands if (one.name or getattr(one.callback, "__name__", "")) == name
+    ]
+    named_groups = [group for group in app.registered_groups if group.name == name]
+    if named_commands or named_groups:
+        app.registered_commands = named_commands
+        app.registered_groups = named_groups
 
 
 def _detail(error: Exception) -> str:
