@@ -1,8 +1,10 @@
 """Select the tests to run, and run test files that share a resource in the same process."""
 
+import inspect
 from typing import Any
 
 import pytest
+from hypothesis import is_hypothesis_test
 from xdist.scheduler import LoadFileScheduling
 
 # Test files by the resource that they share.
@@ -12,7 +14,13 @@ _SHARED_RESOURCES = {
 }  # fmt: skip
 _GROUPS = {f"tests/{file}": group for group, files in _SHARED_RESOURCES.items() for file in files}
 # Their tests share nothing, and would keep one process busy after all others have ended.
-_SPREAD_FILES = {"tests/integration/test_changes.py", "tests/simulation/test_commands.py"}
+_SPREAD_FILES = {
+    "tests/integration/test_changes.py",
+    "tests/simulation/test_commands.py",
+    "tests/unit/stream_apps/views/test_equals_sql.py",
+    "tests/unit/stream_apps/views/test_incremental.py",
+    "tests/unit/stream_apps/views/test_random_views.py",
+}
 
 
 class Scheduling(LoadFileScheduling):
@@ -54,7 +62,15 @@ def find_suites(item: pytest.Item) -> set[str]:
     suites = {"default"}
     if not markers & {"slow", "integration"}:
         suites.add("unit")
-    # With more examples. By module, because some tests apply `given` to an inner function.
-    if hasattr(item.module, "given"):
-        suites.add("extended")
+    if hasattr(item.module, "given") and _draws_examples(item.function, set()):
+        suites.add("extended")  # with more examples
     return suites
+
+
+def _draws_examples(function: Any, seen: set[str]) -> bool:
+    """Return whether a function applies `given`: to itself, to an inner function, or in another function of its module."""
+    names = set(function.__code__.co_names) - seen
+    if is_hypothesis_test(function) or "given" in names:
+        return True
+    called = filter(inspect.isfunction, map(function.__globals__.get, names))
+    return any(_draws_examples(other, seen | names) for other in called if other.__module__ == function.__module__)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
+from functools import cache
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -109,8 +110,13 @@ def random_rows(seed: int = 1) -> dict[str, list[Row]]:
 
 def bucket_of(table: QueryTable, row: Row) -> date | None:
     """Return the bucket of a row."""
-    day = row[table.time].astimezone(UTC).date()
-    return {None: None, "day": day, "month": day.replace(day=1)}[table.bucket]
+    return _bucket_at(row[table.time], table.bucket)
+
+
+@cache
+def _bucket_at(time: datetime, bucket: str | None) -> date | None:
+    day = time.astimezone(UTC).date()
+    return {None: None, "day": day, "month": day.replace(day=1)}[bucket]
 
 
 def catalogue_of(table: QueryTable, rows: Iterable[Row]) -> list[Row]:
@@ -174,8 +180,8 @@ class MemoryStore:
         return [
             row
             for row in self.rows[table.name]
-            if tuple(row[name] for name, _ in table.key) in keys
-            and bucket_of(table, row) == group.bucket
+            if bucket_of(table, row) == group.bucket
+            and tuple(row[name] for name, _ in table.key) in keys
             and (table.bucket is None or group.begin <= ms_from_datetime(row[table.time]) < group.end)
         ]
 

@@ -6,6 +6,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from support import durations
 from support.scheduling import find_suites
@@ -13,20 +15,39 @@ from support.scheduling import find_suites
 ROOT = Path(__file__).parents[3]
 
 
+def without_examples():
+    pass
+
+
+@given(st.none())
+def with_examples(_value):
+    pass
+
+
+def with_inner_examples():
+    given(st.none())(lambda _value: None)()
+
+
+def with_a_helper():
+    with_inner_examples()
+
+
 @pytest.mark.parametrize(
-    ("markers", "imports", "suites"),
+    ("markers", "function", "suites"),
     [
-        ((), (), {"unit", "default"}),
-        ((), ("given",), {"unit", "default", "extended"}),
-        (("slow",), (), {"default"}),
-        (("integration",), (), {"default"}),
-        (("integration", "extended"), (), {"extended"}),
-        (("extended", "soak"), ("given",), set()),
+        ((), without_examples, {"unit", "default"}),
+        ((), with_examples, {"unit", "default", "extended"}),
+        ((), with_inner_examples, {"unit", "default", "extended"}),
+        ((), with_a_helper, {"unit", "default", "extended"}),
+        (("slow",), without_examples, {"default"}),
+        (("integration",), without_examples, {"default"}),
+        (("integration", "extended"), without_examples, {"extended"}),
+        (("extended", "soak"), with_examples, set()),
     ],
 )
-def test_markers_decide_the_suites(markers, imports, suites):
+def test_markers_decide_the_suites(markers, function, suites):
     marks = [SimpleNamespace(name=name) for name in markers]
-    item = SimpleNamespace(iter_markers=lambda: marks, module=SimpleNamespace(**dict.fromkeys(imports)))
+    item = SimpleNamespace(iter_markers=lambda: marks, function=function, module=SimpleNamespace(given=given))
 
     assert find_suites(item) == suites
 

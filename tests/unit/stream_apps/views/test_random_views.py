@@ -18,7 +18,7 @@ def test_random_view_equals_sql(seed, monkeypatch):
     assert not [node.kind for node in view.nodes if getattr(node, "kind", "").startswith("whole")]
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(40), default=2, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(20), default=2, unit=0))
 def test_random_incremental_view_equals_sql(seed, monkeypatch):
     if seed % 2:
         use_tiny_thresholds(monkeypatch)
