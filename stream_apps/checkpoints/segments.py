@@ -31,7 +31,7 @@ from fluvial.stream_apps.checkpoints.storage import SHARED_HINT, FileStorage, lo
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, select_listed
 from fluvial.transport.publisher import ProducerRecord, Publisher
 
-__all__ = ["SegmentInMemory", "SegmentStore", "Uploads", "segment_topic"]
+__all__ = ["SegmentStore", "Uploads", "segment_topic"]
 
 log = logging.getLogger(__name__)
 
@@ -49,17 +49,6 @@ FILES_PER_LINK = 2_000
 
 _Components = Mapping[str, Mapping[str, Any]]
 _Files = dict[Immutable, StoredFile]
-
-
-class SegmentInMemory(Immutable):
-    """A segment that is its own file."""
-
-    def __init__(self, content: bytes) -> None:
-        self.size_bytes = len(content)
-        self._content = content
-
-    def read(self) -> bytes:
-        return self._content
 
 
 @dataclass(slots=True)

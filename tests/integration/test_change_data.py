@@ -35,6 +35,31 @@ def test_views_over_a_recording_in_several_partitions_equal_postgresql(cluster_s
         assert (table.primary_key, table.source.format) == (("id",), "debezium")
 
 
+def test_stored_change_data_moves_into_added_partitions(cluster_settings, tmp_path):
+    *_, earlier, final = read_postgresql_results()
+    with (
+        source_topic(cluster_settings.kafka, 1) as source,
+        deployed_views(cluster_settings, tmp_path, SHOP_SQL.replace(SOURCE, source.name)) as views,
+    ):
+        producer = source.producer()
+        topic = views.catalog.tables["orders"].topic
+
+        def send(records):
+            for record in records:
+                producer.produce(source.name, *(part and json.dumps(part) for part in (record.value, record.key)))
+            assert producer.flush(60) == 0
+            views.catch_up()
+
+        send(read_recording()[: earlier["records"]])
+        views.expire([source.name, topic])
+        views.add_partition([topic])
+        views.commands.run("apply", "--yes")
+        assert count_rows(views.read("revenue").to_pylist()) == count_rows(earlier["revenue"])
+        # Repeated changes must not bring truncated or deleted rows back.
+        send(read_recording()[earlier["records"] :] + read_recording()[: earlier["records"] // 2])
+        assert count_rows(views.read("revenue").to_pylist()) == count_rows(final["revenue"])
+
+
 def test_a_feed_fills_the_table_of_its_guide(cluster_settings, tmp_path):
     sql = (Path(__file__).parents[2] / "docs" / "feeds.md").read_text().partition("```sql")[2].partition("```")[0]
     post = {"post_id": "1", "author_id": "ada", "network": "n", "event_time": "2026-03-01T12:00:00Z", "text": "#rain"}

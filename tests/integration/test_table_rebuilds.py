@@ -7,20 +7,16 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from confluent_kafka import TopicPartition
-from confluent_kafka.admin import NewPartitions
 
 from fluvial.diagnostics import failpoints
 from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.rebuild.deployed import delete_checkpoints
-from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.transport.admin import admin_client
 from support.commands import Commands, environment
 from support.other_systems import source_topic
 from support.view_deployments import ViewDeployment, deployed_views
-from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
@@ -62,11 +58,7 @@ class Shop:
         return [self.views.settings.kafka.topic(name) for name in ("sales", "buyers")]
 
     def expire(self, *other_topics: str) -> None:
-        logs = read_logs(self.views.settings, [*self.topics, *other_topics])
-        ends = [TopicPartition(topic, *end) for topic, log in logs.items() for end in enumerate(log.end_offsets)]
-        admin = admin_client(self.views.settings.kafka)
-        for deletion in admin.delete_records(ends).values():
-            deletion.result(60)
+        self.views.expire([*self.topics, *other_topics])
 
     def read_total(self) -> int:
         return self.views.read("total")["n"][0].as_py()
@@ -87,17 +79,14 @@ def shop(cluster_settings, tmp_path) -> Iterator[Shop]:
 
 def test_rows_follow_their_keys_into_added_partitions_and_outlive_their_topics(shop):
     shop.sell()
-    admin = admin_client(shop.views.settings.kafka)
-    for creation in admin.create_partitions([NewPartitions(topic, 3) for topic in shop.topics]).values():
-        creation.result(60)
-    until(lambda: {len(log.end_offsets) for log in read_logs(shop.views.settings, shop.topics).values()} == {3}, 60)
+    shop.views.add_partition(shop.topics)
     shop.sell()
     shop.run("apply", 1, **{failpoints.VARIABLE: "apply.after-alterations=raise"})
     shop.sell()
     shop.run("apply")
     assert shop.views.differences() == {}
 
-    delete_topics(admin, shop.topics)
+    delete_topics(admin_client(shop.views.settings.kafka), shop.topics)
     shop.run("apply --yes")
     assert shop.views.differences() == {}
     shop.sell()
@@ -153,6 +142,17 @@ def test_a_column_that_workers_have_not_stored_is_read_again(shop):
     assert "older values of sales.pieces" in shop.run("apply")
     assert shop.read_total() == shop.sales
     assert shop.views.differences() == {}
+
+
+def test_a_longer_primary_key_keeps_the_stored_rows(shop):
+    shop.declare(SQL.replace("PRIMARY KEY, city VARCHAR", ", city VARCHAR, PRIMARY KEY (buyer, city)"))
+    shop.run("apply --yes")
+    former_city = str(shop.sales)
+    shop.views.publish(
+        "buyers", [{"buyer": buyer, "city": city} for buyer in "abcde" for city in (former_city, "Graz")]
+    )
+    shop.views.catch_up()
+    assert {row["city"]: row["n"] for row in shop.views.read("cities").to_pylist()} == {former_city: 7, "Graz": 5}
 
 
 def test_a_new_copy_keeps_the_rows_that_its_source_has_lost(cluster_settings, tmp_path):

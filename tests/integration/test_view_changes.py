@@ -9,13 +9,10 @@ from datetime import UTC, datetime, timedelta
 
 import duckdb
 import pytest
-from confluent_kafka import TopicPartition
 
 from fluvial.diagnostics import failpoints
 from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
-from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.views.plan import versions
-from fluvial.transport.admin import admin_client
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -73,12 +70,7 @@ class Shop:
         return self.views.settings.kafka.topic(name)
 
     def expire(self, name: str) -> None:
-        """Do what retention does to all records of a topic."""
-        topic = self.topic(name)
-        ends = read_logs(self.views.settings, [topic])[topic].end_offsets
-        admin = admin_client(self.views.settings.kafka)
-        for future in admin.delete_records([TopicPartition(topic, *at) for at in enumerate(ends)]).values():
-            future.result(30)
+        self.views.expire([self.topic(name)])
 
 
 @pytest.fixture

@@ -8,13 +8,24 @@ from fluvial.settings import KafkaSettings
 from fluvial.storage.archive.objects import StoredObject
 from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.checkpoints.segments import SegmentInMemory
+from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
 
 HERE = StateId("readings", 0, 0)
 CHECKPOINTS = "checkpoints"
 SEGMENTS = segment_topic(CHECKPOINTS)
+
+
+class SegmentInMemory(Immutable):
+    """A segment that is its own file."""
+
+    def __init__(self, content):
+        self.size_bytes = len(content)
+        self._content = content
+
+    def read(self):
+        return self._content
 
 
 class Kafka:

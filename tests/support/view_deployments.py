@@ -15,17 +15,21 @@ from typing import Any
 import httpx
 import pyarrow as pa
 from cassandra.metadata import protect_name
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import NewPartitions
 
 from fluvial import Fluvial
 from fluvial.operations.provision.tables import stored_table
 from fluvial.serving.query.cells import decoded, execute_raw
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
+from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.results.layout import ViewLayout, carrier_type
 from fluvial.stream_apps.views.results.rows import restore_rows
+from fluvial.transport.admin import admin_client
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.waiting import until
@@ -54,6 +58,21 @@ class ViewDeployment:
 
     def catch_up(self, *options: str) -> None:
         self.commands.run("run", "--until-caught-up", *options)
+
+    def expire(self, topics: Sequence[str]) -> None:
+        """Do what retention does to all records of some topics."""
+        logs = read_logs(self.settings, topics)
+        ends = [TopicPartition(topic, *end) for topic, log in logs.items() for end in enumerate(log.end_offsets)]
+        admin = admin_client(self.settings.kafka)
+        for deletion in admin.delete_records(ends).values():
+            deletion.result(60)
+
+    def add_partition(self, topics: Sequence[str]) -> None:
+        """Give some topics a third partition."""
+        admin = admin_client(self.settings.kafka)
+        for creation in admin.create_partitions([NewPartitions(topic, 3) for topic in topics]).values():
+            creation.result(60)
+        until(lambda: {len(log.end_offsets) for log in read_logs(self.settings, topics).values()} == {3}, 60)
 
     @contextmanager
     def serving_api(self) -> Iterator[httpx.Client]:

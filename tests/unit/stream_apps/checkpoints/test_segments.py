@@ -9,8 +9,7 @@ import pytest
 
 from fluvial.errors import LostFileError
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.checkpoints.segments import SegmentInMemory
-from support.checkpoint_owners import CHECKPOINTS, HERE, SEGMENTS, Kafka, Owner
+from support.checkpoint_owners import CHECKPOINTS, HERE, SEGMENTS, Kafka, Owner, SegmentInMemory
 
 
 @pytest.fixture

@@ -19,10 +19,10 @@ from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints import segments
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.links import read_linked_names
-from fluvial.stream_apps.checkpoints.segments import SegmentInMemory, segment_topic
+from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
-from support.checkpoint_owners import Bucket
+from support.checkpoint_owners import Bucket, SegmentInMemory
 
 HERE = StateId("readings", 0, 0)
 CHECKPOINTS = "checkpoints"

@@ -23,6 +23,12 @@ INCREMENTAL = """
 SELECT site, sum(a.power / 3) AS total, count(DISTINCT b.n) AS different
 FROM readings a JOIN (FROM readings QUALIFY row_number() OVER (PARTITION BY site ORDER BY n) <= 3) b USING (site) GROUP BY ALL
 """
+MERGEABLE = """
+WITH running AS (SELECT *, sum(power / 3) OVER (PARTITION BY meter ORDER BY n) AS total FROM readings)
+SELECT site, stddev(power / 3) AS spread, arg_max(power, n) AS picked FROM readings GROUP BY ALL
+UNION ALL SELECT site, stddev(total), arg_min(power, n) FROM running GROUP BY ALL
+"""
+FIXED_VIEWS = {0: (UNDERDETERMINED, {}), 8: (INCREMENTAL, {}), 9: (MERGEABLE, {})}
 
 
 def replay(worker, deployment, place, cuts):
@@ -43,11 +49,11 @@ def replay(worker, deployment, place, cuts):
     return published, stage.ledger()
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(9), default=1, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(10), default=1, unit=0))
 def test_output_is_independent_of_batches_and_restores(seed, monkeypatch):
     use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)
-    select, earlier = {0: (UNDERDETERMINED, {}), 8: (INCREMENTAL, {})}.get(seed) or draw_view(100 + seed, depth=1)
+    select, earlier = FIXED_VIEWS.get(seed) or draw_view(100 + seed, depth=1)
     deployment = Deployment(Catalog([declare(select, **earlier)]))
     worker = MemoryWorker(deployment)
     events, _ = deployment.read_inputs(random_records(rng, 45))
