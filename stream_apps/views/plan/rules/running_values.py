@@ -50,7 +50,7 @@ def carry_running_values(builder: Builder, node: Node) -> Node:
 
 def _is_running(builder: Builder, source: Node, call: Tree) -> bool:
     """Return whether a call can be continued. It must not fail either, because later rows would miss its value."""
-    function = call["function_name"]
+    function: str = call["function_name"]
     if call["distinct"] or call["arg_orders"] or call["exclude_clause"] != "NO_OTHER" or len(arguments_of(call)) > 1:
         return False
     if function in _RANKS:
@@ -77,7 +77,7 @@ class _RunningPlanner:
 
     def add(self, call: Tree) -> str:
         """Return the expression that replaces a call."""
-        function = call["function_name"]
+        function: str = call["function_name"]
         if function in _RANKS:
             return _MERGES["count"].format(earlier=f"{self._row_number}_earlier", own=print_expression(call))
         if function in ("avg", "mean"):

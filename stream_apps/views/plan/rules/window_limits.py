@@ -42,5 +42,5 @@ def filter_in_window(builder: Builder, node: Node) -> Node:
     inlined = rewrite(
         condition, lambda part: parse_expression(window.select[name]) if (name := column_of(part)) else None
     )
-    window = replace(window, clauses=f"{window.clauses} QUALIFY {print_expression(inlined)}")
-    return replace(node, inputs=(window,), where="")
+    filtered = replace(window, clauses=f"{window.clauses} QUALIFY {print_expression(inlined)}")
+    return replace(node, inputs=(filtered,), where="")
