@@ -6,7 +6,7 @@ yet are in it twice: as the arrays of the checkpoint, and as a Parquet file for 
     _lists/VERSION-CHECKSUM.json
     _lists/VERSION-recent-N.parquet
 
-No list is ever replaced: the one with the greatest name counts. The version follows from the offset of the checkpoint's
+Workers never replace a list: the one with the greatest name counts. The version follows from the offset of the checkpoint's
 manifest, so a former owner cannot set a table back, however late its upload arrives.
 """
 
@@ -17,7 +17,7 @@ import zlib
 from base64 import b64decode, b64encode
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
 import numpy as np
@@ -47,6 +47,7 @@ class ListedTable:
         partitions: how many its topic had.
         description: that of the declaration with which it is stored.
         component: as in a snapshot. Until `with_segments`, its arrays have a `StoredFile` in place of each segment.
+        recent_files: those of the list that was read, which only other tools need.
     """
 
     name: str
@@ -57,6 +58,7 @@ class ListedTable:
     description: Mapping[str, str]
     version: str
     component: dict[str, Any]
+    recent_files: tuple[StoredFile, ...] = field(default=(), compare=False)
 
     @property
     def files(self) -> dict[str, StoredFile]:
@@ -76,6 +78,24 @@ def format_version(generation: int, checkpoint_partitions: int, manifest_offset:
 
 def write_list(storage: FileStorage, table: ListedTable) -> str:
     """Write a list, and return its path. The table's folder must have its files. Blocking."""
+    return _write_list(storage, table, storage.put)
+
+
+def rewrite_list(storage: FileStorage, table: ListedTable) -> None:
+    """Like `write_list`, in place of a list with the same version, which may be damaged."""
+
+    def put_or_repair(path: str, content: bytes) -> None:
+        if storage.get(path) != content:
+            storage.delete(path)
+            storage.put(path, content)
+
+    new_path = _write_list(storage, table, put_or_repair)
+    for path in storage.list_sizes(new_path.rpartition("/")[0]):
+        if path != new_path and choose_newest_list([path]) == (path, table.version):
+            storage.delete(path)
+
+
+def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, bytes], None]) -> str:
     folder = storage.table_folder(table.name, table.partition)
     files = {
         name: (file.name.rpartition("/")[2], file.checksum, file.size_bytes, file.stored_bytes)
@@ -83,12 +103,14 @@ def write_list(storage: FileStorage, table: ListedTable) -> str:
     }
     arrays = arrays_of({name: part for name, part in table.component["arrays"].items() if name not in files})
     row_files = [entry[0] for name, entry in files.items() if _ROWS.fullmatch(name)]
+    recent_files = {}
     if recent_segments := [array for name, array in arrays.items() if _ROWS.fullmatch(name)]:
         from fluvial.stream_apps.checkpoints.recent_rows import pack_recent_rows  # loads Arrow
 
         for number, content in enumerate(pack_recent_rows(recent_segments)):
-            row_files.append(f"{LISTS}/{table.version}-recent-{number}.parquet")
-            storage.put(f"{folder}/{row_files[-1]}", content)
+            name = f"{LISTS}/{table.version}-recent-{number}.parquet"
+            recent_files[name] = (zlib.crc32(content), len(content))
+            put(f"{folder}/{name}", content)
     document = {
         "format": FORMAT,
         "table": table.name,
@@ -97,14 +119,15 @@ def write_list(storage: FileStorage, table: ListedTable) -> str:
         "topic_id": table.topic_id,
         "partitions": table.partitions,
         "declared": table.description,
-        "files": row_files,
+        "files": [*row_files, *recent_files],
+        "recent": recent_files,
         "state": {name: value for name, value in table.component.items() if name != "arrays"},
         "segments": files,
         "arrays": {name: _encode_array(array) for name, array in arrays.items()},
     }
     content = json.dumps(document, separators=(",", ":")).encode()
     path = f"{folder}/{LISTS}/{table.version}-{zlib.crc32(content):08x}.json"
-    storage.put(path, content)
+    put(path, content)
     return path
 
 
@@ -154,6 +177,10 @@ def read_list(storage: FileStorage, folder: str) -> ListedTable | None:
         description=document["declared"],
         version=version,
         component={**document["state"], "arrays": arrays},
+        recent_files=tuple(
+            StoredFile(f"{folder}/{name}", checksum, size_bytes, size_bytes, None, storage)
+            for name, (checksum, size_bytes) in document.get("recent", {}).items()
+        ),
     )
 
 

@@ -1,5 +1,6 @@
 """storage.url on real servers: other tools, outages, lost files, backup and restore."""
 
+import json
 import re
 import shlex
 import shutil
@@ -91,6 +92,16 @@ def test_tables_are_read_by_other_tools_and_restored_after_each_kind_of_loss(clu
         assert f"{damaged} is damaged" in run("storage", "verify", code=1).out
         run("storage", "restore", "backup")
         run("storage", "verify")
+        lists = [max(partition.glob("_lists/*.json")) for partition in (tables / "sales").iterdir()]
+        recent_file = lists[0].parents[1] / json.loads(lists[0].read_text())["files"][-1]
+        assert "recent" in recent_file.name
+        recent_file.write_bytes(b"damaged")
+        lists[1].write_bytes(b"damaged")
+        assert "is damaged" in run("doctor", code=1).out
+        assert run("storage", "verify", code=1).out.count("is damaged") == 2
+        run("storage", "restore", "backup")
+        run("storage", "verify")
+        assert query_files(tables / "sales", "SELECT count(*) FROM stored") == [(8_010,)]
 
         sell(views, 8_010, 16_000)
         views.catch_up()

@@ -78,6 +78,8 @@ def erase(
     if not found:
         return
     typer.echo("\nErased, except in the places that are listed above.")
+    if catalog.tables:
+        typer.echo("Backups keep the id until you run `fluvial storage backup` for each of them again.")
     for rows in left:
         typer.echo(
             f"{rows.place} has {rows.count:,} rows with the id. Unless it is listed above, they are from other events."

@@ -48,10 +48,11 @@ def verify() -> None:
     store.check_storage()
     checker = FileChecker()
     with lease_files(settings):
-        lost_files = checker.find_lost_files(settings, store)
-    for lost in lost_files:
-        typer.echo(f"{lost.owner}: {lost.problem}")
-    if lost_files:
+        problems = [f"{lost.owner}: {lost.problem}" for lost in checker.find_lost_files(settings, store)]
+        if store.storage is not None:
+            problems += checker.find_damaged_lists(store.storage).values()
+    if problems:
+        typer.echo("\n".join(problems))
         raise LostFileError("files are missing or damaged", hint=LOST_HINT)
     typer.echo(f"All files are intact: {len(checker.problems):,}")
 
@@ -71,9 +72,11 @@ def backup(
         table = copied.table
         megabytes = sum(file.stored_bytes for file in copied.new_files) / 1e6
         typer.echo(
-            f"{table.name}[{table.partition}]: before offset {table.component['next_offset']:,}; "
-            f"copied {len(copied.new_files):,} of {len(table.files):,} files, {megabytes:,.1f} MB"
+            f"{table.name}[{table.partition}]: {table.component['rows']:,} rows "
+            f"before offset {table.component['next_offset']:,}; "
+            f"copied {len(copied.new_files):,} of {len(table.files):,} large files, {megabytes:,.1f} MB"
         )
+    typer.echo("The backup is complete.")
 
 
 def restore(
@@ -107,6 +110,8 @@ def restore(
             raise StorageError("nothing was restored", hint="confirm with --yes")
         typer.confirm("Restore?", abort=True)
     damaged_names = ",".join(restoring.run(restores))
+    for folder in restoring.repair_lists():
+        typer.echo(f"The list of {folder} is written again.")
     options = f" --rebuild {shlex.quote(damaged_names)}" if damaged_names else ""
     if options or is_set_back:
         typer.echo(f"Next: fluvial apply{options}")

@@ -152,7 +152,7 @@ class ViewErasure:
     def _list_unsearched(self, view: PlannedView) -> Iterator[Remaining]:
         """Yield the places that keep the history of a view, in which a value cannot be traced back to the id."""
         if view.key and set(view.key).isdisjoint(id_columns_of_view(view, self._subject.field)):
-            until = "you delete them; only keys that come from its records but don't spell the id"
+            until = "you delete them. They hold keys of the view, which may come from the erased records"
             if view.declared.alert:
                 yield Remaining(f"former alerts of {view.name}", until)
             if view.time:

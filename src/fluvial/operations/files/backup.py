@@ -17,7 +17,7 @@ from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.checkpoints.table_lists import LISTS, TABLE_PREFIX, ListedTable, read_list, write_list
+from fluvial.stream_apps.checkpoints.table_lists import LISTS, TABLE_PREFIX, ListedTable, read_list, rewrite_list
 
 CONCURRENT_COPIES = 8
 # It has the folder of the deployment that a backup is of.
@@ -89,7 +89,7 @@ def copy_files(files: Collection[StoredFile], target: FileStorage, folder: str) 
 def replace_lists(target: FileStorage, table: ListedTable) -> None:
     """Make a list the only one of its partition, also if others have higher versions."""
     lists = f"{target.table_folder(table.name, table.partition)}/{LISTS}"
-    write_list(target, table)
+    rewrite_list(target, table)
     for path in sorted(target.list_sizes(lists)):
         if not path.startswith(f"{lists}/{table.version}-"):
             target.delete(path)

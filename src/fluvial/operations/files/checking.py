@@ -1,4 +1,4 @@
-"""Finds the files of the newest checkpoints that are missing or damaged. All functions block."""
+"""Finds the files of the newest checkpoints and lists that are missing or damaged. All functions block."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -9,7 +9,9 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.segments import DIRECTORY, RELEASED_DIRECTORY, file_of
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
+from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
+from fluvial.stream_apps.checkpoints.table_lists import read_list
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,3 +66,16 @@ class FileChecker:
         """Check all files of the workers' checkpoints."""
         needed_files = find_needed_files(settings, store)
         return [LostFile(owner, problem) for owner, file in needed_files if (problem := self.find_problem(file))]
+
+    def find_damaged_lists(self, storage: FileStorage) -> dict[str, str]:
+        """Check the newest list of each partition, and its recent rows. Return the problems by folder."""
+        problems = {}
+        for folder in storage.list_table_folders():
+            try:
+                table = read_list(storage, folder)
+            except LostFileError as error:
+                problems[folder] = error.message
+                continue
+            if table is not None and (found := list(filter(None, map(self.find_problem, table.recent_files)))):
+                problems[folder] = "; ".join(found)
+        return problems

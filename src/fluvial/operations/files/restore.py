@@ -19,9 +19,18 @@ from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
-from fluvial.stream_apps.checkpoints.snapshots import StoredFile
-from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, format_version, read_list
+from fluvial.stream_apps.checkpoints.segments import file_of
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
+from fluvial.stream_apps.checkpoints.storage import FileStorage, locate_partition
+from fluvial.stream_apps.checkpoints.table_lists import (
+    TABLE_PREFIX,
+    ListedTable,
+    find_newest_list,
+    format_version,
+    list_tables_of,
+    read_list,
+    rewrite_list,
+)
 from fluvial.stream_apps.shared_state import attach_sources
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
@@ -98,6 +107,34 @@ class Restore:
             replace_lists(self.storage, replace(table, version=version, component=component))
         asyncio.run(self._remove_from_checkpoints(set_back_tables))
         return sorted({lost.owner for lost in self._checker.find_lost_files(self._settings, self._store)})
+
+    def repair_lists(self) -> list[str]:
+        """Write damaged lists again, and return their folders. That needs no backup, and sets no table back."""
+        repaired_folders = []
+        for folder in FileChecker().find_damaged_lists(self.storage):
+            try:
+                table = read_list(self.storage, folder)
+            except LostFileError:
+                table = self._list_from_checkpoint(folder)
+            if table is not None:
+                rewrite_list(self.storage, table)
+                repaired_folders.append(folder)
+        return repaired_folders
+
+    def _list_from_checkpoint(self, folder: str) -> ListedTable | None:
+        _, partition = locate_partition(folder)
+        _, version = find_newest_list(self.storage, folder)
+        for name, declared in self._catalog.tables.items():
+            if self.storage.table_folder(name, partition) != folder:
+                continue
+            place = StateId(declared.topic, partition, self._settings.worker.generation)
+            snapshot = self._store.load([place]).get(place, {"components": {}})
+            for table in list_tables_of(snapshot, declared.topic, partition, version):
+                if table.name == name:
+                    arrays = table.component["arrays"]
+                    files = {key: file_of(part) for key, part in arrays.items() if isinstance(part, Immutable)}
+                    return replace(table, component={**table.component, "arrays": arrays | files})
+        return None
 
     def _has_other_storage(self) -> bool:
         try:

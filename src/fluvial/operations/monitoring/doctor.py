@@ -211,6 +211,8 @@ def check_storage(settings: Settings) -> Iterator[Advice]:
     if problem := next(filter(None, map(FileChecker().find_problem, suspects)), ""):
         more = f" ({len(suspects) - 1} more; `fluvial storage verify` names them)" if len(suspects) > 1 else ""
         yield Advice("error", "storage", problem + more, "what reads it fails", LOST_HINT)
+    elif problem := next(iter(FileChecker().find_damaged_lists(storage).values()), ""):
+        yield Advice("error", "storage", problem, "backups and other tools read the lists", LOST_HINT)
     else:
         yield Advice("ok", "storage", f"{sum(sizes.values()) / 1e6:,.1f} MB in {storage}")
     if moving := sum(not storage.owns(name) for name in files):
