@@ -50,4 +50,6 @@ def test_views_that_double_are_refused_before_any_is_planned():
 
 
 def test_eight_doubling_layers_are_planned():
-    assert len(plan_view(in_layers(8, SELF_JOIN)).nodes) > 1_000
+    view = plan_view(in_layers(8, SELF_JOIN))
+    assert len(view.original.nodes) > 1_000
+    assert len(view.nodes) < 100
