@@ -144,15 +144,19 @@ def test_a_column_that_workers_have_not_stored_is_read_again(shop):
     assert shop.views.differences() == {}
 
 
-def test_a_longer_primary_key_keeps_the_stored_rows(shop):
-    shop.declare(SQL.replace("PRIMARY KEY, city VARCHAR", ", city VARCHAR, PRIMARY KEY (buyer, city)"))
-    shop.run("apply --yes")
-    former_city = str(shop.sales)
-    shop.views.publish(
-        "buyers", [{"buyer": buyer, "city": city} for buyer in "abcde" for city in (former_city, "Graz")]
-    )
-    shop.views.catch_up()
-    assert {row["city"]: row["n"] for row in shop.views.read("cities").to_pylist()} == {former_city: 7, "Graz": 5}
+def test_a_shorter_primary_key_keeps_the_stored_rows(cluster_settings, tmp_path):
+    sql = """
+    CREATE TABLE buyers (buyer VARCHAR NOT NULL, city VARCHAR NOT NULL, PRIMARY KEY (buyer, city));
+    CREATE MATERIALIZED VIEW cities AS SELECT city, count(*) AS n FROM buyers GROUP BY ALL;"""
+    with deployed_views(cluster_settings, tmp_path, sql) as views:
+        views.publish("buyers", [{"buyer": buyer, "city": "Ulm"} for buyer in BUYERS])
+        views.catch_up()
+        views.expire([views.catalog.tables["buyers"].topic])
+        (tmp_path / "views.sql").write_text(sql.replace("KEY (buyer, city)", "KEY (buyer)"))
+        views.commands.run("apply", "--yes")
+        views.publish("buyers", [{"buyer": buyer, "city": "Graz"} for buyer in "abcde"])
+        views.catch_up()
+        assert {row["city"]: row["n"] for row in views.read("cities").to_pylist()} == {"Ulm": 2, "Graz": 5}
 
 
 def test_a_new_copy_keeps_the_rows_that_its_source_has_lost(cluster_settings, tmp_path):
