@@ -36,7 +36,8 @@ def test_views_over_a_recording_in_several_partitions_equal_postgresql(cluster_s
 
 
 def test_stored_change_data_moves_into_added_partitions(cluster_settings, tmp_path):
-    *_, earlier, final = read_postgresql_results()
+    # It ends before the second snapshot, whose rows any change replaces.
+    _, before_truncation, earlier, final, *_ = read_postgresql_results()
     with (
         source_topic(cluster_settings.kafka, 1) as source,
         deployed_views(cluster_settings, tmp_path, SHOP_SQL.replace(SOURCE, source.name)) as views,
@@ -56,7 +57,7 @@ def test_stored_change_data_moves_into_added_partitions(cluster_settings, tmp_pa
         views.commands.run("apply", "--yes")
         assert count_rows(views.read("revenue").to_pylist()) == count_rows(earlier["revenue"])
         # Repeated changes must not bring truncated or deleted rows back.
-        send(read_recording()[earlier["records"] :] + read_recording()[: earlier["records"] // 2])
+        send(read_recording()[earlier["records"] : final["records"]] + read_recording()[: before_truncation["records"]])
         assert count_rows(views.read("revenue").to_pylist()) == count_rows(final["revenue"])
 
 
