@@ -84,12 +84,12 @@ $(VENV)/.compiled: $(VENV)/.wheel
 	@touch $@
 
 test: ## every feature, on real servers that the tests start themselves. PROCESSES=1: one by one
-	@echo "The tests take about 13 minutes on two cores, and a first run a minute more to install and compile."
+	@echo "The tests take 13 to 21 minutes on two cores, and a first run some minutes more to install and compile."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
 	$(BIN)/pytest -n $(PROCESSES) --suite default --durations-folder=build/durations/$@
 
 test-extended: ## what CI runs besides `make test`: further clusters, fault trials, examples and random cases
-	@echo "The extended tests take about 27 minutes on two cores."
+	@echo "The extended tests take up to an hour on two cores."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
 	$(BIN)/pytest -n $(PROCESSES) --suite extended --hypothesis-profile extended --durations-folder=build/durations/$@
 
