@@ -1,6 +1,7 @@
 """The bridge and a real mosquitto with broken connections: each message is delivered once."""
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -197,10 +198,15 @@ async def test_gateway_stops_promptly_while_kafka_does_not_acknowledge(
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 async def test_bridge_with_a_dead_thread_ends_with_an_error(broker: Mosquitto, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads = []
+
     def broken(*_: object) -> None:
+        threads.append(threading.current_thread())
         raise RuntimeError
 
     monkeypatch.setattr(MqttBridge, "_on_connect", broken)
     with pytest.raises(FluvialError, match="has failed"):
         async with asyncio.timeout(60):
             await bridge_of(HeldPublisher(), broker.url).run(asyncio.Event())
+    # paho forgets its thread before that has reported the exception, which would then fail the next test.
+    await asyncio.to_thread(threads[0].join)
