@@ -36,6 +36,7 @@ from fluvial.storage.cassandra import (
 )
 from support.cql_nodes import HOSTS, cql_nodes
 from support.gateway_endpoints import Authority
+from support.waiting import until
 
 
 @contextmanager
@@ -158,6 +159,8 @@ def test_unsupported_services_are_recognised_by_their_addresses(contact_points: 
 
 def test_reads_continue_at_another_node_if_one_hangs() -> None:
     with cql_nodes() as nodes, connected(nodes.settings, "read") as session:
+        # The driver returns a session as soon as it has connected to either node.
+        until(lambda: len(session.get_pools()) == len(HOSTS), 60)
         nodes.hanging = {HOSTS[0]}
         statement = prepare_cached(session, "SELECT value FROM k.t")
         for read in (
