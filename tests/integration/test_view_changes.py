@@ -13,6 +13,7 @@ import pytest
 from fluvial.diagnostics import failpoints
 from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
 from fluvial.stream_apps.views.plan import versions
+from fluvial.transport.admin import KafkaAdmin
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -288,6 +289,13 @@ def test_a_removed_view_leaves_no_checkpoints_and_its_table_can_be_erased(shop):
     assert shop.rows("everything", "buyer") == [("b",), ("d",)]
     shop.run("apply", "--drop-removed", "--yes")
     assert shop.plan("--drop-removed") == {}
+    [items] = shop.views.catalog.select_views("items")
+    assert KafkaAdmin.connect(shop.views.settings.kafka).topic_shapes([items.result_topic, items.shuffle_topic]) == {}
+
+    shop.declare(days=DAYS, items=ITEMS)
+    shop.run("apply")
+    assert shop.plan() == {}
+    assert shop.rows("items")
 
 
 @pytest.mark.extended

@@ -233,7 +233,7 @@ class Application:
         results: list[PlannedPipeline | PlannedView] = [*pipelines, *views]
         self._report(ProgressStep("tables", "altering tables, topics and schemas"))
         delete_checkpoints(s, [*rekeyed, *self._plan.lost_topics])
-        delete_topics(self._admin, rekeyed)
+        delete_topics(self._admin, [*rekeyed, *self._plan.dropped_topics])
         for copy in self._new_copies.values():
             copy.delete()
         with Registry(s.registry) as registry:

@@ -79,6 +79,7 @@ class ChangePlan:
         copies: what happens to the changed external topics.
         recipes: how to make the seeds of stored tables and their views. Until then, ``deployment`` lacks their offsets.
         incomplete_tables: what each stored table lacks afterwards, if anything.
+        dropped_topics: those of the views among ``dropped_tables``.
     """
 
     changes: tuple[Change, ...] = ()
@@ -90,6 +91,7 @@ class ChangePlan:
     copies: tuple[CopyChange, ...] = ()
     recipes: tuple[TableRecipe, ...] = ()
     incomplete_tables: Mapping[str, list[str]] = field(default_factory=dict)
+    dropped_topics: tuple[str, ...] = ()
 
     @property
     def has_losses(self) -> bool:

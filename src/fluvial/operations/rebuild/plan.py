@@ -34,7 +34,7 @@ from fluvial.stream_apps.pipelines.rebuild.replays import needs_written_rows, re
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, with_dependents
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.rebuilds import operator_owners
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.planned import SHUFFLE_SUFFIX, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.plan import Damage, ViewPlanner, find_altered_tables, plan_retentions
 from fluvial.stream_apps.views.rebuild.removals import (
@@ -168,6 +168,7 @@ class _ChangePlanner:
             tuple(self._copies),
             tuple(filter(None, (table.plan_recipe(self._list_beginning_views(table)) for table in tables.values()))),
             {name: lacks for name, table in tables.items() if (lacks := table.describe_lacks())},
+            tuple(topic for name in dropped for topic in self._list_view_topics(name)),
         )
 
     # --- reasons
@@ -445,6 +446,11 @@ class _ChangePlanner:
         names = [name for name in names if not name.startswith(TABLE_PREFIX)]
         return [name for name in names if self._rows.has_table(name)] if self._options.drop_removed else []
 
+    def _list_view_topics(self, name: str) -> list[str]:
+        """Its dead letters stay until they expire, like the notes of which ones were handled."""
+        result_topic = self._settings.kafka.topic(f"fluvial.{name}")
+        return [result_topic, result_topic + SHUFFLE_SUFFIX] if self._rows.is_view(name) else []
+
     # --- descriptions
 
     def _describe(self, step: Step, rebuild: Rebuild, reasons: Sequence[str]) -> Change:
@@ -581,7 +587,10 @@ class _ChangePlanner:
         if name.startswith(TABLE_PREFIX):
             return replace(change, effects=("remove its files; its topic stays",), losses=("all its stored rows",))
         if name in dropped:
-            return replace(change, effects=("stop computing it", "drop its table"), losses=("all its rows",))
+            deletions = ["delete its topics"] if self._rows.is_view(name) else []
+            return replace(
+                change, effects=("stop computing it", "drop its table", *deletions), losses=("all its rows",)
+            )
         return replace(change, effects=("stop computing it", "keep its table; --drop-removed drops it"))
 
 

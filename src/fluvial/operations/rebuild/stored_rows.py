@@ -60,6 +60,10 @@ class StoredRows:
         """Return whether the table of a pipeline or view exists."""
         return name in self._tables or name in self._layouts
 
+    def is_view(self, name: str) -> bool:
+        """Return whether a table is that of a view."""
+        return name in self._layouts
+
     def scan_view(self, name: str) -> Iterator[pa.Table]:
         """Yield the primary keys and versions of a view's rows; see `scan_versions`."""
         if name in self._layouts:
