@@ -4,6 +4,7 @@ from collections.abc import Set
 
 from faust.types import TP
 
+from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
 
 
@@ -19,8 +20,8 @@ class WorkerExtension:
     async def before_batch(self, stage: PartitionStage) -> None:
         """Apply backpressure before a batch is admitted. The wait must end when the flow stops."""
 
-    def on_batch(self, stage: PartitionStage) -> None:
-        """Note that a stage has processed a batch."""
+    def on_batch(self, state: PartitionState) -> None:
+        """Note that a partition has processed a batch. Its output is among the unfinished tasks."""
 
     def prepare_bounded_run(self) -> None:
         """Change options, before the worker starts."""

@@ -10,7 +10,7 @@ from fluvial.transport.publisher import DRAIN_SECONDS, Delivery, Publisher, publ
 
 
 async def publish_output(
-    output: list[EncodedColumns | EncodedRecords], publisher: Publisher, span: TraceSpan | None = None
+    output: Sequence[EncodedColumns | EncodedRecords], publisher: Publisher, span: TraceSpan | None = None
 ) -> list[Delivery]:
     """Publish records; the returned deliveries complete when Kafka has acknowledged them. ``span`` goes into a header."""
     deliveries = []

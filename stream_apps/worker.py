@@ -250,7 +250,7 @@ class Worker:
                 start_task(self._finish(batch, output, deliveries), state.unfinished)
                 self._wake_extensions(state.stage)
                 for extension in self._extensions:
-                    extension.on_batch(state.stage)
+                    extension.on_batch(state)
         except BaseException as e:  # noqa: BLE001 — raises it again, or stops the worker
             await self._give_up(state, join_batches(batches), e)
 
@@ -348,7 +348,7 @@ class Worker:
             traceparents(records),
         )
 
-    async def publish_and_wait(self, output: list[EncodedColumns | EncodedRecords]) -> None:
+    async def publish_and_wait(self, output: Sequence[EncodedColumns | EncodedRecords]) -> None:
         """Publish results, and return when Kafka has acknowledged them."""
         await wait_for_deliveries(await publish_output(output, await self._ensure_publisher()))
 
@@ -393,7 +393,10 @@ class Worker:
                 return
             now = state.flushed_at = self.clients.clock()
             request = Flush(FlushReason.TIMER, now, self.clients.is_simulated)
-            output = await self._in_thread(lambda: self._encode(stage, stage.flush(request, kind)))
+            if any(step.flushes_rows and isinstance(step, kind or Step) for step in stage.plan.steps):
+                output = await self._in_thread(lambda: self._encode(stage, stage.flush(request, kind)))
+            else:  # waiting for a thread would take far longer
+                output = self._encode(stage, stage.flush(request, kind))
             if deliveries := await publish_output(output, await self._ensure_publisher()):
                 start_task(self._stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
             self._wake_extensions(stage)

@@ -82,3 +82,15 @@ class LostStateError(LostFileError):
     def __init__(self, message: str, *, hint: str = "", owner: str | None = None) -> None:
         super().__init__(message, hint=hint)
         self.owner = owner
+
+
+class StaleViewError(FluvialError):
+    """A view has not got the acknowledged events within a reader's time limit."""
+
+
+class ViewMemoryError(FluvialError):
+    """A statement of a view needs more memory than the worker allows. ``view`` is None until its operator has added it."""
+
+    def __init__(self, message: str, *, hint: str = "", view: str | None = None) -> None:
+        super().__init__(message, hint=hint)
+        self.view = view

@@ -8,7 +8,8 @@ A stage calls the methods of each operator in this order::
     flush        between batches                                    ├ any number of times
     state        between batches, for a checkpoint                  ┘
 
-Calls come from the worker's threads, never from its event loop, and never two at a time. They may use the processor for as long
+Calls come from the worker's threads, apart from flushes without `Step.flushes_rows`, and never two at a time.
+They may use the processor for as long
 as a batch needs, but must not wait for a server: a rebalance waits for them. An exception stops the worker, and the partition
 continues from its checkpoint. There is no call at the end, because a process can be killed at any time.
 

@@ -1,7 +1,7 @@
 """The alerts of a view in one partition: compares its rows with the alerts that are active.
 
-That happens only at an `AlertMark`, so all workers publish the same alerts with the same versions. Between two of them, rows may
-come and go unnoticed. `alert_timing` decides when marks are written.
+That happens at the end of each epoch, so all workers publish the same alerts with the same versions. It begins after an
+`AlertMark`, because a rebuilt view first has to get the alerts of its predecessor.
 """
 
 import json
@@ -59,7 +59,7 @@ class ViewAlerts:
     Attributes:
         pending: the identities that have rows but no alert, or the reverse. Each has the least offset that can have caused
             this, and these ascend.
-        has_begun: whether rows and alerts were ever compared in this generation.
+        has_begun: whether rows and alerts are compared.
     """
 
     def __init__(self, view: PlannedView, generation: int, partition: int) -> None:
@@ -93,15 +93,16 @@ class ViewAlerts:
         else:
             self.pending.setdefault(identity, self._observed_before)
 
-    def apply_mark(self, mark: AlertMark, offset: int, time_ms: int) -> dict[str, Column] | None:
-        """Return the records of the alerts that fire or resolve at a mark, if there are any."""
+    def apply_mark(self, mark: AlertMark) -> None:
+        """Inherit the alerts of a mark, and begin if it says so."""
         # A repeated `fluvial apply` may hand over alerts that are resolved by now.
         for fields in () if self.has_begun else mark.inherited:
             self._inherit(Alert(*fields))
-        if mark.through is None:
-            return None
-        self.has_begun = True
-        due = [identity for identity, since in self.pending.items() if since <= mark.through]
+        self.has_begun |= mark.through is not None
+
+    def update(self, through: int, offset: int, time_ms: int) -> dict[str, Column] | None:
+        """Fire and resolve what has been pending since an offset or longer, at a record. Return the records, if any."""
+        due = [identity for identity, since in self.pending.items() if since <= through]
         due.sort(key=lambda identity: (identity[0], identity[1] or 0))
         alerts = list(self._change_alerts(due, time_ms))
         return self._as_columns(alerts, offset) if alerts else None

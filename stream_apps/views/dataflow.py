@@ -1,5 +1,6 @@
 """Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka."""
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import chain
@@ -76,13 +77,11 @@ class Refreshed:
     """The outcome of a refresh.
 
     Attributes:
-        result: the changes of the view, with the names of its columns. An id has at most one removal and then one addition.
         exchanged: the changes to send, by the number of their exchange.
         purged: the exchanges whose receivers must purge their stores after these changes.
-        last_changes: ``result`` with all columns of the last node, under their names in the plan.
+        last_changes: those of the last node. An id has at most one removal and then one addition.
     """
 
-    result: pa.Table | None = None
     exchanged: dict[int, pa.Table] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
     purged: list[int] = field(default_factory=list)
@@ -104,10 +103,15 @@ class Dataflow:
         }
         #: The table as of the last received change.
         self.table = table
+        #: Whether that is no longer so, because changes wait for a later epoch.
+        self.is_table_ahead = False
         self.projection = Projection(()) if table is None else open_projection(view, place)
         self.backfill: Backfill | None = None
         self._scans = [number for number, node in own.items() if isinstance(node, Scan)]
-        self._last_readers = {one: node for node in view.nodes for one in node.inputs}
+        self._readers = defaultdict[Node, list[Node]](list)
+        for node in view.nodes:
+            for source in node.inputs:
+                self._readers[source].append(node)
         self.stateful = {
             number: _RUNNERS.get(type(node), Recomputer)(node, view.types, workspace, partition)
             for number, node in own.items()
@@ -142,9 +146,23 @@ class Dataflow:
         return {number: queue.waiting for number, queue in self._maps.items() if queue.waiting}
 
     @property
+    def _unfinished_scans(self) -> list[int]:
+        return self._scans if self.backfill or TABLE in self.inbox else []
+
+    @property
     def needs_memory(self) -> bool:
         """Whether it leaves out groups that a higher memory limit may bring back."""
         return any(len(runner.oversized) for runner in self._recomputers)
+
+    @property
+    def needs_table(self) -> bool:
+        """Whether a node waits until it can read its input again."""
+        return any(isinstance(runner, Summary) and runner.needs_input for runner in self.stateful.values())
+
+    def list_busy_nodes(self) -> set[int]:
+        """Return the numbers of the nodes to which the last refresh has left work."""
+        dirty = (number for number, runner in self.stateful.items() if runner.is_dirty)
+        return {*dirty, *self._postponed, *self.purges.pending, *self._unfinished_scans}
 
     def count_oversized(self) -> int:
         """Return how many rows and groups are left out because they exceed a limit."""
@@ -162,41 +180,48 @@ class Dataflow:
     def begin_with(self, table: StoredTable) -> None:
         """Make the rows of a table the first input. It must not have received anything."""
         self.table = table
-        self.backfill = Backfill(table.fork(), self.projection, self._workspace)
+        self.backfill = Backfill(table.fork(), self.projection)
 
     def receive_rows(self, changes: pa.Table) -> None:
         """Keep changes of the table for the next refresh."""
         if len(changes):
             self.receive(TABLE, serialize_rows(self.projection.project(changes)))
 
-    def receive_erasure(self, removals: pa.Table) -> None:
-        """Keep the rows that were erased from the table for the next refresh, and purge the stores afterwards."""
+    def serialize_erasure(self, removals: pa.Table) -> Iterator[pa.Buffer]:
+        """Yield what to `receive` for rows that were erased from the table: their removal, and then a purge."""
         assert self.table is not None
         if len(removals):
-            self.receive(TABLE, serialize_rows(self.projection.project_erasure(removals, self.table)))
-        self.purges.begin_at_table()
+            yield serialize_rows(self.projection.project_erasure(removals, self.table))
+        yield pa.py_buffer(b"")
 
     def receive(self, channel: int, changes: pa.Buffer) -> None:
         """Keep serialized changes of `TABLE` or of an exchange for the next refresh. No bytes mean a purge."""
-        if not changes.size:
+        self.admit(channel, Segment(self._workspace, changes, is_brief=True) if changes.size else None)
+
+    def admit(self, channel: int, changes: Segment | None) -> None:
+        """Like `receive`, for changes that have waited. None is a purge."""
+        if changes is not None:
+            self.inbox.setdefault(channel, []).append(changes)
+        elif channel == TABLE:
+            self.purges.begin_at_table()
+        else:
             self.purges.pending.add(channel)
-            return
-        self.inbox.setdefault(channel, []).append(Segment(self._workspace, changes, is_brief=True))
 
     def refresh(self, *, is_backlog: bool) -> Refreshed:
         """Run all nodes. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
         view = self._view
-        if is_backlog and TABLE in self.inbox and view.fold_of(self._place) and can_wait(self._open_table_inbox()):
-            return Refreshed()
-        arrived = {channel: self._read_inbox(channel) for channel in self.inbox}
-        self.inbox = {}
         if self.backfill is not None:
-            portion = self.backfill.take_portion(arrived.get(TABLE))
+            portion = self.backfill.take_portion()
             arrived = {} if portion is None else {TABLE: portion}
-            if self.backfill.is_done:
-                self.backfill = None
-            else:
+            if self.backfill.unread_parts:
                 is_backlog = True
+            else:
+                self.backfill = None
+        elif is_backlog and TABLE in self.inbox and view.fold_of(self._place) and can_wait(self._open_table_inbox()):
+            return Refreshed()
+        else:
+            arrived = {channel: self._read_inbox(channel) for channel in self.inbox}
+            self.inbox = {}
         passes = [self._run_nodes(arrived, is_backlog=is_backlog)]
         # Joined rows are larger than their records, but later nodes often reduce them again.
         while self._has_nodes_behind and len(passes) < PASSES_PER_REFRESH and _measure_output(passes) < OUTPUT_BYTES:
@@ -209,10 +234,7 @@ class Dataflow:
         results = [one.last_changes for one in passes if one.last_changes is not None]
         if results and len(result := chain_changes(results)):
             refreshed.last_changes = result
-            refreshed.result = _rename(result, list(view.outputs), [column.name for column in view.columns])
-        refreshed.purged = self.purges.advance(
-            self.stateful, [*self._postponed, *(self._scans if self.backfill else ())]
-        )
+        refreshed.purged = self.purges.advance(self.stateful, [*self._postponed, *self._unfinished_scans])
         return refreshed
 
     def _add_keys(self, failures: list[Failure], table_changes: pa.Table | None) -> list[Failure]:
@@ -240,19 +262,19 @@ class Dataflow:
         names = [ID, SIGN, *self._view.nodes[channel].columns]
         changes = pa.concat_tables(segment.open(names) for segment in self.inbox[channel])
         # These find the net effect themselves, and the order of an exchange's changes follows from the log.
-        readers = [node for node in self._view.nodes if self._view.nodes[channel] in node.inputs]
+        readers = self._readers[self._view.nodes[channel]]
         if readers and all(isinstance(reader, DeltaJoin | Accumulate) for reader in readers):
             return changes
         return consolidate(changes)
 
     def _run_nodes(self, arrived: dict[int, pa.Table], *, is_backlog: bool) -> Refreshed:
-        """Let each node do one portion. The outcome has neither ``result`` nor ``purged``."""
+        """Let each node do one portion. The outcome lacks ``purged``."""
         view = self._view
         refreshed = Refreshed()
         outputs: dict[Node, pa.Table] = {}
         for number, node in enumerate(view.nodes):
             inputs = [outputs.get(one) for one in node.inputs]
-            outputs = {one: changes for one, changes in outputs.items() if self._last_readers[one] is not node}
+            outputs = {one: changes for one, changes in outputs.items() if self._readers[one][-1] is not node}
             if isinstance(node, Exchange) and inputs[0] is not None:
                 refreshed.exchanged[number] = inputs[0]
             if node.traits.place != self._place:
@@ -276,8 +298,10 @@ class Dataflow:
 
     def _refresh_node(
         self, number: int, inputs: list[pa.Table | None], failures: list[Failure], *, is_backlog: bool
-    ) -> pa.Table:
+    ) -> pa.Table | None:
         runner = self.stateful[number]
+        if all(changes is None for changes in inputs) and not runner.is_dirty:
+            return None
         earlier_failures = len(failures)
         changes = runner.refresh(inputs, failures, is_backlog=is_backlog)
         if isinstance(runner, Summary) and runner.needs_input:
@@ -293,7 +317,7 @@ class Dataflow:
         number = self._view.nodes.index(node)
         if isinstance(node, Scan):
             assert self.table is not None
-            if self.backfill is not None:
+            if self._unfinished_scans or self.is_table_ahead:
                 return None
             return (_rename(rows, list(node.fields.values()), list(node.fields)) for rows in self.table.scan())
         if isinstance(node, Map):
@@ -326,7 +350,7 @@ class Dataflow:
         self.purges.restore(arrays)
         if backfill_arrays := part_of("backfill", arrays):
             assert self.table is not None
-            self.backfill = Backfill(self.table.fork(), self.projection, self._workspace)
+            self.backfill = Backfill(self.table.fork(), self.projection)
             self.backfill.restore(backfill_arrays)
         for channel, number in sorted(tuple(map(int, name.split("."))) for name in part_of("inbox", arrays)):
             segments = self._maps[channel].waiting if channel in self._maps else self.inbox.setdefault(channel, [])
@@ -339,6 +363,11 @@ class Dataflow:
         self.set_memory(memory_mb)
         for number, runner in self.stateful.items():
             runner.restore(part_of(f"node{number}", arrays))
+
+
+def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:
+    """Return changes of the last node with the columns of the view."""
+    return _rename(last_changes, list(view.outputs), [column.name for column in view.columns])
 
 
 def _measure_output(passes: list[Refreshed]) -> int:

@@ -3,7 +3,7 @@
 import json
 import logging
 import secrets
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Self
 
@@ -26,9 +26,14 @@ ERASURE_HEADER = "fluvial-erase"
 ALERT_HEADER = "fluvial-alerts"
 # Followed by the name of a view. The value is its generation.
 REFRESH_HEADER = "fluvial-refresh."
+# On a refresh mark: the epoch that it ends. The marks of 0.3 lack it.
+EPOCH_HEADER = "fluvial-epoch"
+# Its value in a mark that is only in one partition.
+LOCAL_EPOCH = 0
 # On a refresh mark: the ``worker.view_memory_mb`` that applies to the view from here on.
 MEMORY_HEADER = "fluvial-view-memory"
 _MIN_MEMORY_MB = 256
+_MAX_EPOCH = 1 << 62
 _BUCKETS = 256
 
 
@@ -38,6 +43,29 @@ def mark_record(plan: TopicPlan, partition: int, header: str, value: bytes) -> P
     if plan.upstream is None:
         return ProducerRecord(MARK_KEY, None, headers, partition)
     return ProducerRecord(None, None, (*headers, (UPSTREAM_HEADER, b"0")), partition)
+
+
+def refresh_mark(
+    plan: TopicPlan, partition: int, generations: Mapping[str, int], epoch: int = LOCAL_EPOCH
+) -> ProducerRecord:
+    """Return a mark at which some views refresh. ``generations`` is by their names."""
+    mark = mark_record(plan, partition, EPOCH_HEADER, b"%d" % epoch)
+    headers = ((REFRESH_HEADER + view, b"%d" % generation) for view, generation in generations.items())
+    return ProducerRecord(mark.key, None, (*mark.headers, *headers), partition)
+
+
+def add_mark(marks: list[ProducerRecord], mark: ProducerRecord) -> None:
+    """Add a view's own mark to those for one partition. All views of a table share one record."""
+    if marks and EPOCH_HEADER in dict(marks[-1].headers):
+        headers = dict(marks.pop().headers) | dict(mark.headers)
+        mark = ProducerRecord(mark.key, None, tuple(headers.items()), mark.partition)
+    marks.append(mark)
+
+
+def read_epoch(records: RecordColumns, row: int) -> int | None:
+    """Return the epoch that a mark ends, if it has a valid one."""
+    value = header_value(records, row, EPOCH_HEADER) or b""
+    return int(value) if value.isdigit() and len(value) < 20 and int(value) < _MAX_EPOCH else None
 
 
 def with_memory_limit(mark: ProducerRecord, memory_mb: int) -> ProducerRecord:
@@ -53,10 +81,10 @@ def read_memory_limit(records: RecordColumns, row: int) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class AlertMark:
-    """Refreshes a view in a partition of its own topic, and then updates its alerts.
+    """Lets the alerts of a view begin in a partition of its own topic.
 
     Attributes:
-        through: the changes in `ViewAlerts.pending` up to this offset fire or resolve. None: no changes do.
+        through: None: they do not begin yet. Before the first epoch, the changes up to this offset fire or resolve.
         inherited: the active alerts of earlier generations, each as the fields of an `Alert`.
     """
 

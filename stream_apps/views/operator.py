@@ -3,6 +3,7 @@
 If a clock decided, a worker could publish a row that its successor never computes, and so never deletes. Instead, a worker with
 dirty rows writes a *mark* into its partition, and whoever reads that mark refreshes there. In a backlog, the size of the records
 since the last refresh decides. So all workers publish the same changes with the same versions.
+`epochs` decides which changes these are.
 """
 
 from collections import Counter
@@ -12,27 +13,43 @@ from dataclasses import replace
 from typing import Any, Self
 
 import numpy as np
+import pyarrow as pa
 
 from fluvial.diagnostics import metrics
-from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import Column
+from fluvial.errors import FluvialError, ViewMemoryError
 from fluvial.plan.digests import Fingerprint
+from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
-from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput, TopicColumns
+from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput
 from fluvial.stream_apps.shared_state import SOURCE, SOURCE_HISTORY
-from fluvial.stream_apps.views.alert_timing import AlertTimer
 from fluvial.stream_apps.views.alerts import ViewAlerts
-from fluvial.stream_apps.views.dataflow import Dataflow
+from fluvial.stream_apps.views.dataflow import Dataflow, name_results
+from fluvial.stream_apps.views.epochs.flow import EpochFlow, EpochStep
+from fluvial.stream_apps.views.epochs.progress import ViewProgress
 from fluvial.stream_apps.views.lost_files import naming_lost_files
-from fluvial.stream_apps.views.marks import REFRESH_HEADER, AlertMark, mark_record, read_memory_limit, with_memory_limit
+from fluvial.stream_apps.views.marks import (
+    REFRESH_HEADER,
+    AlertMark,
+    add_mark,
+    read_epoch,
+    read_memory_limit,
+    refresh_mark,
+    with_memory_limit,
+)
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN, Exchange
 from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.views.results.records import ViewChanges
 from fluvial.stream_apps.views.schedule import BatchPart, RefreshCause, RefreshSchedule, cut_batch
-from fluvial.stream_apps.views.shuffle import Piece, Receiver, cut_pieces
+from fluvial.stream_apps.views.shuffle import (
+    Receiver,
+    Stream,
+    as_records,
+    cut_pieces,
+    list_barrier_pieces,
+    list_purge_pieces,
+)
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.changes import Failure
 from fluvial.stream_apps.views.storage.store import Store
@@ -42,7 +59,6 @@ from fluvial.stream_apps.views.tables.private_copies import COPY, convert_copy
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
-from fluvial.transport.publisher import ProducerRecord
 
 # The shares of its time that a partition spends on the statements of one view: while records keep arriving, and afterwards.
 # So an expensive view is refreshed less often, and leaves the threads to the others.
@@ -81,6 +97,7 @@ class ViewOperator(Operator):
         # Those of all views that share the table, while this one is among them.
         self._shared_schedules: list[RefreshSchedule] = []
         self.dataflow = Dataflow(view, step.place, context.partition, workspace, self.fork)
+        self.epochs = EpochFlow(view, step.place, self.dataflow, workspace, context.partitions)
         self._receiver = Receiver()
         self._alerts = None
         if view.declared.alert and step.place == SHUFFLE:
@@ -88,16 +105,15 @@ class ViewOperator(Operator):
         self._schedule = RefreshSchedule(REFRESH_HEADER + view.name, context.generation)
         self._counts = Counter[str]()
         # Not in checkpoints: these only decide when marks are written.
-        self._alert_timer = AlertTimer(len(view.route))
-        self._awaits_alert_mark = False
         self._awaits_mark = False
         self._timer = Flush(FlushReason.TIMER, -np.inf)
         self._marked_at = -np.inf
         self._statement_seconds = 0.0
         # For the ledger: all that follows from the records before this offset is published.
         self._published_before = 0
-        # Alerts that have been pending since this offset or earlier may have an erased id in their keys.
-        self._purged_at = -1
+        # Until the end of its epoch, unpublished rows and alerts may have an erased id.
+        self._has_purged = False
+        self.progress = self._describe_progress()
 
     def begin_with(self, table: StoredTable) -> None:
         """Begin with the rows that a table has at the offset of this new operator.
@@ -106,6 +122,7 @@ class ViewOperator(Operator):
         """
         self.fork = table.fork()
         self.dataflow.begin_with(self.fork)
+        self.progress = self._describe_progress()
 
     def can_share(self, source: Operator) -> bool:
         assert isinstance(source, TableOperator)
@@ -134,19 +151,24 @@ class ViewOperator(Operator):
         """Collect the changes in a batch, and refresh at its marks.
 
         Raises:
-            ViewResourceError: memory or disk do not suffice.
+            ViewResourceError, ViewMemoryError: the disk or the memory does not suffice.
         """
         try:
             with self._naming_lost_files():
                 self._process(flow)
                 is_behind = not flow.is_backlog and self.dataflow.is_behind
+                self.progress = self._describe_progress()
         except ViewResourceError as error:
-            place = f"{self._context.plan.topic}[{self._context.partition}]"
-            raise ViewResourceError(
-                f"cannot compute view {self.name} in {place}: {error.message}", hint=error.hint
-            ) from None
+            raise ViewResourceError(self._locate(error), hint=error.hint) from None
+        except ViewMemoryError as error:
+            raise ViewMemoryError(self._locate(error), hint=error.hint, view=self.name) from None
         if not flow.is_backlog and (self._is_rested or is_behind):
             self._request_refresh(flow.output)
+
+    def _locate(self, error: FluvialError) -> str:
+        return (
+            f"cannot compute view {self.name} in {self._context.plan.topic}[{self._context.partition}]: {error.message}"
+        )
 
     def _naming_lost_files(self) -> AbstractContextManager[None]:
         return naming_lost_files(self.name, self._context.plan.topic, self._context.partition)
@@ -188,12 +210,12 @@ class ViewOperator(Operator):
     def _collect_update(self, update: TableUpdate) -> None:
         self.dataflow.table = update.table
         if update.changes is not None:
-            self.dataflow.receive_rows(update.changes)
+            self.epochs.receive_rows(update.changes)
             events = len(update.part.event_rows)
             aggregated = events if update.table.declared.primary_key else len(update.changes)
             self._counts.update(aggregated=aggregated, duplicates=events - aggregated)
         if update.erased is not None:
-            self.dataflow.receive_erasure(update.erased)
+            self.epochs.receive_erasure(update.erased)
             self._differs_from = -1  # the erased rows may have been the difference
 
     def _process_shuffled(self, flow: Flow) -> None:
@@ -201,93 +223,118 @@ class ViewOperator(Operator):
         for part in cut_batch(flow, [self._schedule]):
             rows = part.event_rows[batch.events.longs("generation").values[part.event_rows] == self._context.generation]
             streams, repeated = self._receiver.receive(batch.events, rows)
-            for exchange, stream in streams:
-                self.dataflow.receive(exchange, stream)
+            for stream in streams:
+                self._receive_stream(flow, part, stream)
             self._counts.update(
                 aggregated=len(rows) - repeated, duplicates=repeated, filtered=len(part.event_rows) - len(rows)
             )
             self._end_part(flow, part)
-        if self._alerts is not None and (is_event := batch.kind == EVENT).any():
-            broker_times = flow.records.timestamp[flow.records.offset.searchsorted(batch.offset)]
-            delays_ms = broker_times - batch.events.longs("event_time").values
-            self._alert_timer.note_delay(delays_ms[is_event].max() / 1000)
+
+    def _receive_stream(self, flow: Flow, part: BatchPart, stream: Stream) -> None:
+        lane = (stream.exchange, stream.sender)
+        offset = int(flow.batch.offset[stream.row])
+        if stream.epoch is None:
+            self.epochs.receive(lane, stream.content)
+        elif self.epochs.receive_barrier(lane, stream.epoch, offset):
+            record_row = int(flow.records.offset.searchsorted(offset))
+            # The offset is the version of the output, so a record causes at most one refresh.
+            if record_row != part.last_record or not part.refreshes:
+                self._refresh(flow, record_row, is_backlog=False)
+                flow.report_progress()
 
     def _end_part(self, flow: Flow, part: BatchPart) -> None:
         self._counts.update(ticks=part.ticks, filtered=part.filtered)
-        if self.dirty_since_ms is None and self.dataflow.is_dirty:
+        if self.dirty_since_ms is None and self.epochs.is_dirty:
             self.dirty_since_ms = int(flow.records.timestamp[part.first_record])
-        if (cause := part.refreshes.get(self._schedule)) is not None:
-            self._refresh(flow, part.last_record, is_backlog=cause is RefreshCause.BACKLOG)
-            self._update_alerts(flow, part.last_record)
+        cause = part.refreshes.get(self._schedule)
         if cause is RefreshCause.MARK:
-            self._awaits_mark = False
+            self._follow_mark(flow, part.last_record)
+        elif cause is not None:
+            self._refresh(flow, part.last_record, is_backlog=cause is RefreshCause.BACKLOG)
         flow.report_progress()
 
-    def _update_alerts(self, flow: Flow, record_row: int) -> None:
+    def _follow_mark(self, flow: Flow, record_row: int) -> None:
         records = flow.records
-        if self._alerts is None or (mark := AlertMark.read(records, record_row)) is None:
+        if (epoch := read_epoch(records, record_row)) is not None:
+            self.epochs.receive_mark(epoch, int(records.offset[record_row]), int(records.timestamp[record_row]))
+        if not epoch:
+            self._awaits_mark = False
+        if memory_mb := read_memory_limit(records, record_row):
+            self.dataflow.set_memory(memory_mb)
+        self._refresh(flow, record_row, is_backlog=False)
+        if self._alerts is not None and (mark := AlertMark.read(records, record_row)) is not None:
+            self._alerts.apply_mark(mark)
+            if mark.through is not None and not (self.epochs.has_epochs and self.epochs.is_dirty):
+                self._update_alerts(flow, record_row, mark.through)
+
+    def _update_alerts(self, flow: Flow, record_row: int, through: int) -> None:
+        if self._alerts is None or not self._alerts.has_begun:
             return
-        self._awaits_alert_mark = False
-        if any(since <= self._purged_at for since in self._alerts.pending.values()):
-            self.erasures += 1
-        if alerts := self._alerts.apply_mark(mark, int(records.offset[record_row]), int(records.timestamp[record_row])):
+        records = flow.records
+        if alerts := self._alerts.update(through, int(records.offset[record_row]), int(records.timestamp[record_row])):
             flow.output.alerts.append(alerts)
 
     def _list_pending_alerts(self) -> list[int]:
-        """Return the ascending offsets of the changes for which this worker must write an `AlertMark`."""
+        """Return the ascending offsets of the changes whose alerts this worker must bring about."""
         if self._alerts is None:
             return []
         rebuild = self._context.deployment.rebuilds.get(self.name)
-        # `fluvial apply` writes the first one, when the rows are complete.
+        # `fluvial apply` writes the `AlertMark`, when the rows are complete.
         is_held = rebuild is not None and rebuild.is_unfinished and not self._alerts.has_begun
         return [] if is_held else list(self._alerts.pending.values())
 
     def _refresh(self, flow: Flow, record_row: int, *, is_backlog: bool) -> None:
-        context = self._context
         offset = int(flow.records.offset[record_row])
         time_ms = int(flow.records.timestamp[record_row])
-        if self.dataflow.purges.pending:
-            self.erasures += 1
-            self._purged_at = offset
-        if not is_backlog and (memory_mb := read_memory_limit(flow.records, record_row)):
-            self.dataflow.set_memory(memory_mb)
+        purges = self.dataflow.purges.refreshes
         started = self._workspace.cpu_seconds
-        refreshed = self.dataflow.refresh(is_backlog=is_backlog)
+        step = self.epochs.refresh(is_backlog=is_backlog)
         self._statement_seconds = self._workspace.cpu_seconds - started
-        if not self.dataflow.is_dirty:
+        self._has_purged |= self.dataflow.purges.refreshes > purges
+        self.erasures += self._has_purged
+        if step.refreshed.last_changes is not None:
+            self._publish_rows(flow.output, step.refreshed.last_changes, offset, time_ms)
+        self._send_shuffled(flow.output, step, offset, time_ms)
+        flow.output.failures.extend(self._as_dead_letter(one, offset, time_ms) for one in step.refreshed.failures)
+        if step.finished_before is not None:
+            self._update_alerts(flow, record_row, MAX_OFFSET)
+            self._has_purged = False
+            self.dirty_since_ms = time_ms
+            self._published_before = step.finished_before
+        if not self.epochs.is_dirty:
             self.dirty_since_ms = None
             self._published_before = offset + 1
-        if self._alerts is not None and refreshed.last_changes is not None:
-            self._alerts.observe(refreshed.last_changes, offset)
-        if refreshed.result is not None:
-            signs = refreshed.result[SIGN].to_numpy()
-            for change, sign in _CHANGE_SIGNS.items():
-                flow.output.counts.append((metrics.VIEW_CHANGES, (self.name, change), int((signs == sign).sum())))
-            flow.output.changes.append(
-                ViewChanges(self.view, refreshed.result, context.generation, context.partition, offset, time_ms)
-            )
-        for number in sorted({*refreshed.exchanged, *refreshed.purged}):
+
+    def _publish_rows(self, output: StageOutput, last_changes: pa.Table, offset: int, time_ms: int) -> None:
+        context = self._context
+        if self._alerts is not None:
+            self._alerts.observe(last_changes, offset)
+        signs = last_changes[SIGN].to_numpy()
+        for change, sign in _CHANGE_SIGNS.items():
+            output.counts.append((metrics.VIEW_CHANGES, (self.name, change), int((signs == sign).sum())))
+        rows = name_results(self.view, last_changes)
+        output.changes.append(ViewChanges(self.view, rows, context.generation, context.partition, offset, time_ms))
+
+    def _send_shuffled(self, output: StageOutput, step: EpochStep, offset: int, time_ms: int) -> None:
+        context = self._context
+        refreshed = step.refreshed
+        origin = {
+            "generation": context.generation,
+            "sender": context.partition,
+            "sender_offset": offset,
+            "event_time": time_ms,
+        }
+        for number in sorted({*refreshed.exchanged, *refreshed.purged, *step.barriers}):
             exchange = self.view.nodes[number]
             assert isinstance(exchange, Exchange)
             partitions = context.partitions[self.view.shuffle_topic]
             changes = refreshed.exchanged.get(number)
             pieces = [] if changes is None else list(cut_pieces(exchange, changes, partitions))
             if number in refreshed.purged:
-                pieces += [Piece(partition, b"", is_last=True) for partition in range(partitions)]
-            flow.output.plain.append(
-                self._as_records(pieces, {"node": number, "sender_offset": offset, "event_time": time_ms})
-            )
-        flow.output.failures.extend(self._as_dead_letter(failure, offset, time_ms) for failure in refreshed.failures)
-
-    def _as_records(self, pieces: list[Piece], origin: Mapping[str, int]) -> TopicColumns:
-        constants = {**origin, "generation": self._context.generation, "sender": self._context.partition}
-        columns: dict[str, Column] = {name: longs(np.full(len(pieces), value)) for name, value in constants.items()}
-        columns["sequence"] = longs(np.arange(len(pieces)))
-        columns["rows"] = spans_from_strings([piece.rows for piece in pieces])
-        columns["is_last"] = longs(np.array([piece.is_last for piece in pieces], np.int64))
-        return TopicColumns(
-            self.view.shuffle_topic, repeat_text(None, len(pieces)), columns, [piece.partition for piece in pieces]
-        )
+                pieces += list_purge_pieces(partitions)
+            if number in step.barriers:
+                pieces += list_barrier_pieces(step.barriers[number], partitions)
+            output.plain.append(as_records(self.view.shuffle_topic, pieces, origin | {"node": number}))
 
     def _as_dead_letter(self, failure: Failure, offset: int, time_ms: int) -> DeadLetter:
         describe = self.view.describe_column
@@ -305,7 +352,6 @@ class ViewOperator(Operator):
         """Ask for a refresh. The rows follow when the mark is read, so a bounded run must flush until nothing comes of it."""
         if request.reason is FlushReason.END_OF_REPAIR:
             return
-        self._request_alerts(request, output)
         if request.reason is FlushReason.TIMER:
             self._timer = request
         if request.reason is not FlushReason.TIMER or self._is_rested:
@@ -314,36 +360,57 @@ class ViewOperator(Operator):
     @property
     def _is_rested(self) -> bool:
         """Whether the timer has fired since the last mark, and late enough for the cost of the last refresh."""
-        share = BUSY_SHARE if self._schedule.unrefreshed_bytes else IDLE_SHARE
-        pause = 0.0 if self._timer.is_simulated else self._statement_seconds / share
+        pause = 0.0 if self._timer.is_simulated else self.progress.rest_seconds
         return self._timer.now > self._marked_at + pause
 
-    def _request_alerts(self, request: Flush, output: StageOutput) -> None:
-        if self._awaits_alert_mark or not (offsets := self._list_pending_alerts()):
-            return
-        if mark := self._alert_timer.choose_mark(request, offsets[0], offsets[-1]):
-            self._awaits_alert_mark = True
-            self._awaits_mark = True
-            context = self._context
-            self._add_mark(mark.as_record(context.plan, context.partition, self.name, context.generation), output)
+    @property
+    def _needs_memory_mark(self) -> bool:
+        """Whether this worker's memory limit cannot wait for its next mark. Barriers may be those of other workers."""
+        memory_mb = self._context.settings.view_memory_mb
+        if self.view.has_barriers:
+            return memory_mb != self.dataflow.memory_mb
+        return memory_mb > self.dataflow.memory_mb and self.dataflow.needs_memory
 
     @property
-    def _can_retry_groups(self) -> bool:
-        """Whether this worker has more memory than the one that has left out groups."""
-        return self._context.settings.view_memory_mb > self.dataflow.memory_mb and self.dataflow.needs_memory
+    def _needs_alert_mark(self) -> bool:
+        """Whether alerts are pending that the end of no epoch would update."""
+        if self._alerts is None or not self._list_pending_alerts():
+            return False
+        return not self._alerts.has_begun or not self.epochs.is_dirty
 
-    def _add_mark(self, mark: ProducerRecord, output: StageOutput) -> None:
-        memory_mb = self._context.settings.view_memory_mb
-        output.marks.append(mark if memory_mb == self.dataflow.memory_mb else with_memory_limit(mark, memory_mb))
+    def _describe_progress(self) -> ViewProgress:
+        epochs = self.epochs
+        is_due = epochs.is_due
+        can_continue = is_due or self.dataflow.is_behind or self.dataflow.needs_table
+        has_work = can_continue if self.view.has_barriers else epochs.is_dirty
+        is_busy = self._schedule.unrefreshed_bytes and not is_due and epochs.is_dirty
+        return ViewProgress(
+            view=self.view,
+            place=SHUFFLE if self._declared_table is None else self._declared_table.name,
+            partition=self._context.partition,
+            generation=self._context.generation,
+            is_dirty=epochs.is_dirty,
+            needs_mark=has_work or self._needs_memory_mark or self._needs_alert_mark,
+            rest_seconds=self._statement_seconds / (BUSY_SHARE if is_busy else IDLE_SHARE),
+            newest_change_ms=epochs.newest_change_ms,
+            newest_epoch=epochs.newest_epoch,
+            finished_epoch=epochs.finished_epoch,
+            left_out_epoch=epochs.left_out,
+            refreshes=epochs.refreshes,
+            published_before=self._published_before,
+        )
 
     def _request_refresh(self, output: StageOutput) -> None:
-        if self._awaits_mark or not (self.dataflow.is_dirty or self._can_retry_groups):
+        if self._awaits_mark or not self.progress.needs_mark:
             return
         self._awaits_mark = True
         self._marked_at = self._timer.now
         context = self._context
-        mark = mark_record(context.plan, context.partition, self._schedule.mark_header, b"%d" % context.generation)
-        self._add_mark(mark, output)
+        mark = refresh_mark(context.plan, context.partition, {self.name: context.generation})
+        if self._needs_alert_mark:
+            mark = AlertMark(MAX_OFFSET).as_record(context.plan, context.partition, self.name, context.generation)
+        memory_mb = context.settings.view_memory_mb
+        add_mark(output.marks, mark if memory_mb == self.dataflow.memory_mb else with_memory_limit(mark, memory_mb))
 
     def ledger(self) -> dict[str, int]:
         """Return the outcomes. No event is late for a view; ``holds_rows`` is 1 while it has dirty rows or pending alerts."""
@@ -351,7 +418,7 @@ class ViewOperator(Operator):
         if oversized := self.dataflow.count_oversized():
             counts["oversized"] = oversized
         offsets = self._list_pending_alerts()[:1]
-        offsets += [self._published_before] if self.dataflow.is_dirty or self._can_retry_groups else []
+        offsets += [self._published_before] if self.epochs.is_dirty or self._needs_memory_mark else []
         return counts | ({"holds_rows": 1, "published_before": min(offsets)} if offsets else {})
 
     def list_counters(self) -> list[tuple[metrics.MetricSpec, tuple[str, ...]]]:
@@ -381,7 +448,7 @@ class ViewOperator(Operator):
                 [self._schedule.unrefreshed_bytes, *(self._counts[outcome] for outcome in _OUTCOMES)], np.int64
             ),
             **(self._alerts.state() if self._alerts else {}),
-            **with_prefix("nodes", self.dataflow.state()),
+            **self.epochs.state(),
             **self._input_state(),
         }
 
@@ -405,7 +472,8 @@ class ViewOperator(Operator):
         if self._alerts is not None:
             self._alerts.restore(arrays)
         with self._naming_lost_files():
-            self.dataflow.restore(part_of("nodes", arrays))
+            self.epochs.restore(arrays)
+            self.progress = self._describe_progress()
         if self._declared_table is None:
             self._receiver.restore(part_of("input", arrays))
         elif self.fork is not None:

@@ -4,15 +4,16 @@ What a sender publishes is a function of its log, and its publisher leaves no ga
 lost the partition, records are only ever repeated. A record is new if it follows the last one of its sender.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, EventColumns
+from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.formats.columnar.records import I64, Column, EventColumns
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.operators.protocol import Arrays, TopicColumns
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.segments import serialize_rows
@@ -20,6 +21,8 @@ from fluvial.stream_apps.views.storage.segments import serialize_rows
 # Well below Kafka's limit for a record. A row may be larger than this.
 PIECE_BYTES = 512 << 10
 ROWS_PER_STREAM = 20_000
+# A barrier is a stream with only its epoch, as a big-endian number. Every Arrow stream is longer.
+_BARRIER_BYTES = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +32,40 @@ class Piece:
     partition: int
     rows: bytes
     is_last: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Stream:
+    """What a sender has put into an exchange. ``row`` is that of its last piece in the batch."""
+
+    row: int
+    exchange: int
+    sender: int
+    content: pa.Buffer
+
+    @property
+    def epoch(self) -> int | None:
+        """The epoch that it ends, if it is a barrier."""
+        return int.from_bytes(self.content.to_pybytes()) if self.content.size == _BARRIER_BYTES else None
+
+
+def list_purge_pieces(partitions: int) -> list[Piece]:
+    """Return the records that make all receivers purge their stores."""
+    return [Piece(partition, b"", is_last=True) for partition in range(partitions)]
+
+
+def list_barrier_pieces(epoch: int, partitions: int) -> list[Piece]:
+    """Return the records that end an epoch for all receivers."""
+    return [Piece(partition, epoch.to_bytes(_BARRIER_BYTES), is_last=True) for partition in range(partitions)]
+
+
+def as_records(topic: str, pieces: Sequence[Piece], origin: Mapping[str, int]) -> TopicColumns:
+    """Return the records of one refresh for one exchange. ``origin`` has the fields in which all of them agree."""
+    columns: dict[str, Column] = {name: longs(np.full(len(pieces), value)) for name, value in origin.items()}
+    columns["sequence"] = longs(np.arange(len(pieces)))
+    columns["rows"] = spans_from_strings([piece.rows for piece in pieces])
+    columns["is_last"] = longs(np.array([piece.is_last for piece in pieces], np.int64))
+    return TopicColumns(topic, repeat_text(None, len(pieces)), columns, [piece.partition for piece in pieces])
 
 
 def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterator[Piece]:
@@ -54,8 +91,8 @@ class Receiver:
         self._newest: dict[tuple[int, int], tuple[int, int]] = {}
         self._incomplete: dict[tuple[int, int], list[bytes]] = {}
 
-    def receive(self, records: EventColumns, rows: I64) -> tuple[list[tuple[int, pa.Buffer]], int]:
-        """Return the streams that some records complete, each with its exchange, and how many records were repeated."""
+    def receive(self, records: EventColumns, rows: I64) -> tuple[list[Stream], int]:
+        """Return the streams that some records complete, and how many records were repeated."""
         streams = []
         repeated = 0
         fields = [
@@ -69,7 +106,7 @@ class Receiver:
             self._newest[node, sender] = (offset, sequence)
             pieces = [*self._incomplete.pop((node, sender), []), records.spans("rows").bytes_at(row) or b""]
             if is_last:
-                streams.append((node, pa.py_buffer(b"".join(pieces))))
+                streams.append(Stream(row, node, sender, pa.py_buffer(b"".join(pieces))))
             else:
                 self._incomplete[node, sender] = pieces
         return streams, repeated

@@ -1,12 +1,19 @@
-"""What views add to a worker: they write their marks early, need quicker fetches, and have a disk cache."""
+"""What views add to a worker: they write barriers and early marks, need quicker fetches, and have a disk cache."""
 
 import asyncio
 from functools import partial
 
+from faust.types import TP
+
 from fluvial.stream_apps.extensions import WorkerExtension
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.tasks.cpu_budget import CpuBudget
+from fluvial.stream_apps.views.epochs.pacing import EpochPacer
+from fluvial.stream_apps.views.epochs.progress import list_positions, list_progress
+from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
 from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.worker import FETCH_BYTES, Worker
 from fluvial.transport.app import FetchOptions
@@ -21,6 +28,10 @@ RECORDS_IN_FLIGHT_PER_PARTITION = 8_000
 LONGEST_WAIT_MS = 200
 # How often views are flushed while the process has CPU time to spare. A change waits for a flush in each of the view's topics.
 FLUSH_SECONDS = 0.1
+# A worker's clock may be this far ahead of those of the brokers.
+CLOCK_SKEW_SECONDS = 1.0
+# How often views are flushed without spare time.
+BUSY_FLUSH_SECONDS = 1.0
 
 
 class ViewTasks(WorkerExtension):
@@ -31,11 +42,16 @@ class ViewTasks(WorkerExtension):
         self._has_views = any(plan.views for plan in worker.factory.plans.values())
         self._cpu_budget = CpuBudget(worker.clients.clock, worker.clients.process_clock)
         self._early_flush = Trigger(self._flush_early, FLUSH_SECONDS)
+        self._pacer = EpochPacer(worker.factory.plans, worker.factory.partitions)
+        self._visits: dict[PartitionState, asyncio.Task[None]] = {}
+        self._positions: dict[TP, ConfirmedPositions] = {}
         if self._has_views:
+            worker.app.describe_commit = self._describe_commit
             partitions = max(worker.factory.partitions.values())
             worker.max_in_flight = min(worker.max_in_flight, RECORDS_IN_FLIGHT_PER_PARTITION * partitions)
             worker.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_WAIT_MS)
             worker.app.task(self._early_flush.serve)
+            worker.app.timer(BUSY_FLUSH_SECONDS, name="fluvial.marks")(self._write_marks)
         self._cache_tasks = None
         if self._has_views or any(plan.tables for plan in worker.factory.plans.values()):
             from fluvial.stream_apps.views.cache_tasks import CacheTasks  # loads DuckDB and Arrow
@@ -43,6 +59,10 @@ class ViewTasks(WorkerExtension):
             self._cache_tasks = CacheTasks(worker)
 
     async def on_assigned(self) -> None:
+        self._positions = {}
+        for state in self._worker.list_states():
+            if state.stage.plan.views:
+                self._worker.start_visit(state, self._note_first_positions)
         if self._cache_tasks is not None:
             await self._cache_tasks.on_assigned()
 
@@ -50,11 +70,25 @@ class ViewTasks(WorkerExtension):
         if self._cache_tasks is not None and (stage.plan.views or stage.plan.tables):
             await self._cache_tasks.wait_for_room()
 
-    def on_batch(self, stage: PartitionStage) -> None:
+    def on_batch(self, state: PartitionState) -> None:
+        self._note_positions(state)
         if self._cache_tasks is not None:
             self._cache_tasks.checkpoint_if_needed()
-        if _has_live_dirty_views(stage):
+        if _has_live_dirty_views(state.stage):
             self._early_flush.fire()
+
+    async def _note_first_positions(self, state: PartitionState) -> None:
+        async with state.lock:  # old records may be processed already
+            if not state.broken:
+                self._note_positions(state)
+
+    def _note_positions(self, state: PartitionState) -> None:
+        if state.stage.plan.views:
+            positions = self._positions.setdefault(state.tp, ConfirmedPositions())
+            positions.add(list_positions(state.stage), state.unfinished)
+
+    def _describe_commit(self, tp: TP) -> str:
+        return self._positions[tp].encode() if tp in self._positions else ""
 
     def prepare_bounded_run(self) -> None:
         if self._has_views:  # nothing else happens while their marks are on their way
@@ -65,8 +99,10 @@ class ViewTasks(WorkerExtension):
 
     async def mark_dirty_views(self) -> bool:
         """Write a mark into each partition that has dirty rows of a view; return whether there was any."""
+        barriers = self._list_barriers(FlushReason.END_OF_RUN)
+        await self._worker.publish_and_wait(barriers)
         # All at once: otherwise each mark would wait for the refreshes and the output that the earlier ones have caused.
-        return any(await asyncio.gather(*map(self._mark_partition, self._worker.list_states())))
+        return any(await asyncio.gather(*map(self._mark_partition, self._worker.list_states()))) or bool(barriers)
 
     async def _mark_partition(self, state: PartitionState) -> bool:
         # The ledger decides, not the output: the timer may have written the mark a moment ago.
@@ -80,8 +116,29 @@ class ViewTasks(WorkerExtension):
             return
         self._early_flush.fire()  # until they are clean: an expensive view lets some flushes pass
         if self._cpu_budget.has_spare_time():
-            flush = partial(worker.flush_if_due, kind=ViewStep)
-            await asyncio.wait([worker.start_visit(state, flush) for state in states])
+            await self._write_marks()
+
+    async def _write_marks(self) -> None:
+        """The worker's own timer visits one partition after the other, which takes long if all are busy."""
+        worker = self._worker
+        if not worker.is_following:
+            return
+        self.write_barriers()
+        self._visits = {state: visit for state, visit in self._visits.items() if not visit.done()}
+        for state in worker.list_states():
+            if state not in self._visits and any(progress.needs_mark for progress in list_progress([state.stage])):
+                self._visits[state] = worker.start_visit(state, partial(worker.flush_if_due, kind=ViewStep))
+
+    def write_barriers(self) -> None:
+        """Begin to publish the barriers that are due. An error stops the worker."""
+        if barriers := self._list_barriers(FlushReason.TIMER):
+            self._worker.start_visit(self._worker.list_states()[0], lambda _: self._worker.publish_and_wait(barriers))
+
+    def _list_barriers(self, reason: FlushReason) -> list[EncodedRecords]:
+        clients = self._worker.clients
+        request = Flush(reason, clients.clock(), clients.is_simulated)
+        earliest_ms = int(1000 * (clients.wall_clock() - CLOCK_SKEW_SECONDS))
+        return self._pacer.list_barriers(self._worker.stages.values(), request, earliest_ms)
 
 
 def _has_live_dirty_views(stage: PartitionStage) -> bool:

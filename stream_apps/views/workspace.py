@@ -12,11 +12,12 @@ from weakref import WeakValueDictionary
 import duckdb
 import pyarrow as pa
 
+from fluvial.errors import ViewMemoryError
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.memory_meter import NO_LIMITS, LimitExceededError, Limits
 from fluvial.stream_apps.views.results.layout import carrier_type
 from fluvial.stream_apps.views.sessions import Session
-from fluvial.stream_apps.views.storage.cache import Budget, DiskCache, ViewResourceError
+from fluvial.stream_apps.views.storage.cache import Budget, DiskCache
 
 # Errors that say nothing about the values. Leaving rows out because of one would make results depend on the machine.
 _SYSTEM_ERRORS = (duckdb.IOException, duckdb.InternalException, duckdb.FatalException, duckdb.InterruptException)
@@ -62,13 +63,13 @@ class Workspace:
         Raises:
             ExpressionError: it fails for these rows.
             LimitExceededError: it exceeds the limits for these rows.
-            ViewResourceError: it needs too much memory.
+            ViewMemoryError: it needs too much memory.
         """
         started = time.thread_time()
         try:
             return self._run_within_memory(query, inputs, types, limits)
         except duckdb.OutOfMemoryException as error:
-            raise ViewResourceError(str(error).splitlines()[0], hint=MEMORY_HINT) from None
+            raise ViewMemoryError(str(error).splitlines()[0], hint=MEMORY_HINT) from None
         except (LimitExceededError, *_SYSTEM_ERRORS):
             raise
         except duckdb.Error as error:

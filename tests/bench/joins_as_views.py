@@ -34,6 +34,7 @@ from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups
 from fluvial.stream_apps.pipelines.operators.lookup.table import LookupTable
 from fluvial.stream_apps.pipelines.replay.arrow_rows import as_columns, plain_table, result_table
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.views.epochs.pacing import EpochPacer
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.testing.memory import ANY_TIME_MS, Deployment
 from fluvial.transport.dead_letters import DeadLetterLimit
@@ -194,7 +195,11 @@ class Stages:
                 self._process(EncodedRecords(topic, [partition_tick(0, end_ms)]))
         is_dirty = True
         while is_dirty:
-            is_dirty = False
+            pacer = EpochPacer(self._deployment.plans, self._partitions)
+            barriers = pacer.list_barriers(self._stages.values(), Flush(FlushReason.END_OF_RUN))
+            for part in barriers:
+                self._process(part)
+            is_dirty = bool(barriers)
             for stage in map(self._open_stage, self._deployment.plans):
                 with self._count_cpu():
                     output = stage.flush(Flush(FlushReason.END_OF_RUN))

@@ -38,7 +38,6 @@ async def _measure(worker: Worker, progress: GroupProgress, group: str) -> None:
     started = time.perf_counter()
     cpu_before = time.process_time()
     await _wait_for_ends(worker, progress, group)
-    # Each round takes the changes through one more repartition.
     while await worker.extension(ViewTasks).mark_dirty_views():
         await _wait_for_ends(worker, progress, group)
     measurements = {

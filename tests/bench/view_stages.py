@@ -3,6 +3,7 @@
 import json
 import sys
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 
@@ -20,6 +21,7 @@ from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedRecords, StageOutput
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.views.epochs.pacing import EpochPacer
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.testing.memory import ANY_TIME_MS, Deployment
@@ -71,7 +73,10 @@ class Stages:
         self.records += count
         is_dirty = True
         while is_dirty:
-            is_dirty = False
+            pacer = EpochPacer(self._deployment.plans, self._partitions)
+            barriers = pacer.list_barriers(self._stages.values(), Flush(FlushReason.END_OF_RUN))
+            self._deliver(barriers)
+            is_dirty = bool(barriers)
             for stage in self._stages.values():
                 output = stage.flush(Flush(FlushReason.END_OF_RUN))
                 is_dirty |= bool(output.marks)
@@ -87,6 +92,9 @@ class Stages:
         self.cpu_seconds += time.thread_time() - started
         for changes in output.changes:
             self.checksum += sum_hashes(changes.rows, [column.name for column in changes.view.columns], SIGN)
+        self._deliver(parts)
+
+    def _deliver(self, parts: Sequence[object]) -> None:
         for part in parts:
             if isinstance(part, EncodedRecords) and part.topic in self._stages:
                 first = self._stages[part.topic].next_offset

@@ -13,6 +13,7 @@ import pytest
 from fluvial.diagnostics import failpoints
 from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
 from fluvial.stream_apps.views.plan import versions
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import KafkaAdmin
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views
@@ -126,6 +127,7 @@ def test_a_view_keeps_its_earlier_plan_until_it_is_rebuilt(cluster_settings, tmp
         shop.sell(SALES)
         with monkeypatch.context() as earlier_version:
             earlier_version.setattr(versions, "_plan_version_2", versions._plan_version_1)
+            earlier_version.setattr(PlannedView, "begins_with_epochs", False)
             views.catch_up()
         assert shop.plan() == {}
         for topics_without_checkpoints in ([], list(view.topics.values())):

@@ -159,14 +159,20 @@ def test_pipeline_problems_have_one_line_each(opened: OpenedPage) -> None:
     for group in view["groups"]:
         group |= {"members": 0} if group["role"] == "sink" else {"lag": 9, "lag_seconds": 900.0}
     view["ledger"][0]["adds_up"] = False
+    view["freshness"] = [
+        {"view": "prices", "complete_through": "2020-01-01T00:00:00.000Z", "waiting_for": "the worker of sales[1]"},
+        {"view": "totals", "complete_through": None, "waiting_for": "the sink of fluvial.totals[0]"},
+    ]
     opened.page.route("**/v1/pipeline", lambda route: route.fulfill(json=view))
     show(opened, "pipeline")
     lines = opened.page.locator(".verdict li").all_text_contents()
     assert lines == [
         "The ledger of sensor_minute does not add up: run fluvial audit",
+        "View prices waits for the worker of sales[1]",
         "No sink is running: start fluvial run or fluvial sink",
         "The worker is 15 min behind in iot.readings and 2 more topics",
     ]
+    expect(opened.page.locator(".freshness tbody tr").last).to_contain_text("unknown")
     expect(opened.page.locator(".servers > span").last).to_have_text("downsinknot running")
     expect(opened.page.locator("[data-name=sensor_hour] .tag").last).to_have_text("no sink")
 

@@ -7,7 +7,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.errors import PipelineError
-from fluvial.stream_apps.views import alert_timing
+from fluvial.stream_apps.views.epochs.flow import EpochFlow
 from fluvial.stream_apps.views.operator import ViewOperator
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records, use_tiny_thresholds
@@ -69,15 +69,39 @@ def test_incremental_steps_survive_faults(select, monkeypatch):
 
 
 @pytest.mark.parametrize("faults", [1, *(pytest.param(number, marks=pytest.mark.extended) for number in range(2, 9))])
-def test_alerts_fire_and_resolve_once(faults, monkeypatch):
-    if faults % 2:  # more changes count
-        monkeypatch.setattr(alert_timing, "SETTLE_SECONDS", 0.5)
+def test_alerts_fire_and_resolve_once(faults):
     declaration = Declaration.from_sql("""
         CREATE TABLE moves (door VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'door', time = 't', identity = 't');
         CREATE MATERIALIZED VIEW ajar WITH (alert = true) AS SELECT door FROM moves GROUP BY door HAVING count(*) % 2 = 1
     """)
     moves = [{"door": f"door-{number % 7}", "t": 1_700_000_000_000 + 1000 * number} for number in range(38)]
     assert any("end of all faults" in line for line in simulate(declaration, moves, seed=faults))
+
+
+# Each reading moves its n from its site to its meter.
+LEDGER = {
+    "balances": """SELECT account, sum(n) AS balance
+        FROM (SELECT meter AS account, n FROM readings UNION ALL SELECT site, -n FROM readings) GROUP BY ALL""",
+    "total": "SELECT sum(balance) AS total, count(*) AS accounts FROM balances",
+}
+
+
+@pytest.mark.extended
+def test_rows_of_no_epoch_are_found(monkeypatch):
+    declaration = declare("FROM total WHERE total <> 0", **LEDGER)
+    readings = random_records(random.Random(1), 30)["readings"]
+    simulate(declaration, readings, seed=3)
+
+    receive_barrier = EpochFlow.receive_barrier
+
+    def publish_at_each_barrier(flow, *arguments):
+        receive_barrier(flow, *arguments)
+        flow._holds_output = False
+        return True
+
+    monkeypatch.setattr(EpochFlow, "receive_barrier", publish_at_each_barrier)
+    with pytest.raises(PipelineError, match="rows of no epoch"):
+        simulate(declaration, readings, seed=3)
 
 
 def plant_refresh_by_clock(monkeypatch):
@@ -90,7 +114,7 @@ def plant_refresh_by_clock(monkeypatch):
         process(operator, flow)
 
     def refresh_now(operator, output):
-        if operator.dataflow.is_dirty and hasattr(operator, "last_flow"):
+        if operator.epochs.is_dirty and hasattr(operator, "last_flow"):
             operator._refresh(replace(operator.last_flow, output=output), -1, is_backlog=False)
 
     monkeypatch.setattr(ViewOperator, "process", remember_batch)

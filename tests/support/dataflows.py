@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from fluvial import Declaration
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
-from fluvial.stream_apps.views.dataflow import Dataflow
+from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, name_results
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.database import open_database
@@ -161,7 +161,8 @@ class Partitions:
         for place, table in self._tables.items():
             if column in table.schema.names:
                 changes = erase_rows(table, ErasureMark.of(column, [value]))
-                self.flows[place].receive_erasure(changes)
+                for stream in self.flows[place].serialize_erasure(changes):
+                    self.flows[place].receive(TABLE, stream)
 
     def send(self, name, records):
         for partition in range(PARTITIONS) if name in self.view.tables else ():
@@ -199,7 +200,7 @@ class Partitions:
                     if piece.is_last:
                         self.flows[SHUFFLE, piece.partition].receive(number, pa.py_buffer(stream))
                         stream = b""
-            for change in refreshed.result.to_pylist() if refreshed.result else ():
+            for change in name_results(self.view, refreshed.last_changes).to_pylist() if refreshed.last_changes else ():
                 row_id = change.pop(ID)
                 is_added = change.pop(SIGN) > 0
                 row = tuple(change.values())

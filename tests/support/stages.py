@@ -40,6 +40,7 @@ class Stages:
             max_ahead_ms=300_000,
             generation=generation,
             upstream_partitions=1 if plan.upstream else 0,
+            partitions=dict.fromkeys(self.deployment.plans, 1),
         )
 
     def restart(self, stage: PartitionStage) -> PartitionStage:

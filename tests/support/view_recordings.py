@@ -20,6 +20,7 @@ from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedColumns
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.views.epochs.pacing import EpochPacer
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.rebuild.plan_versions import choose_versions
 from fluvial.testing.memory import Deployment
@@ -134,6 +135,12 @@ class ViewWorker:
         return list(self._encode(stage, output))
 
     def write_marks(self):
+        pacer = EpochPacer(self.deployment.plans, self._partitions)
+        for barriers in pacer.list_barriers(
+            [] if self.list_unread_places() else self.stages.values(), Flush(FlushReason.END_OF_RUN)
+        ):
+            for mark in barriers.records:
+                self.append(as_published(barriers.topic, mark.partition, mark))
         for stage in self.stages.values():
             for mark in self._encode(stage, stage.flush(Flush(FlushReason.END_OF_RUN))):
                 self.append(mark)

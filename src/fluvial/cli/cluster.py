@@ -128,13 +128,7 @@ def status(
 
     Example: fluvial status
     """
-    from fluvial.cli.status_view import (
-        read_incomplete_views,
-        read_stored_tables,
-        repairs_of,
-        status_as_json,
-        status_as_text,
-    )
+    from fluvial.cli.status_view import read_sql_status, repairs_of, status_as_json, status_as_text
     from fluvial.operations.cluster import LocalCluster
     from fluvial.operations.monitoring.servers import read_status
     from fluvial.settings import cluster_dir
@@ -147,8 +141,7 @@ def status(
     report = read_status(settings)
     format_status = status_as_json if output == "json" else status_as_text
     repairs = repairs_of(settings, report)
-    incomplete_views = read_incomplete_views(settings, report)
-    typer.echo(format_status(servers, report, repairs, incomplete_views, read_stored_tables(settings, report)))
+    typer.echo(format_status(servers, report, repairs, read_sql_status(settings, report)))
     if not report.ok or not all(s.running for s in servers):
         hint = "`fluvial up` starts servers on this machine; `fluvial config` shows the configured addresses."
         typer.echo(f"\n{hint}", err=True)

@@ -64,6 +64,10 @@ FormatOption = Annotated[
     ),
 ]
 OutputOption = Annotated[Path | None, typer.Option("--output", "-o", parser=any_path, help="Write the data to a file.")]
+WaitOption = Annotated[
+    bool,
+    typer.Option("--wait", help="First wait until views have all events that are acknowledged now, up to --timeout."),
+]
 ListFormat = Literal["table", "csv", "spreadsheet", "json"]
 ListFormatOption = Annotated[
     ListFormat,
@@ -97,6 +101,10 @@ def query(
     zone: ZoneOption = None,
     fill: FillOption = None,
     max_age: MaxAgeOption = None,
+    wait: WaitOption = False,
+    timeout: Annotated[
+        float | None, typer.Option(help="Time limit of --wait in seconds. [default: sql.timeout_seconds]")
+    ] = None,
 ) -> None:
     """Print results by key and time.
 
@@ -130,6 +138,14 @@ def query(
         from fluvial.serving.query import QueryError
 
         raise QueryError("--plot and the data would both go to stdout", hint="write the data to a file with --output")
+    if wait:
+        from fluvial.serving.freshness import wait_for_views
+        from fluvial.stream_apps.loading import load_catalog
+
+        seconds = settings.sql.timeout_seconds if timeout is None else timeout
+        wait_for_views(settings, load_catalog(settings), [table], seconds)
+    else:
+        warn_without_effect({"--timeout": timeout}, "without --wait")
     found = _answer(settings, request, form, plot, output)
     if cassandra.results_archive and start is not None:
         report_expired_rows(settings, found)

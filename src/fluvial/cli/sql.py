@@ -9,7 +9,7 @@ import typer
 
 from fluvial.cli.console import print_error, progress
 from fluvial.cli.options import ZoneOption
-from fluvial.cli.query import Format, FormatOption, OutputOption, check_output, format_of, write_stream
+from fluvial.cli.query import Format, FormatOption, OutputOption, WaitOption, check_output, format_of, write_stream
 from fluvial.cli.settings import settings_for
 from fluvial.errors import FluvialError
 
@@ -39,6 +39,7 @@ def sql(
     timeout: Annotated[
         float | None, typer.Option(help="Time limit of a statement in seconds. [default: sql.timeout_seconds]")
     ] = None,
+    wait: WaitOption = False,
 ) -> None:
     """Run SQL over tables, results, alerts, lookups and archives.
 
@@ -59,7 +60,12 @@ def sql(
     if statement is None and output is not None:
         raise StatementError("--output needs a statement", hint=f'fluvial sql "SELECT …" --output {output}')
     options = Options(
-        zone, max_read, "--max-read {}", types="exact" if form in BINARY else "plain", zone_option="--zone {}"
+        zone,
+        max_read,
+        "--max-read {}",
+        types="exact" if form in BINARY else "plain",
+        zone_option="--zone {}",
+        wait_seconds=settings.sql.timeout_seconds if wait else None,
     )
     with connect(settings) as database:
         if statement is None:

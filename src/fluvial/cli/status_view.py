@@ -6,13 +6,13 @@ import select
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, TypeVar
 
 from fluvial.cli.console import columns
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
-from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.operations.cluster import ServerStatus
 from fluvial.operations.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
 
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from fluvial.settings import Settings
     from fluvial.stream_apps.pipelines.audit.repairs import RepairCounts
     from fluvial.stream_apps.views.audit.incomplete import IncompleteView
+    from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 
 T = TypeVar("T")
 
@@ -50,45 +51,47 @@ def _has_stored_tables(settings: "Settings", status: Status) -> bool:
     return any(topic.name == segments for topic in topics)
 
 
-def read_stored_tables(settings: "Settings", status: Status) -> "Sequence[StoredTableStatus]":
-    """Return the stored tables. Loading the declarations takes a while, so only if tables are deployed."""
+@dataclass(frozen=True, slots=True)
+class SqlStatus:
+    """The state of tables and views."""
+
+    incomplete_views: "Sequence[IncompleteView]" = ()
+    stored_tables: "Sequence[StoredTableStatus]" = ()
+    freshness: "Sequence[ViewFreshness]" = ()
+
+
+_WITHOUT_SQL = SqlStatus()
+
+
+def read_sql_status(settings: "Settings", status: Status) -> SqlStatus:
+    """Return the state of tables and views. Loading the declarations takes a while, so only if tables are deployed."""
     if not _has_stored_tables(settings, status):
-        return []
+        return _WITHOUT_SQL
     from fluvial.operations.monitoring.stored_tables import summarize_tables
-    from fluvial.stream_apps.loading import load_catalog
-
-    try:
-        return summarize_tables(settings, load_catalog(settings))
-    except FluvialError as e:
-        sys.stderr.write(f"Stored tables are not shown: {e.message}\n")
-        return []
-
-
-def read_incomplete_views(settings: "Settings", status: Status) -> "Sequence[IncompleteView]":
-    """Return the incomplete views. Loading the declarations takes a while, so only if views are deployed."""
-    if not _has_stored_tables(settings, status):
-        return []
+    from fluvial.serving.freshness import read_freshness
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
 
     try:
-        return find_incomplete_views(settings, load_catalog(settings).views)
+        catalog = load_catalog(settings)
+        incomplete_views = find_incomplete_views(settings, catalog.views)
+        return SqlStatus(incomplete_views, summarize_tables(settings, catalog), read_freshness(settings, catalog))
     except FluvialError as e:
-        sys.stderr.write(f"Incomplete views are not shown: {e.message}\n")
-        return []
+        sys.stderr.write(f"Tables and views are not shown: {e.message}\n")
+        return _WITHOUT_SQL
 
 
 def status_as_json(
     servers: Sequence[ServerStatus],
     status: Status,
     repairs: "Sequence[RepairCounts]" = (),
-    incomplete_views: "Sequence[IncompleteView]" = (),
-    stored_tables: "Sequence[StoredTableStatus]" = (),
+    sql: SqlStatus = _WITHOUT_SQL,
 ) -> str:
     """Format everything as one JSON object; an unavailable server is ``{"reason": …}``."""
     parts = {"servers": [asdict(s) for s in servers], **asdict(status), "repairs": [asdict(r) for r in repairs]}
-    parts["incomplete_views"] = [asdict(view) for view in incomplete_views]
-    parts["stored_tables"] = [asdict(table) for table in stored_tables]
+    parts["incomplete_views"] = [asdict(view) for view in sql.incomplete_views]
+    parts["stored_tables"] = [asdict(table) for table in sql.stored_tables]
+    parts["freshness"] = [asdict(one) | {"complete_through": _format_complete_through(one)} for one in sql.freshness]
     return json.dumps(parts, indent=2, default=str)
 
 
@@ -96,23 +99,32 @@ def status_as_text(
     servers: Sequence[ServerStatus],
     status: Status,
     repairs: "Sequence[RepairCounts]" = (),
-    incomplete_views: "Sequence[IncompleteView]" = (),
-    stored_tables: "Sequence[StoredTableStatus]" = (),
+    sql: SqlStatus = _WITHOUT_SQL,
 ) -> str:
     """Format everything as aligned columns."""
     parts = [_servers(servers)] if servers else []
     parts.append(_describe("Kafka", status.kafka, _kafka))
     parts.append(_describe("Registry", status.registry, _registry))
     parts.append(_describe("Cassandra", status.cassandra, _cassandra))
-    parts += _format_stored_tables(stored_tables)
+    parts += _format_stored_tables(sql.stored_tables)
+    parts += _format_freshness(sql.freshness)
     parts += _repairs([(r.pipeline, (r.repaired, r.pending, r.unrepairable)) for r in repairs])
-    parts += [f"Warning: {view.problem}.\n{view.hint}." for view in incomplete_views]
+    parts += [f"Warning: {view.problem}.\n{view.hint}." for view in sql.incomplete_views]
     return "\n\n".join(parts)
 
 
 def _format_stored_tables(tables: "Sequence[StoredTableStatus]") -> list[str]:
     rows = [(table.name, table.topic, f"{table.rows:,}", f"{table.behind:,}") for table in tables]
     return [columns(("STORED TABLE", "TOPIC", "ROWS", "BEHIND"), rows)] if rows else []
+
+
+def _format_freshness(views: "Sequence[ViewFreshness]") -> list[str]:
+    rows = [(one.view, _format_complete_through(one) or "unknown", one.waiting_for or "") for one in views]
+    return [columns(("VIEW", "COMPLETE THROUGH", "WAITING FOR"), rows)] if rows else []
+
+
+def _format_complete_through(freshness: "ViewFreshness") -> str | None:
+    return None if freshness.complete_through is None else iso_millis(datetime_from_ms(freshness.complete_through))
 
 
 def _repairs(counts: Sequence[tuple[str, tuple[int, int, int]]]) -> list[str]:
@@ -284,6 +296,7 @@ def _parts(view: "PipelineView") -> Iterator[str]:
         heads = ("GROUP", "STATE", "MEMBERS", "TOPIC", "LAG", "WAITS FOR", "HANDLED PER SECOND", "WATERMARK BEHIND")
         yield columns(heads, rows)
     yield from _format_stored_tables(view.stored_tables)
+    yield from _format_freshness(view.freshness)
     if view.ledger:
         filtered = any(x.filtered for x in view.ledger)
         rows = [

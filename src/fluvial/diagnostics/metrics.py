@@ -104,6 +104,7 @@ CACHE_LIMIT = _metric("fluvial_cache_limit_bytes", "gauge", "bytes", "worker", "
 CACHE_MISSES = _metric("fluvial_cache_misses_total", "counter", "", "worker", "Files of tables and views that were fetched, because the disk cache lacked them.")
 CACHE_FETCHED = _metric("fluvial_cache_fetched_bytes_total", "counter", "bytes", "worker", "Size of the files that the disk cache has fetched.")
 VIEW_LAG = _metric("fluvial_view_lag_seconds", "gauge", "seconds", "worker", "Age of the oldest record, of a table or a repartition, that a view has yet to compute; 0 if there is none.", "view")
+VIEW_COMPLETE_THROUGH = _metric("fluvial_view_complete_through_seconds", "gauge", "seconds", "api", "All that was acknowledged before this time is in the view's table; seconds since the epoch. Absent while unknown.", "view")
 WORKER_BATCH_RECORDS = _metric("fluvial_worker_batch_records", "histogram", "records", "worker", "Records per fetched batch.", "", COUNTS)
 WORKER_BATCH_SECONDS = _metric("fluvial_worker_batch_seconds", "histogram", "seconds", "worker", "Processing time of a batch in its thread: decompress, decode, aggregate, encode.", "", FAST_SECONDS)
 WORKER_PUBLISH_SECONDS = _metric("fluvial_worker_publish_seconds", "histogram", "seconds", "worker", "Time from handing a batch's output to the producer until Kafka has acknowledged all of it.", "", FAST_SECONDS)

@@ -21,9 +21,10 @@ from fluvial.library.services import catch_up, run_services
 from fluvial.library.threads import run_in_own_loop
 from fluvial.operations.provision import ProvisioningReport
 from fluvial.operations.provision.deployment import provision
+from fluvial.serving.freshness import wait_for_views
 from fluvial.serving.query import TimeRange, describe_table, plan, read
 from fluvial.serving.query.plan import Order
-from fluvial.serving.sql import Database
+from fluvial.serving.sql import Database, Options
 from fluvial.settings import Settings, settings_from
 from fluvial.storage.cassandra import close, connect
 from fluvial.stream_apps.loading import load_catalog, try_user_code
@@ -190,6 +191,7 @@ class Fluvial:
         columns: Sequence[str] = (),
         order: Order = "oldest",
         limit: int = 0,
+        wait: float | None = None,
     ) -> pa.Table:
         """Return the rows of some keys, key after key, whose windows start in a range.
 
@@ -202,8 +204,10 @@ class Fluvial:
             columns: the columns of the result; by default all.
             order: whether the oldest or the newest row of a key comes first.
             limit: the greatest number of rows; 0: all.
+            wait: first wait, for at most so many seconds, until a view has all events that are acknowledged now.
 
         Raises:
+            StaleViewError: the wait has not sufficed.
             QueryError: the query does not fit the table, or Cassandra does not answer it.
         """
         now = datetime.now(UTC)
@@ -217,22 +221,30 @@ class Fluvial:
         def read_rows() -> pa.Table:
             session = self._ensure_session()
             described = describe_table(session, self.settings.cassandra.keyspace, _name_of(table))
-            return read(session, plan(described, texts, span, columns=selected, order=order, limit=limit))
+            planned = plan(described, texts, span, columns=selected, order=order, limit=limit)
+            if wait is not None:
+                wait_for_views(self.settings, self.catalog, [described.name], wait)
+            return read(session, planned)
 
         return await asyncio.to_thread(read_rows)
 
-    async def sql(self, statement: str, *, zone: str | None = None, max_read: int | None = None) -> pa.Table:
+    async def sql(
+        self, statement: str, *, zone: str | None = None, max_read: int | None = None, wait: float | None = None
+    ) -> pa.Table:
         """Return the result of a statement over tables, results, lookups and alerts, like ``fluvial sql``.
 
         Args:
             statement: one SELECT in DuckDB's dialect.
             zone: the time zone of its dates and times, such as ``"Europe/Berlin"``.
             max_read: how many rows it may read, instead of the limit of the settings.
+            wait: as in `query`, for all views of the statement.
 
         Raises:
+            StaleViewError: the wait has not sufficed.
             QueryError: the statement is invalid or exceeds a limit, or Cassandra does not answer.
         """
-        return await asyncio.to_thread(lambda: self._ensure_database().query(statement, zone=zone, max_read=max_read))
+        options = Options(zone, max_read, wait_seconds=wait)
+        return await asyncio.to_thread(lambda: self._ensure_database().collect(statement, options)[0])
 
     async def close(self) -> None:
         """Stop the services, wait for events that are on their way, and disconnect."""

@@ -13,11 +13,13 @@ class Step(ABC):
         operator: the class that executes it, as ``module:Class`` below `fluvial.stream_apps`. It is a name, so that
             planning loads no engine, and a worker only those that it runs.
         needs_ticks: whether the time of an event topic must advance for it without events.
+        flushes_rows: False if a flush of its operator takes hardly any time, so that it needs no thread.
         followers: the steps that read its rows in the same partition.
     """
 
     operator: ClassVar[str]
     needs_ticks: ClassVar[bool] = True
+    flushes_rows: ClassVar[bool] = True
     followers: tuple["Step", ...] = field(default=(), kw_only=True)
 
     @property

@@ -27,10 +27,12 @@ from fluvial.serving.api.app import api_app
 from fluvial.serving.api.context import Api, ApiMetrics
 from fluvial.serving.api.declaration import describe_declaration
 from fluvial.serving.api.formats import json_rows
+from fluvial.serving.api.freshness import FreshnessService
 from fluvial.serving.api.live import LiveHub, ResultTopics
 from fluvial.serving.api.parameters import CursorSigner, Limits
 from fluvial.serving.api.reader import CassandraReader, reading_settings
 from fluvial.serving.api.statements import StatementRunner
+from fluvial.serving.freshness import FreshnessObserver
 from fluvial.serving.query.cells import load
 from fluvial.serving.sql import Database
 from fluvial.serving.web.access_log import access_log, observed_logins
@@ -82,6 +84,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
             )  # fmt: skip
             api.sql, api.windows = statements, {p.table.name: p.window for p in catalog.pipelines}
             api.declaration = describe_declaration(settings, catalog)
+            api.freshness = FreshnessService(FreshnessObserver(settings, catalog, catalog.views), catalog)
             heartbeat = Heartbeat()
             api.counts.registry.register(
                 ServiceCollector(lambda: _process_metrics(heartbeat), lambda: _pipeline_metrics(pipeline_view))

@@ -1,10 +1,10 @@
-"""Go on without the tables, views and pipelines that retention has overtaken: Kafka has deleted records that they need."""
+"""Go on without the tables, views and pipelines that cannot continue, as when retention has overtaken them."""
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
-from fluvial.errors import FluvialError, LostStateError
+from fluvial.errors import FluvialError, LostStateError, ViewMemoryError
 from fluvial.operations.rebuild.services import settings_without
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
@@ -18,12 +18,12 @@ T = TypeVar("T")
 async def run_without_overtaken(
     settings: Settings, catalog: Catalog, service: Callable[[Settings], Awaitable[T]]
 ) -> tuple[T, FluvialError | None]:
-    """Run a service with a worker. Whenever the worker lacks records or a file, run it again without what needs them.
+    """Run a service with a worker. Whenever the worker lacks records, a file or memory, run it again without what needs them.
 
     Return its result, and the first such error.
 
     Raises:
-        MissingOffsetsError, LostStateError: nothing can go on.
+        MissingOffsetsError, LostStateError, ViewMemoryError: nothing can go on.
     """
     retried_tables: set[str] = set()
     first_error: FluvialError | None = None
@@ -37,24 +37,28 @@ async def run_without_overtaken(
                 log.warning("Starting again from the last checkpoints: %s", error.message)
                 retried_losses.add(error.message)
                 continue
-            remaining = settings_without(settings, catalog, [error.owner])
-            if remaining is None or remaining.worker.pipelines == settings.worker.pipelines:
-                raise
-            log.error("Continuing with only %s: %s", remaining.worker.pipelines, error)
-            settings = remaining
+            settings = _leave_out(settings, catalog, [error.owner], error)
             first_error = first_error or LostStateError(error.message, hint=error.hint, owner=error.owner)
+        except ViewMemoryError as error:
+            settings = _leave_out(settings, catalog, [error.view] if error.view else [], error)
+            first_error = first_error or ViewMemoryError(error.message, hint=error.hint, view=error.view)
         except MissingOffsetsError as error:
             if tables := _find_recoverable_tables(settings, catalog, error) - retried_tables:
                 log.warning("Starting again, because views may have the deleted records: %s", error.message)
                 retried_tables |= tables
                 continue
-            remaining = settings_without(settings, catalog, error.readers) if error.readers else None
-            if remaining is None or remaining.worker.pipelines == settings.worker.pipelines:
-                raise
-            log.error("Continuing with only %s: %s", remaining.worker.pipelines, error)
-            settings = remaining
+            settings = _leave_out(settings, catalog, error.readers, error)
             # A copy, because the traceback would keep the state of the stopped worker.
             first_error = first_error or MissingOffsetsError(error.gaps, error.hint or "", error.readers, error.problem)
+
+
+def _leave_out(settings: Settings, catalog: Catalog, owners: Collection[str], error: FluvialError) -> Settings:
+    """Return settings without the owners of an error. Their states stay. Raise the error if that does not help."""
+    remaining = settings_without(settings, catalog, owners) if owners else None
+    if remaining is None or remaining.worker.pipelines == settings.worker.pipelines:
+        raise error
+    log.error("Continuing with only %s: %s", remaining.worker.pipelines, error)
+    return remaining
 
 
 def _find_recoverable_tables(settings: Settings, catalog: Catalog, error: MissingOffsetsError) -> set[str]:

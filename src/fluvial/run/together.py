@@ -202,7 +202,7 @@ async def _caught_up(
     await worker.publish_open_rows()
     sink.expects_more = lambda topic: False
     await pipelines.repair_all()
-    # Each round takes the changes of views through one more repartition.
+    # Each round ends an epoch of the views, or does a further portion of their work.
     has_dirty_views = any(stage.plan.views for stage in worker.stages.values())
     while has_dirty_views:
         await wait_for_worker()

@@ -15,6 +15,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.views.tasks import ViewTasks
 from fluvial.stream_apps.worker import FLUSH_SECONDS, Worker
 from fluvial.transport.groups import GroupProgress, Patience
 
@@ -41,6 +42,8 @@ async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: W
         for state in worker.list_states():
             if worker.app.flow_control.is_active():
                 await asyncio.wait([worker.start_visit(state, worker.flush_if_due)])
+        if worker.app.flow_control.is_active():
+            worker.extension(ViewTasks).write_barriers()
         await asyncio.sleep(FLUSH_SECONDS)
         await worker.checkpoint()
     await worker.publish_open_rows()

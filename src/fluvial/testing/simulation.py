@@ -497,6 +497,7 @@ class Simulation:
             cpu_clock=lambda: 0.0,  # computation takes no time
             process_clock=lambda: 0.0,
             is_simulated=True,
+            wall_clock=lambda: self.kafka.now_ms / 1000,
             rng=random.Random(self.rng.random()),  # noqa: S311 -- repeatable
         )
 

@@ -2,30 +2,27 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
 from typing import Any
 
 import duckdb
-import numpy as np
 import pyarrow as pa
 
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.formats.avro.schema import read_datum
 from fluvial.formats.columnar.arrow import arrow_type
-from fluvial.stream_apps.operators.batch import EVENT
-from fluvial.stream_apps.views.audit.reference import Row, ViewReference, compare_rows, list_rows
-from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.audit.reference import Row, compare_rows, list_rows
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.layout import VERSION_FIELDS, carrier_type
+from fluvial.stream_apps.views.results.layout import VERSION_FIELDS
 from fluvial.stream_apps.views.results.rows import restore_rows
-from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.testing.cassandra import Key, RowCells, python_value
 from fluvial.testing.simulation import Simulation
+from fluvial.testing.view_epochs import PrefixQuery, check_epochs
 from fluvial.transport.dead_letters import EXPRESSION_ERROR
 from fluvial.transport.deletions import DELETED_HEADER
-from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.transport.messages import PlainRecord
 
-REFERENCE_BYTES = 1 << 30
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "late", "filtered", "dead_lettered")
 
 
@@ -40,7 +37,11 @@ class ViewChecks:
         """Yield all violations."""
         yield from check_versions(self._view, self._read_topic(self._view.result_topic))
         yield from self._check_ledgers()
-        yield from self._check_table()
+        simulation = self._simulation
+        topics = simulation.kafka.topics
+        logs = {(topic, number): log.records for topic in topics for number, log in enumerate(topics[topic])}
+        with closing(PrefixQuery(self._view, logs, simulation.new_stage_factory().new_stage)) as query:
+            yield from self._check_table(query)
         if self._view.declared.alert:
             yield from self._check_alerts()
 
@@ -80,14 +81,14 @@ class ViewChecks:
                 if not records == counts["records"] == sum(counts.get(outcome, 0) for outcome in _OUTCOMES):
                     yield f"I4: {state_id}: the ledger of {self._view.name} is {counts}, for {records} records"
 
-    def _check_table(self) -> Iterator[str]:
+    def _check_table(self, query: PrefixQuery) -> Iterator[str]:
         """Check that each quorum, and each replica after a repair, has exactly the rows of the view's query."""
         simulation = self._simulation
         name = self._view.name
         if any(ledger.get(name, {}).get("oversized") for _, _, ledger in simulation.ledgers()):
             return  # SQL cannot say what remains without the rows that are left out
         try:
-            expected = self._compute_reference()
+            expected = query.compute(query.whole_logs)
         except LimitExceededError:
             return  # workers divide rows that are only too large together, but the reference cannot
         except duckdb.Error as error:
@@ -103,24 +104,10 @@ class ViewChecks:
                 checked.append(tables[name])
                 if difference := compare_rows(expected, decode_rows(self._view, tables[name])):
                     yield f"I8: the rows of {name} on {replicas} differ from its query: {difference}"
-
-    def _compute_reference(self) -> list[Row]:
-        view = self._view
-        factory = self._simulation.new_stage_factory()
-        with open_database(REFERENCE_BYTES) as database:
-            reference = ViewReference(database, view.tables.values(), (*view.upstream, view.declared))
-            for table in view.tables.values():
-                for partition, log in enumerate(self._simulation.kafka.topics[table.topic]):
-                    records = columns_of(table.topic, partition, log.records, log.end)
-                    batch, _ = factory.new_stage(table.topic, partition).validate(records)
-                    rows = np.flatnonzero(batch.kind == EVENT)
-                    reference.add_records(
-                        table.name,
-                        events_to_arrow(table, batch.events, rows, reference.schema_of(table.name)),
-                        partition,
-                    )
-            texts = [column.name for column in view.columns if carrier_type(column.type) != column.type]
-            return list_rows(reference.compute(view.name, texts))
+        if self._view.has_transient_rows:
+            topic = self._view.result_topic
+            results = [record for log in simulation.kafka.topics[topic] for record in log.records]
+            yield from check_epochs(self._view, query, results, simulation.deployment.decoder(topic))
 
 
 def check_versions(view: PlannedView, results: Iterable[tuple[PlainRecord, dict[str, Any]]]) -> Iterator[str]:

@@ -180,6 +180,8 @@ class BatchApp(faust.App):  # type: ignore[misc]
     batch_topic_names: frozenset[str] = frozenset()
     positions: Positions | None = None
     on_revoked: Revoked | None = None
+    #: Returns the metadata that is committed with the offset of a partition.
+    describe_commit: Callable[[TP], str] | None = None
     gaps: GapPolicy = GapPolicy()
     kafka: KafkaSettings = KafkaSettings()
     drain_seconds: float = 30.0

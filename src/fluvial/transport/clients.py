@@ -26,6 +26,8 @@ class Clients:
     process_clock: Callable[[], float] = time.process_time
     #: The `FileStorage` of a worker; None if Kafka holds the files.
     storage: Any = None
+    #: The seconds since 1970.
+    wall_clock: Callable[[], float] = time.time
 
 
 DEFAULT_CLIENTS = Clients()

@@ -55,6 +55,8 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         self.in_progress: set[Message | None] = set()
         #: True when nothing may be committed any more.
         self.frozen = False
+        #: The metadata of each partition's running or last commit.
+        self.commit_metadata: dict[TP, str] = {}
         self._handed_over = True
         self._drained = False
         self._draining = asyncio.Lock()
@@ -193,6 +195,10 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         return self.prefixes[tp].position
 
     def _should_commit(self, tp: TP, offset: int) -> bool:
+        metadata = self.app.describe_commit(tp) if self.app.describe_commit else ""
+        if metadata != self.commit_metadata.get(tp, ""):
+            self.commit_metadata[tp] = metadata
+            self._committed_offset[tp] = None
         return bool(offset != self._committed_offset[tp])
 
     async def _add_gap(self, tp: TP, offset_from: int, offset_to: int) -> None:

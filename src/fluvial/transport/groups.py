@@ -40,6 +40,8 @@ class GroupPosition:
     committed: int
     begin: int
     end: int
+    #: What was committed with the offset.
+    metadata: str = ""
 
     @property
     def lag(self) -> int:
@@ -59,15 +61,16 @@ class Patience:
 class GroupProgress:
     """Reads the progress of consumer groups. Methods raise `TransportError` if Kafka does not answer."""
 
-    def __init__(self, kafka: KafkaSettings) -> None:
-        self._admin = KafkaAdmin.connect(kafka)
+    def __init__(self, kafka: KafkaSettings, timeout_seconds: float = ANSWER_SECONDS) -> None:
+        self._timeout_seconds = timeout_seconds
+        self._admin = KafkaAdmin.connect(kafka, timeout_seconds)
         self._kafka = kafka
         self._committed: dict[str, CommittedOffsets] = {}
 
     def positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
         """Return the group's position in every partition of the topics. Missing topics are omitted. Blocking."""
         names = sorted(topics)
-        deadline = time.monotonic() + ANSWER_SECONDS
+        deadline = time.monotonic() + self._timeout_seconds
         while True:
             try:
                 return self._read_positions(group, names)
@@ -118,8 +121,11 @@ class GroupProgress:
         ends = self._admin.end_offsets(places)
         if group not in self._committed:
             self._committed[group] = CommittedOffsets(self._kafka, group)
-        committed = self._committed[group].read(places, ANSWER_SECONDS)
-        return [GroupPosition(*place, committed.get(place, -1), firsts[place], ends[place]) for place in places]
+        commits = dict.fromkeys(places, (-1, "")) | self._committed[group].read_commits(places, self._timeout_seconds)
+        return [
+            GroupPosition(*place, offset, firsts[place], ends[place], metadata)
+            for place, (offset, metadata) in commits.items()
+        ]
 
 
 class CommittedOffsets:
@@ -132,7 +138,11 @@ class CommittedOffsets:
         )
 
     def read(self, places: Iterable[PartitionId], timeout_seconds: float) -> dict[PartitionId, int]:
-        """Return the committed offset of each (topic, partition) that has one.
+        """Return the committed offset of each (topic, partition) that has one; see `read_commits`."""
+        return {place: offset for place, (offset, _) in self.read_commits(places, timeout_seconds).items()}
+
+    def read_commits(self, places: Iterable[PartitionId], timeout_seconds: float) -> dict[PartitionId, tuple[int, str]]:
+        """Return the committed offsets with their metadata.
 
         Raises:
             KafkaRequestError: no response in time, or the group or a topic is not readable.
@@ -144,7 +154,11 @@ class CommittedOffsets:
                 # An unknown topic was deleted meanwhile.
                 if answer.error is not None and answer.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise KafkaException(answer.error)
-        return {(answer.topic, answer.partition): answer.offset for answer in answers if answer.offset >= 0}
+        return {
+            (answer.topic, answer.partition): (answer.offset, answer.metadata or "")
+            for answer in answers
+            if answer.offset >= 0
+        }
 
     def close(self) -> None:
         """Close the connections."""

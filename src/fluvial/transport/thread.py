@@ -111,6 +111,7 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
     def _create_worker_consumer(self, transport: Any) -> AIOKafkaConsumer:
         consumer = super()._create_worker_consumer(transport)
         forbid_topic_creation(consumer)
+        consumer.commit = partial(self._commit_with_metadata, consumer.commit)
         if self._assignor is not self.app.assignor:  # which Faust's tables need
             consumer._partition_assignment_strategy = [StickyAssignor()]
         options = self.app.fetch_options
@@ -143,6 +144,11 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         coordinator._on_join_complete = partial(self._take_assignment, coordinator._on_join_complete)
         coordinator._do_rejoin_group = partial(self._try_joining, coordinator._do_rejoin_group)
         correct_committed_offsets(coordinator)
+
+    async def _commit_with_metadata(self, commit: Callable[[Any], Awaitable[None]], offsets: Mapping[Any, Any]) -> None:
+        """Faust commits none."""
+        metadata = self.consumer.commit_metadata
+        await commit({tp: at._replace(metadata=metadata.get(ensure_TP(tp), "")) for tp, at in offsets.items()})
 
     async def _take_assignment(
         self, take: Callable[..., Awaitable[None]], generation: int, member_id: str, protocol: str, encoded: bytes

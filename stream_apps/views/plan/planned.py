@@ -96,6 +96,11 @@ class PlannedView:
         return self.versions[0]
 
     @property
+    def has_improved_plan(self) -> bool:
+        """Whether its nodes differ from those of `original`."""
+        return replace(self, earlier_plans=()).digest != self.original.digest
+
+    @property
     def digests(self) -> set[str]:
         """The digests of the states from which workers can continue."""
         return {version.digest for version in self.versions}
@@ -124,6 +129,21 @@ class PlannedView:
     def table_topics(self) -> dict[str, str]:
         """`topics` without its own."""
         return {place: topic for place, topic in self.topics.items() if place != SHUFFLE}
+
+    @property
+    def has_barriers(self) -> bool:
+        """Whether its epochs span several partitions of tables."""
+        return SHUFFLE in self.topics and len(self.topics) > 1
+
+    @property
+    def has_transient_rows(self) -> bool:
+        """Whether its nodes can have rows in the middle of an epoch that follow from no prefix of the input."""
+        return self.nodes[-1].traits.is_changing and any(isinstance(node, Recompute) for node in self.nodes)
+
+    @property
+    def begins_with_epochs(self) -> bool:
+        """Whether it has epochs from its first record on. A plan of version 1 may have begun in 0.3, which had none."""
+        return bool(self.earlier_plans)
 
     @property
     def route(self) -> list[str]:
@@ -175,6 +195,7 @@ class PlannedView:
         edges = [[self.nodes.index(one) for one in node.inputs] for node in self.nodes]
         plan = (self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored)
         parts: list[object] = [plan, self.declared.alert] if self.declared.alert else [plan]
+        parts += ["epochs"] if self.begins_with_epochs else []
         return add_duckdb_version(digest_plan(parts, self.types))
 
 

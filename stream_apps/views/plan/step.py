@@ -48,6 +48,7 @@ class TableStep(Step):
 
     operator = "views.tables.operator:TableOperator"
     needs_ticks = False
+    flushes_rows = False
     table: SqlTable
 
     @property
@@ -83,6 +84,7 @@ class ViewStep(Step):
 
     operator = "views.operator:ViewOperator"
     needs_ticks = False
+    flushes_rows = False
     view: PlannedView
     place: str
 

@@ -28,11 +28,11 @@ def keep_deployed_plans(
     Raises:
         FluvialError: Kafka does not answer, or does not accept the record.
     """
-    views = {view.name: view for plan in plans.values() for view in plan.views if len(view.digests) > 1}
+    views = {view.name: view for plan in plans.values() for view in plan.views}
     digests = {name: rebuild.digest for name, rebuild in deployment.rebuilds.items()}
     digests |= _settle_digests(settings, [view for name, view in views.items() if name not in digests])
     for name, view in views.items():
-        if view.as_deployed([digests[name]]) is not view:
+        if view.as_deployed([digests[name]]) is not view and view.has_improved_plan:
             log.info("view %s keeps its earlier plan; `fluvial apply --rebuild %s` gives it a cheaper one", name, name)
     return {topic: choose_versions(plan, digests) for topic, plan in plans.items()}
 

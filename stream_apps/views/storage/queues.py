@@ -1,7 +1,6 @@
 """Changes that a node has received, but not applied yet."""
 
 from collections import deque
-from collections.abc import Callable
 
 import pyarrow as pa
 
@@ -38,14 +37,14 @@ class ChangeQueue:
         batch = self._batches[0]
         return batch.open(self._names) if isinstance(batch, Segment) else batch
 
-    def take(self, measure: Callable[[pa.Table], int] = measure_rows) -> pa.Table:
+    def take(self) -> pa.Table:
         """Remove the oldest batches, about a portion of them, and return their changes in order."""
         batches = []
         size = 0
         while self._batches and 2 * size < portions.BYTES_PER_REFRESH:
             batches.append(self.peek())
             self._batches.popleft()
-            size += measure(batches[-1])
+            size += measure_rows(batches[-1])
         return pa.concat_tables(batches)
 
     def spill(self) -> None:

@@ -47,8 +47,6 @@ SMALL_ROWS = 1_000
 LARGE_BYTES = 1 << 20
 # A run of this size is left as it is if positions are times, unless a tenth of it are removals.
 SEALED_ROWS = 32_000
-# All runs are merged when this share of their rows are removals.
-MOST_REMOVED_SHARE = 0.3
 # One write merges about so much. Larger merges are spread over several, because a rebalance waits for each.
 MERGE_STEP_BYTES = 128 << 20
 # However small the cache is, one pass merges so many runs.
@@ -66,11 +64,13 @@ class MergePolicy:
         large_merge_factor: replaces `MERGE_FACTOR` for runs of `LARGE_BYTES`.
         sealed_scale: multiplies `SEALED_ROWS`.
         sealed_bytes: a run of this size is sealed too.
+        max_removed_share: all runs are merged when this share of their rows are removals.
     """
 
     large_merge_factor: int = MERGE_FACTOR
     sealed_scale: int = 1
     sealed_bytes: float = np.inf
+    max_removed_share: float = 0.3
 
 
 _BALANCED = MergePolicy()
@@ -368,7 +368,7 @@ class Store:
         """Return the oldest run that should be merged with all newer ones."""
         runs = self._runs
         oldest = 0 if self._long_merge is None else self._long_merge.end
-        if not oldest and self._totals[-1].removals > MOST_REMOVED_SHARE * self._totals[-1].rows:
+        if not oldest and self._totals[-1].removals > self._policy.max_removed_share * self._totals[-1].rows:
             return 0
         first = len(runs) - 1
         newer_rows = 0

@@ -12,11 +12,12 @@ from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.table_schemas import find_event_time
 from fluvial.stream_apps.views.schedule import BatchPart
+from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
 from fluvial.stream_apps.views.tables.changing import ChangingTable
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.stream_apps.views.tables.events import EventTable
 from fluvial.stream_apps.views.tables.history import Period
-from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME, StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
 
 # A value begins with a zero and the id of its schema.
@@ -28,7 +29,7 @@ class TableUpdate:
     """What a part of a batch has done to a table.
 
     Attributes:
-        changes: those that its events cause; None if it has no events.
+        changes: those that its events cause, with `RECORD_OFFSET` and `RECORD_TIME`; None if it has no events.
         erased: the removals at its end; None if it does not end with an erasure of one of the table's columns.
         table: a fork after both, because the table has processed the whole batch before a view begins.
         before_erasure: a fork between both, if it ends with an erasure that some views may ignore.
@@ -79,7 +80,10 @@ def _apply_events(table: StoredTable, flow: Flow, rows: I64) -> pa.Table:
         first_ms=int(timestamps[0]),
     )
     table.history = table.history.with_records(period)
-    return table.apply(events_to_arrow(table.declared, flow.batch.events, rows, table.schema), offsets)
+    changes = table.apply(events_to_arrow(table.declared, flow.batch.events, rows, table.schema), offsets)
+    if declared.primary_key or len(changes) < len(rows):
+        timestamps = timestamps[offsets.searchsorted(numbers_of(changes, RECORD_OFFSET))]
+    return with_columns(changes, {RECORD_TIME: timestamps})
 
 
 def _list_schema_ids(records: RecordColumns, rows: I64) -> set[int]:

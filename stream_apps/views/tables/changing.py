@@ -1,6 +1,6 @@
 """A table with a primary key: each record replaces or deletes a row. Its scope and id are two hashes of that key."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -13,8 +13,7 @@ from fluvial.stream_apps.views.plan.table_schemas import origin_columns
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
-    consolidate,
-    numbers_of,
+    keys_of,
     starts_of,
     take_rows,
     with_columns,
@@ -25,7 +24,7 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.change_data import SKIPS_TOMBSTONE, apply_change_data
-from fluvial.stream_apps.views.tables.stored import KEY_TYPES, ROWS, StoredTable, match_names
+from fluvial.stream_apps.views.tables.stored import KEY_TYPES, ROWS, StoredTable, list_updates, match_names
 
 
 class ChangingTable(StoredTable):
@@ -42,9 +41,10 @@ class ChangingTable(StoredTable):
         return {ROWS: Store(self._workspace, self._derive_schema(types), is_by_time=False, adapt=match_names)}
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
-        del offsets  # the order of the records suffices
         self.note_keys(records)
-        return self._replace_versions(with_sign(records, ADDED)).drop_columns([SCOPE, POSITION])
+        return self._without_deleted(self._replace_versions(with_sign(records, ADDED), offsets)).drop_columns(
+            [SCOPE, POSITION]
+        )
 
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
         erased = [take_rows(rows, find_erased(rows)) for rows in self.store.scan()]
@@ -70,42 +70,50 @@ class ChangingTable(StoredTable):
         pages = max((run.pages for run in self.store.runs), key=len, default=())
         return [None, *(page.first_key for page in pages[1:]), None]
 
-    def _replace_versions(self, records: pa.Table) -> pa.Table:
+    def _replace_versions(self, records: pa.Table, offsets: I64) -> pa.Table:
         table = self.declared
         scopes = hash_rows(records, table.primary_key)
         ids = hash_rows(records, table.primary_key, seed=1 + self.partition)
         records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})
         records = match_names(records, self.store.schema)
         if table.has_change_data:
-            return self._without_deleted(consolidate(pa.concat_tables(apply_change_data(self.store, records))))
+            return pa.concat_tables(apply_change_data(self.store, records, offsets))
         stored = self.store.read(Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids)))
-        versions = pa.concat_tables([stored, records])
-        # The sort is stable, so the last of equal versions is the last in the log.
-        sort_columns = [(name, "ascending", "at_start") for name in (SCOPE, ID, *table.version)]
-        order = pc.sort_indices(versions.combine_chunks(), sort_columns).to_numpy().astype(np.int64)
-        newest = order[np.roll(starts_of(numbers_of(versions, SCOPE)[order], numbers_of(versions, ID)[order]), -1)]
-        is_buried = self._find_buried(versions, order, newest, len(stored))
-        is_written = (newest >= len(stored)) | is_buried
-        is_replaced = np.ones(len(stored), np.bool_)
-        is_replaced[newest[~is_written]] = False
-        written = take_rows(versions, newest[is_written])
-        written = with_columns(written, {TOMBSTONE: pc.or_(written[TOMBSTONE].fill_null(False), is_buried[is_written])})
-        removed = with_sign(take_rows(stored, is_replaced), REMOVED)
+        versions = pa.concat_tables([stored, records]).combine_chunks()
+        causes, states = self._follow_versions(versions)
+        previous = np.where(starts_of(*keys_of(states)), -1, np.arange(len(states)) - 1)
+        new = np.flatnonzero(causes >= len(stored))
+        changes = list_updates(states, previous[new], new, offsets[causes[new] - len(stored)])
         # A deleted row stays in the store: its version keeps an older record from bringing it back.
-        return self._without_deleted(self.store.write(pa.concat_tables([removed, written])))
+        self.store.write(changes)
+        return changes
+
+    def _follow_versions(self, versions: pa.Table) -> tuple[I64, pa.Table]:
+        """Return the numbers of the versions that change their row, by key and then in order, and the row after each."""
+        in_order = _sort_rows(versions, [SCOPE, ID])
+        # Sorts are stable, so the last of equal versions is the last in the log.
+        by_version = _sort_rows(versions, [SCOPE, ID, *self.declared.version]) if self.declared.version else in_order
+        places = np.arange(len(versions))
+        ranks = np.empty_like(places)
+        ranks[by_version] = places
+        is_newest = ranks[in_order] == np.maximum.accumulate(ranks[in_order])
+        # A tombstone without a version deletes all before it.
+        is_burial = versions[TOMBSTONE].fill_null(False).to_numpy()
+        for name in self.declared.version:
+            is_burial = is_burial & versions[name].is_null().to_numpy()
+        is_change = is_newest | is_burial[in_order]
+        states = take_rows(versions, in_order[np.maximum.accumulate(places * is_newest)[is_change]])
+        is_deleted = pc.or_(states[TOMBSTONE].fill_null(False), ~is_newest[is_change])
+        return in_order[is_change], with_columns(states, {TOMBSTONE: is_deleted})
 
     def _without_deleted(self, changes: pa.Table) -> pa.Table:
         is_deleted = pc.or_(changes[TOMBSTONE], changes[self.declared.deleted or TOMBSTONE].fill_null(False))
         hidden = [TOMBSTONE, SKIPS_TOMBSTONE, *ORIGIN_TYPES] if self.declared.has_change_data else [TOMBSTONE]
         return changes.drop_columns(hidden).filter(pc.invert(is_deleted))
 
-    def _find_buried(self, versions: pa.Table, order: I64, newest: I64, first_record: int) -> Mask:
-        """Return after which newest versions the log has a tombstone without a version, which deletes all before it."""
-        is_tombstone = versions[TOMBSTONE].fill_null(False).to_numpy()
-        for name in self.declared.version:
-            is_tombstone = is_tombstone & versions[name].is_null().to_numpy()
-        if not is_tombstone[first_record:].any():
-            return np.zeros(len(newest), np.bool_)
-        starts = np.flatnonzero(starts_of(numbers_of(versions, SCOPE)[order], numbers_of(versions, ID)[order]))
-        is_buried: Mask = np.maximum.reduceat(np.where(is_tombstone[order], order, -1), starts) > newest
-        return is_buried
+
+def _sort_rows(rows: pa.Table, columns: Sequence[str]) -> I64:
+    order: I64 = (
+        pc.sort_indices(rows, [(name, "ascending", "at_start") for name in columns]).to_numpy().astype(np.int64)
+    )
+    return order

@@ -27,7 +27,7 @@ from fluvial.stream_apps.views.storage.hashing import hash_rows, positions_of
 from fluvial.stream_apps.views.storage.kernels import sort_keys
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
-from fluvial.stream_apps.views.tables.stored import KEY_TYPES, ROWS, StoredTable, match_names
+from fluvial.stream_apps.views.tables.stored import KEY_TYPES, RECORD_OFFSET, ROWS, StoredTable, match_names
 
 # Wide rows fill a file before they are many.
 SEALED_BYTES = 4 << 20
@@ -54,7 +54,8 @@ class EventTable(StoredTable):
         return stores
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
-        return self._add(records, offsets, self.stores.get(IDENTITIES, self.store))
+        events = self._add(records, offsets, self.stores.get(IDENTITIES, self.store))
+        return with_columns(events, {RECORD_OFFSET: offset_of_event(numbers_of(events, ID))})
 
     def add_distinct(self, records: pa.Table, offsets: I64) -> None:
         """Store events that repeat no stored one. Looking up a whole history would read the index again for each part."""

@@ -114,9 +114,6 @@ class Packer(Projection):
                 packs.append(self.project(take_rows(events, is_affected)))
         return pa.concat_tables(packs)
 
-    def measure(self, inputs: pa.Table) -> int:
-        return _measure_packs(inputs)
-
     def consolidate(self, inputs: pa.Table) -> pa.Table:
         removal_rows = np.flatnonzero(numbers_of(inputs, SIGN) == REMOVED)
         if not len(removal_rows):

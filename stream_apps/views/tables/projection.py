@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.storage.changes import consolidate, measure_rows
+from fluvial.stream_apps.views.storage.changes import consolidate
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 
@@ -29,10 +29,6 @@ class Projection:
         """Return the input for rows that were erased from a table."""
         del table
         return self.project(removals)
-
-    def measure(self, inputs: pa.Table) -> int:
-        """Return about how many bytes consolidated inputs have. It does not depend on how the log was fetched."""
-        return measure_rows(inputs)
 
     def consolidate(self, inputs: pa.Table) -> pa.Table:
         """Return the net effect of successive inputs, in an order that does not depend on how these were cut."""

@@ -17,6 +17,7 @@ from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefi
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, take_rows, with_columns
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.key_placement import ANY_KEY, FIRST_DIVISOR, include_keys
@@ -24,6 +25,9 @@ from fluvial.stream_apps.views.tables.widening import TYPE_REMEDY, find_type_con
 from fluvial.stream_apps.views.workspace import Workspace
 
 KEY_TYPES = {SCOPE: "BIGINT", POSITION: "BIGINT", ID: "BIGINT", SIGN: "TINYINT"}
+# Columns of changes: the offset of the record that has caused one, and its broker time in epoch ms.
+RECORD_OFFSET = "__record_offset"
+RECORD_TIME = "__record_time"
 # The names of the store with the rows, and of the array with the history.
 ROWS = "rows"
 HISTORY = "history"
@@ -67,7 +71,7 @@ class StoredTable(ABC):
 
     @abstractmethod
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
-        """Store the next records, and return the changes. Their net effect does not depend on how the log is cut."""
+        """Store the next records, and return the changes of each with its `RECORD_OFFSET`. Those of one id are in order."""
 
     @abstractmethod
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
@@ -146,3 +150,13 @@ def _widen(values: pa.ChunkedArray, target: pa.DataType) -> pa.ChunkedArray:
         return pa.chunked_array([pa.nulls(len(values), target)])
     # Like Avro, it rounds a large integer that becomes a double. `can_widen` has excluded all other losses.
     return values.cast(options=pc.CastOptions(target, allow_float_truncate=True))
+
+
+def list_updates(versions: pa.Table, old_rows: I64, new_rows: I64, offsets: I64) -> pa.Table:
+    """Return the changes by which the records at some offsets replace one version with another. −1 is no old version."""
+    rows = np.column_stack([old_rows, new_rows]).ravel()
+    exists = rows >= 0
+    signs = np.tile(np.array([REMOVED, ADDED], np.int8), len(offsets))
+    return with_columns(
+        take_rows(versions, rows[exists]), {SIGN: signs[exists], RECORD_OFFSET: offsets.repeat(2)[exists]}
+    )

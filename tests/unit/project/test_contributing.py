@@ -90,6 +90,8 @@ class Tour:
             self.worker.append(published)
             if published.topic == self.view.result_topic:
                 self._describe_result(published)
+        if self.lines[-1].endswith("barrier"):  # it was not the last one, or nothing has changed
+            self.lines.pop()
 
     def _describe_record(self, topic, record):
         if REFRESH_HEADER + self.view.name in dict(record.headers):
@@ -98,6 +100,8 @@ class Tour:
         if topic != self.view.shuffle_topic:
             return format_fields({column.name: fields[column.name] for column in self.view.tables[topic].columns})
         origin = format_fields({name: fields[name] for name in ("node", "sender", "sender_offset")})
+        if len(fields["rows"]) == 8:
+            return "barrier"
         columns = [column.to_pylist() for column in pa.ipc.open_stream(fields["rows"]).read_all().columns]
         changes = [format_change(sign, values) for _, sign, *values in zip(*columns, strict=True)]
         return f"{origin} rows: {' '.join(changes)}"

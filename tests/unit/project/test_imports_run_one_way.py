@@ -22,7 +22,7 @@ LAYERS = (
     {"operations.monitoring"},
     {"serving.api", "operations.audit", "operations.erase", "operations.files"},
     {"serving.sql"},
-    {"serving.alerts", "operations.dead_letters", "stream_apps.pipelines.replay"},
+    {"serving.alerts", "serving.freshness", "operations.dead_letters", "stream_apps.pipelines.replay"},
     {"stream_apps.pipelines.lookups", "operations.provision", "operations.stores"},
     {"stream_apps.pipelines.oracle", "stream_apps.views.audit.reference", "producers", "sinks", "stream_apps"},
     {"stream_apps.pipelines.engine", "storage.log"},

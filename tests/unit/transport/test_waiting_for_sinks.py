@@ -33,7 +33,7 @@ async def test_waiting_ends(monkeypatch, committed, members, patience, lags):
         return polls[-1:]
 
     admin = SimpleNamespace(describe_group=lambda _: GroupDescription("stable", members))
-    monkeypatch.setattr(KafkaAdmin, "connect", lambda _: admin)
+    monkeypatch.setattr(KafkaAdmin, "connect", lambda *_: admin)
     monkeypatch.setattr(GroupProgress, "positions", read_positions)
     monkeypatch.setattr(groups, "time", SimpleNamespace(monotonic=lambda: len(polls)))
     monkeypatch.setattr(groups, "POLL_SECONDS", 0)

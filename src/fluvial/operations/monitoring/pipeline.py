@@ -23,19 +23,21 @@ from fluvial.operations.monitoring.servers import unreachable
 from fluvial.operations.monitoring.stored_tables import StoredTableStatus, summarize_table
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.names import copier_id, letter_topic
+from fluvial.serving.freshness import FreshnessObserver
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.sinks.tables import READINGS_TOPIC
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.views.audit.incomplete import IncompleteView, find_incomplete_views
+from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 from fluvial.transport.admin import MISSING_GROUP, KafkaAdmin
 from fluvial.transport.groups import CommittedOffsets
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
 
 # Fields in epoch milliseconds that JSON contains in RFC 3339.
-INSTANTS = frozenset({"at", "watermark"})
+INSTANTS = frozenset({"at", "watermark", "complete_through"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +176,7 @@ class PipelineView:
     tables: tuple[TableView, ...]
     incomplete_views: tuple[IncompleteView, ...] = ()
     stored_tables: tuple[StoredTableStatus, ...] = ()
+    freshness: tuple[ViewFreshness, ...] = ()
 
     @property
     def adds_up(self) -> bool:
@@ -367,6 +370,8 @@ class PipelineObserver:
         self._views = catalog.select_views(settings.worker.pipelines)
         self._incomplete_views: tuple[IncompleteView, ...] = ()
         self._views_checked_at = float("-inf")
+        self._freshness_observer = FreshnessObserver(settings, catalog, self._views)
+        self._freshness: tuple[ViewFreshness, ...] = ()
         self._session: Any = None
         self._tables: tuple[TableView, ...] = ()
         self._pool = ThreadPoolExecutor(3, "fluvial-look")
@@ -405,6 +410,7 @@ class PipelineObserver:
 
     def _query_kafka(self) -> KafkaState:
         facts = self._kafka.observe(self._roles, self._reads)
+        self._freshness = tuple(self._freshness_observer.observe())
         partitions = len(facts.topic(self._checkpoints))
         if partitions and time.monotonic() - self._checkpoints_read_at >= CHECKPOINTS_SECONDS:
             if self._checkpoints_reader is None:
@@ -461,6 +467,7 @@ class PipelineObserver:
             tuple(self._groups(facts, watermarks, rates)), watermarks, tuple(ledger_by_topic(self._kept, ends)),
             tuple(side_topic_counts(facts, self._side_topics)), self._tables, self._incomplete_views,
             tuple(summarize_table(step, self._kept, ends) for plan in self._plans.values() for step in plan.tables),
+            self._freshness,
         )  # fmt: skip
 
     def _topic(self, facts: KafkaState, name: str, rates: "PipelineRates | None") -> TopicView:
@@ -601,6 +608,8 @@ def pipeline_metrics(view: PipelineView) -> Iterator[MetricFamily]:
         if m.lag_seconds is not None:
             behind[(m.topic,)] = max(behind.get((m.topic,), 0.0), m.lag_seconds)
     yield MetricFamily(metrics.EVENT_TIME_LAG, behind)
+    complete = {(one.view,): one.complete_through / 1000 for one in view.freshness if one.complete_through is not None}
+    yield MetricFamily(metrics.VIEW_COMPLETE_THROUGH, complete)
     # Zero only if every partition adds up: in a sum, differences of partitions could cancel each other.
     apart = {
         (x.topic, x.pipeline): 0

@@ -6,7 +6,7 @@ Requests are counted by the pattern of their route, never by path, key or series
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -21,6 +21,7 @@ from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import counter, gauge, histogram
 from fluvial.serving.api.access import AccessControl, ReadAccess
 from fluvial.serving.api.declaration import DeclarationAnswer
+from fluvial.serving.api.freshness import FreshnessService
 from fluvial.serving.api.live import LiveHub
 from fluvial.serving.api.parameters import CursorSigner, Limits
 from fluvial.serving.api.problems import ApiError
@@ -83,11 +84,18 @@ class Api:
     sql: StatementRunner | None = None
     # The windows of the declared tables.
     windows: Mapping[str, Window] = field(default_factory=dict)
+    freshness: FreshnessService | None = None
     in_flight: int = field(default=0, init=False)
 
     async def in_thread(self, work: Callable[..., T], *arguments: Any) -> T:
         """Run blocking work in one of the API's threads."""
         return await asyncio.get_running_loop().run_in_executor(self.pool, work, *arguments)
+
+    async def wait_for_views(self, tables: Collection[str], seconds: float) -> None:
+        """See `FreshnessService.wait`. A waiting request holds no thread, and does not count as a query."""
+        if self.freshness is None:
+            raise ApiError("bad-parameter", "this API has no views", where="wait", hint="leave wait out")
+        await self.freshness.wait(tables, seconds)
 
     def enter(self) -> None:
         """Register the start of a query.

@@ -109,6 +109,12 @@ ZONE = Field(
     examples=["Europe/Berlin"],
     description="time zone of the times in the response, and of those in the request that have no offset",
 )
+WAIT = Field(
+    None,
+    gt=0,
+    le=300,
+    description="first wait, for at most so many seconds, until views have all events that are acknowledged now",
+)
 _CURSOR = Field(None, max_length=16_384, description="`next` of the previous response")
 _CONSISTENCY = Field(None, description="Cassandra's consistency level; default: the server's setting")
 
@@ -161,6 +167,7 @@ class RowsParameters(Parameters):
         description="for previous and linear: gaps that are longer, counted from the start of the previous row, stay null",
     )
     max_points: int = Field(2_000, ge=1, le=1_000_000, description="for :auto: maximum number of rows per key")
+    wait: float | None = WAIT
     consistency: Consistency | None = _CONSISTENCY
     format: Format | None = Field(
         None, description="response format, instead of the Accept header; spreadsheet is csv without formulas"

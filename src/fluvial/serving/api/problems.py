@@ -30,6 +30,7 @@ KINDS: Mapping[str, tuple[int, str]] = {
     "too-fast": (429, "Too many requests"),
     "failed": (500, "Internal server error"),
     "unavailable": (503, "Service unavailable"),
+    "stale": (503, "View not up to date"),
     "busy": (503, "Too many concurrent requests"),
 }
 

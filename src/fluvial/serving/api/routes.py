@@ -162,22 +162,39 @@ async def query(
 
     JSON responses have at most `limit` rows, and the cursor of the next response in `next`; ndjson, csv and arrow are
     streamed and contain all rows, unless there is a limit. A response has an ETag if all of its rows are final.
+    A view has all events that were acknowledged before the time in the header `Fluvial-Complete-Through`.
     """
     form = negotiate(parameters.format, request.headers.get("accept"))
     packed = accepts_gzip(request.headers.get("accept-encoding"))
     wanted = rows_request(
         parameters, streams=form in STREAMS, limits=api.limits, window=api.windows.get(parameters.table)
     )
+    freshness = await _await_freshness(api, access, parameters)
     if form in STREAMS:
-        return await _streamed_response(api, access, wanted, form, packed)
+        response = await _streamed_response(api, access, wanted, form, packed)
+        response.headers.update(freshness)
+        return response
     async with api.entered():
         body = await api.in_thread(_whole_body, api, access, wanted, form, packed)
     api.counts.rows.labels(body.table).inc(body.rows)
-    headers = body.headers(shared=api.access_control.open)
+    headers = body.headers(shared=api.access_control.open) | freshness
     if matches(request.headers.get("if-none-match"), body.etag):
         headers.pop("Content-Encoding", None)
         return Response(status_code=304, headers=headers)
     return Response(body.content, media_type=body.media_type, headers=headers)
+
+
+async def _await_freshness(api: Api, access: ReadAccess, parameters: RowsParameters) -> dict[str, str]:
+    """Wait if the request says so, and return the header with the freshness of a view."""
+    if parameters.wait is not None:
+        access.check_table(parameters.table)
+        check_key = KeyCheck(access)
+        await api.wait_for_views([parameters.table], parameters.wait)
+        check_key()
+    if api.freshness is None or parameters.table not in api.freshness.views:
+        return {}
+    await api.freshness.prepare()
+    return api.freshness.list_headers([parameters.table])
 
 
 def _whole_body(api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool) -> WholeBody:

@@ -4,6 +4,7 @@ import asyncio
 import gzip
 from collections.abc import Awaitable, Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Annotated, Any, Literal, TypeVar
 
 import pyarrow as pa
@@ -19,7 +20,7 @@ from fluvial.serving.api.access import KeyCheck
 from fluvial.serving.api.context import Api, Caller, CurrentApi
 from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format, dumps
 from fluvial.serving.api.openapi import PROBLEMS
-from fluvial.serving.api.parameters import ZONE, NoParameters, Parameters
+from fluvial.serving.api.parameters import WAIT, ZONE, NoParameters, Parameters
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.queries import GZIP_LEVEL, MIN_GZIP_BYTES, ChunkReader, StreamedResponse, gzip_chunks
 from fluvial.serving.api.result_budget import PART_BYTES, SMALL_BYTES, split_result
@@ -46,6 +47,7 @@ class SqlBody(Parameters):
     max_read: int | None = Field(
         None, ge=1, le=2**53, description="the statement may read so many rows; default: the server's setting"
     )
+    wait: float | None = WAIT
     format: Literal["json", "ndjson", "csv", "spreadsheet", "arrow"] | None = Field(
         None, description="response format, instead of the Accept header"
     )
@@ -90,7 +92,8 @@ async def sql(
     """The result of one statement, which can only read, and only what the API key may read.
 
     JSON responses have at most `limit` rows; ndjson, csv and arrow have all rows, unless there is a limit. If a table
-    lacks a part of its history, the header `Fluvial-Warning` says which.
+    lacks a part of its history, the header `Fluvial-Warning` says which. Its views have all events that were
+    acknowledged before the time in `Fluvial-Complete-Through`.
     """
     body = await _read_body(request)
     form = formats.negotiate(body.format, request.headers.get("accept"))
@@ -111,6 +114,12 @@ async def sql(
     is_packed = formats.accepts_gzip(request.headers.get("accept-encoding"))
     headers = {"Cache-Control": "no-store", "Vary": "Accept, Accept-Encoding"}
     check_key = KeyCheck(access)
+    if body.wait is not None:
+        tables = await api.sql.list_results(body.sql, options, api.access_control.key_name(access))
+        await _while_connected(request, api.wait_for_views(tables, body.wait))
+    if (freshness := api.freshness) is not None:
+        await freshness.prepare()
+        options = replace(options, before_reading=lambda names: headers.update(freshness.list_headers(names)))
     with ExitStack() as until_sent:
         api.enter()
         until_sent.callback(api.leave)

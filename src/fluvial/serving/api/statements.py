@@ -3,8 +3,11 @@
 import asyncio
 import logging
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
+from typing import TypeVar
 
 import pyarrow as pa
 
@@ -26,6 +29,7 @@ from fluvial.serving.sql.archives import NotArchivedError
 from fluvial.storage.archive.storage import ArchiveError
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 
 class StatementRunner:
@@ -52,16 +56,25 @@ class StatementRunner:
         cancelled = threading.Event()
         ceiling = self.database.settings.max_read_ceiling
         options = replace(options, cancelled=cancelled, max_read_ceiling=ceiling, reserve=reservation.resize)
-        loop = asyncio.get_running_loop()
-        async with self.queue.slot(reservation.key):
+        try:
+            return await self._run_in_slot(
+                reservation.key, partial(self.database.collect, statement, options, max_rows)
+            )
+        finally:
+            cancelled.set()
+
+    async def list_results(self, statement: str, options: Options, key: str | None) -> list[str]:
+        """See `Database.list_results`. ``key`` is the name of the caller's API key."""
+        return await self._run_in_slot(key, partial(self.database.list_results, statement, options))
+
+    async def _run_in_slot(self, key: str | None, work: Callable[[], T]) -> T:
+        async with self.queue.slot(key):
             try:
-                return await loop.run_in_executor(self._threads, self.database.collect, statement, options, max_rows)
+                return await asyncio.get_running_loop().run_in_executor(self._threads, work)
             except ApiError:
                 raise
             except FluvialError as error:
-                raise _problem(error, ceiling) from error
-            finally:
-                cancelled.set()
+                raise _problem(error, self.database.settings.max_read_ceiling) from error
 
     def check_max_read(self, max_read: int | None) -> None:
         """Check the number of rows that a client allows itself to read.

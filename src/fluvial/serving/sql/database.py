@@ -6,7 +6,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -78,6 +78,8 @@ class Options:
         macros: DDL of macros that the statement calls. It is not checked, so it must contain no text of a user.
         reserve: gets the size in bytes of a growing result in `Database.collect`, and raises an error to refuse it.
         warn: gets each reason why the result may be incomplete or unexpected, before its first row.
+        wait_seconds: first wait so long at most, until its views have all events that are acknowledged now.
+        before_reading: gets the names of the tables that the statement is about to read.
     """
 
     zone: str | None = None
@@ -94,6 +96,8 @@ class Options:
     macros: str = ""
     reserve: Callable[[int], None] = lambda _: None
     warn: Callable[[str], None] = log.warning
+    wait_seconds: float | None = None
+    before_reading: Callable[[Collection[str]], None] = lambda _: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +107,14 @@ class Result:
     schema: pa.Schema
     batches: Iterator[pa.RecordBatch]
     zone: str
+
+
+@contextmanager
+def _refusing_deep_nesting() -> Iterator[None]:
+    try:
+        yield
+    except RecursionError:
+        raise nested_too_deeply() from None
 
 
 class Database:
@@ -117,6 +129,7 @@ class Database:
         self._store = store or CassandraStore(session, settings.cassandra.keyspace)
         self._find_tables = partial(find_tables, self._store, settings, catalog)
         self._stored = StoredTables(settings, catalog)
+        self._deployment = (settings, catalog)
         self._tables: tuple[float, Mapping[str, SqlTable]] = (-math.inf, {})
         self._sandboxes = SandboxPool(settings.sql.memory_mb, settings.sql.concurrency)
 
@@ -144,6 +157,14 @@ class Database:
     def query(self, statement: str, *, zone: str | None = None, max_read: int | None = None) -> pa.Table:
         """Return the result of a statement; see `Options` for the arguments and `stream` for the errors."""
         return self.collect(statement, Options(zone, max_read))[0]
+
+    def list_results(self, statement: str, options: Options) -> list[str]:
+        """Return the tables that a statement would read, apart from stored ones, which are always up to date."""
+        check_text(statement)
+        with self._sandboxes.borrow() as sandbox:
+            _, demands, _ = self._plan(sandbox, statement, options, Deadline(self.settings.timeout_seconds, None))
+        stored = {name for name, table in self._stored.tables.items() if self._tables[1][name] is table}
+        return [name for name in demands if name not in stored]
 
     def collect(self, statement: str, options: Options, max_rows: int | None = None) -> tuple[pa.Table, str]:
         """Return the rows of a statement, at most ``max_rows``, and their zone. They count against its memory limit."""
@@ -185,13 +206,15 @@ class Database:
             FluvialError: a server does not answer, or a file is missing or damaged.
         """
         options = options or Options()
+        if options.wait_seconds is not None:
+            from fluvial.serving.freshness import wait_for_views  # loads the clients of Kafka
+
+            wait_for_views(*self._deployment, self.list_results(statement, options), options.wait_seconds)
         check_text(statement)
         deadline = Deadline(min(self.settings.timeout_seconds, options.timeout_seconds), options.cancelled)
         with self._sandboxes.borrow() as sandbox, ExitStack() as leases:
-            try:
-                sources, demands, zone = self._plan(sandbox, statement, options, deadline)
-            except RecursionError:
-                raise nested_too_deeply() from None
+            sources, demands, zone = self._plan(sandbox, statement, options, deadline)
+            options.before_reading(demands.keys())
             max_read = options.max_read or self.settings.max_read
             options = replace(options, max_read=min(max_read, options.max_read_ceiling or max_read))
             for name in demands:
@@ -206,6 +229,7 @@ class Database:
                 schema = name_offset(first.rename_columns(names), zone).schema
                 yield Result(schema, (batch for part in renamed for batch in part.to_batches()), zone)
 
+    @_refusing_deep_nesting()
     def _plan(
         self, sandbox: Sandbox, statement: str, options: Options, deadline: Deadline
     ) -> tuple[dict[str, Source], dict[str, Demand], str]:

@@ -8,9 +8,6 @@ from fluvial import Declaration
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.serving.api.access import series_by_id
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.views.alert_timing import AlertTimer
-from fluvial.stream_apps.views.marks import AlertMark
 from fluvial.testing import run
 from fluvial.testing.memory import Deployment, MemoryWorker
 from support.markdown import File, steps
@@ -90,16 +87,6 @@ def test_row_that_exists_only_until_the_other_side_of_a_join_arrives_does_not_fi
     slow_side = "SELECT max(id) AS id FROM (SELECT site, max(id) AS id FROM tanks GROUP BY site) GROUP BY id % 2"
     declaration = declare(f"SELECT id FROM tanks ANTI JOIN ({slow_side}) USING (id)")
     assert list_states(run(declaration, [{"id": 1, "site": "a"}, {"id": 2, "site": "a"}]).alerts) == [("1", "firing")]
-
-
-@pytest.mark.parametrize(("delay", "due_at", "through"), [(0, 5, 0), (60, 304, 299)])
-def test_changes_settle_and_wait_for_a_backlog_but_not_forever(delay, due_at, through):
-    timer = AlertTimer(hops=2)
-    marks = []
-    for second in range(due_at + 1):
-        timer.note_delay(delay)
-        marks.append(timer.choose_mark(Flush(FlushReason.TIMER, second), 0, second))
-    assert marks == [None] * due_at + [AlertMark(through)]
 
 
 @pytest.mark.parametrize(("condition", "readable"), [("5", {"low"}), ("(SELECT avg(level) FROM tanks)", set())])

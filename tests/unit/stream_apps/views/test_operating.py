@@ -8,9 +8,9 @@ from fluvial.operations.provision.rights import service_rights
 from fluvial.plan.graph import Catalog
 from fluvial.run.ticker import live_topics
 from fluvial.settings import settings_from
-from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.views.marks import refresh_mark
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -47,7 +47,14 @@ def test_a_view_is_behind_by_its_oldest_dirty_or_unread_record() -> None:
     catalog = Catalog([Declaration.from_sql(SQL)])
     schema = catalog.schema_of("sales")
     decoder = Decoder(schema, StaticSchemas({1: schema}))
-    stage = PartitionStage(catalog.plans()["sales"], 0, decoder, limit=DeadLetterLimit(ratio=1, run=9), max_ahead_ms=0)
+    stage = PartitionStage(
+        catalog.plans()["sales"],
+        0,
+        decoder,
+        limit=DeadLetterLimit(ratio=1, run=9),
+        max_ahead_ms=0,
+        partitions=dict.fromkeys(catalog.plans(), 1),
+    )
     metrics = WorkerMetrics(wall=lambda: 100.0)
     metrics.assigned(stage)
 
@@ -61,7 +68,7 @@ def test_a_view_is_behind_by_its_oldest_dirty_or_unread_record() -> None:
     event = DatumWriter(schema, 1).write({"shop": "a", "event_time": 0, "item": "tea"})
     assert lag_after(PlainRecord(0, 10_000, b"a", event, ()), 1) == 90
     assert lag_after(PlainRecord(1, 20_000, b"a", event, ()), 2) == 90
-    [mark] = stage.flush(Flush(FlushReason.END_OF_RUN)).marks
+    mark = refresh_mark(stage.plan, 0, {"items": 0}, epoch=20_000)
     assert lag_after(PlainRecord(2, 30_000, mark.key, None, mark.headers), 4) == 70
     assert lag_after(PlainRecord(3, 40_000, mark.key, None, mark.headers), 4) == 0
     assert read(VIEW_FAILURES) == 2

@@ -12,7 +12,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.dataflow import Dataflow
+from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, name_results
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.costs import name_strategy
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
@@ -83,7 +83,8 @@ def run_log(view, events, cuts, erased_at=None):
         changes = table.apply(pa.Table.from_pylist(events[begin:end], table.schema), np.arange(begin, end))
         flow.receive_rows(changes)
         for person in ("ann", "nobody") if end == erased_at else ():
-            flow.receive_erasure(erase_rows(table, ErasureMark.of("person", [person])))
+            for stream in flow.serialize_erasure(erase_rows(table, ErasureMark.of("person", [person]))):
+                flow.receive(TABLE, stream)
         if end % 100 == 0:
             outcomes.append(flow.refresh(is_backlog=end not in (100, erased_at)))
         table.restore(table.state())
@@ -93,13 +94,15 @@ def run_log(view, events, cuts, erased_at=None):
     return [*outcomes, flow.refresh(is_backlog=False)]
 
 
-def list_changes(outcomes):
-    return [outcome.result.to_pylist() if outcome.result else [] for outcome in outcomes]
+def list_changes(view, outcomes):
+    return [
+        name_results(view, outcome.last_changes).to_pylist() if outcome.last_changes else [] for outcome in outcomes
+    ]
 
 
-def final_rows(outcomes):
+def final_rows(view, outcomes):
     rows = {}
-    for changes in list_changes(outcomes):
+    for changes in list_changes(view, outcomes):
         for change in changes:
             row_id = change.pop(ID)
             if change.pop(SIGN) > 0:
@@ -124,8 +127,8 @@ def test_rows_equal_sql_after_an_erasure_and_do_not_depend_on_batches(name, seed
 
     outcomes = run_log(view, events, rng.sample(range(400), 8), erased_at=300)
 
-    assert_same_rows(final_rows(outcomes), rows_by_sql(view, {"r": remaining}))
-    assert repr(list_changes(outcomes)) == repr(list_changes(run_log(view, events, [], erased_at=300)))
+    assert_same_rows(final_rows(view, outcomes), rows_by_sql(view, {"r": remaining}))
+    assert repr(list_changes(view, outcomes)) == repr(list_changes(view, run_log(view, events, [], erased_at=300)))
 
 
 def test_a_failing_expression_costs_only_its_event_and_is_reported_once():
@@ -133,7 +136,7 @@ def test_a_failing_expression_costs_only_its_event_and_is_reported_once():
     start = datetime(2026, 6, 1, tzinfo=UTC)
     events = [{"meter": "a", "t": start + timedelta(seconds=n), "person": text} for n, text in enumerate("1x2")]
     outcomes = run_log(view, events + events, [3])
-    assert final_rows(outcomes) == [("a", start, 3)]
+    assert final_rows(view, outcomes) == [("a", start, 3)]
     assert [failure.offset for outcome in outcomes for failure in outcome.failures] == [1]
 
 

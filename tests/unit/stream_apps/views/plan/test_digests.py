@@ -54,7 +54,7 @@ DIGESTS = {
 
 
 def test_rewording_a_message_changes_no_digest(monkeypatch):
-    view = plan(UNDIVIDED)
+    view = plan(UNDIVIDED).original
     assert view.digest == DIGESTS[Obstacle.COLLATION]
     monkeypatch.setattr(nodes.Recompute, "description", property(lambda node: f"All of it: {node.fallback}"))
     for obstacle, digest in DIGESTS.items():

@@ -166,8 +166,8 @@ def test_shuffled_rows_arrive_once_through_repetitions_and_restarts(rng, monkeyp
         receiver = shuffle.Receiver()
         receiver.restore(state)
         received[sender] += [
-            segments.deserialize_rows(stream).rename_columns([ID, SIGN, *exchange.columns])
-            for _, stream in receiver.receive(events, np.array([0]))[0]
+            segments.deserialize_rows(stream.content).rename_columns([ID, SIGN, *exchange.columns])
+            for stream in receiver.receive(events, np.array([0]))[0]
         ]
         state = receiver.state()
     assert list_items(*received[0]) == list_items(*received[1]) == list_items(*sent)

@@ -73,7 +73,7 @@ export function mount(root) {
     mark(true, `${clockTime(millis(view.at))} ${zone()}${seconds ? `, rates of the last ${duration(seconds * 1000)}` : ""}`);
     refresh(summary, verdict(view), servers(view));
     const legend = h("p", { class: "facts" }, "What happened to each record, as of the latest checkpoints: records = ticks + aggregated + duplicates + late + dead-lettered");
-    refresh(accounts, h("section", {}, h("h2", {}, "Ledger"), legend, ledgerTable(view)), watermarks(view));
+    refresh(accounts, freshness(view), h("section", {}, h("h2", {}, "Ledger"), legend, ledgerTable(view)), watermarks(view));
     graph.show(view);
   }
 
@@ -97,7 +97,8 @@ function verdict(view) {
   const bad = [...away, ...wrong];
   const lost = view.ledger.filter((line) => line.unrepairable).map((line) => `${plural(line.unrepairable, "late event")} of ${line.pipeline} cannot be repaired: run fluvial audit`);
   const incomplete = (view.incomplete_views ?? []).map((line) => `view ${line.view} is incomplete: run fluvial doctor`);
-  const warn = [...incomplete, ...idle, ...slow, ...lost];
+  const stale = (view.freshness ?? []).filter((line) => line.waiting_for && age(view, line) > 1000 * LATE_SECONDS).map((line) => `view ${line.view} waits for ${line.waiting_for}`);
+  const warn = [...incomplete, ...stale, ...idle, ...slow, ...lost];
   if (!bad.length && !warn.length) return h("p", { class: "verdict ok" }, "All servers respond, the ledger adds up, the lag is low.");
   return h("ul", { class: `verdict ${bad.length ? "bad" : "warn"}` }, [...bad, ...warn].map((text) => h("li", {}, text[0].toUpperCase() + text.slice(1))));
 }
@@ -120,6 +121,24 @@ function describeService(groups) {
   const lag = `${short(records)} records${seconds ? ` (${duration(1000 * seconds)})` : ""}`;
   if (groups[0].members === 0) return records ? `not running, ${lag} waiting` : "not running";
   return `${plural(groups[0].members, "member")}, ${records ? `${lag} behind` : "caught up"}`;
+}
+
+const age = (view, line) => (line.complete_through === null ? null : Math.max(0, millis(view.at) - millis(line.complete_through)));
+
+function freshness(view) {
+  if (!view.freshness?.length) return null;
+  const row = (line) => {
+    const isKnown = line.complete_through !== null;
+    return h("tr", {}, h("td", {}, line.view), h("td", {}, isKnown ? instant(millis(line.complete_through)) : "unknown"), h("td", {}, line.waiting_for ?? "–"));
+  };
+  const titles = ["View", `Complete through (${zone()})`, "Waiting for"].map((text) => h("th", { scope: "col" }, text));
+  return h(
+    "section",
+    { class: "freshness" },
+    h("h2", {}, "Freshness"),
+    h("p", { class: "facts" }, "All that was acknowledged before this time is in the table of the view"),
+    h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, titles)), h("tbody", {}, view.freshness.map(row)))),
+  );
 }
 
 function watermarks(view) {

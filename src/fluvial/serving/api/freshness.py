@@ -1,0 +1,84 @@
+"""Tells responses how fresh their views are, and lets requests wait. All share one observer, which only runs while they ask."""
+
+import asyncio
+import time
+from collections.abc import Collection
+from contextlib import suppress
+
+from fluvial.errors import PipelineError
+from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
+from fluvial.plan.graph import Catalog
+from fluvial.serving.api.problems import ApiError
+from fluvial.serving.freshness import POLL_SECONDS, FreshnessObserver, find_awaited_views, now_ms
+
+COMPLETE_THROUGH_HEADER = "Fluvial-Complete-Through"
+# The pause between observations while no request waits, and how long they go on after the last request.
+QUIET_POLL_SECONDS = 1.0
+LINGER_SECONDS = 60.0
+# After a pause, a request gives the first observation so long. Kafka must not delay reads of Cassandra any further.
+FIRST_ANSWER_SECONDS = 0.5
+
+
+class FreshnessService:
+    """For use in the event loop, apart from `list_headers`."""
+
+    def __init__(self, observer: FreshnessObserver, catalog: Catalog) -> None:
+        self._observer = observer
+        self._catalog = catalog
+        self.views = {view.name for view in catalog.views}
+        self._task: asyncio.Task[None] | None = None
+        self._observed = asyncio.Event()
+        self._is_awaited = asyncio.Event()
+        self._wanted_until = 0.0
+
+    async def prepare(self) -> None:
+        """Make sure that the freshness is observed."""
+        if self._keep_observing():
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._observed.wait(), FIRST_ANSWER_SECONDS)
+
+    async def wait(self, tables: Collection[str], seconds: float) -> None:
+        """Return when some views have all that is acknowledged now.
+
+        Raises:
+            ApiError: a table is no view, or the time is up.
+        """
+        try:
+            find_awaited_views(self._catalog, tables)
+        except PipelineError as error:
+            raise ApiError("bad-parameter", error.message, where="wait", hint="leave wait out") from None
+        asked_ms = now_ms()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while self._observer.find_stale(tables, asked_ms):
+                    self._keep_observing()
+                    self._is_awaited.set()
+                    await self._observed.wait()
+        if view := self._observer.find_stale(tables, asked_ms):
+            timeout = self._observer.explain_timeout(view, seconds)
+            raise ApiError("stale", timeout.message[:300], where="wait", hint=timeout.hint, retry_after_seconds=1)
+
+    def list_headers(self, tables: Collection[str]) -> dict[str, str]:
+        """Return the header for a response that is about to read some tables, if all of their views have a known time."""
+        times = (self._observer.describe(view).complete_through or 0 for view in self.views.intersection(tables))
+        time_ms = min(times, default=0)
+        return {COMPLETE_THROUGH_HEADER: iso_millis(datetime_from_ms(time_ms))} if time_ms else {}
+
+    def _keep_observing(self) -> bool:
+        """Return whether the observations have only begun now."""
+        self._wanted_until = time.monotonic() + LINGER_SECONDS
+        if not self.views or (self._task is not None and not self._task.done()):
+            return False
+        self._task = asyncio.create_task(self._observe())
+        return True
+
+    async def _observe(self) -> None:
+        while time.monotonic() < self._wanted_until:
+            self._is_awaited.clear()
+            await asyncio.to_thread(self._observer.observe)
+            self._observed.set()
+            self._observed = asyncio.Event()
+            await asyncio.sleep(POLL_SECONDS)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(QUIET_POLL_SECONDS - POLL_SECONDS):
+                    await self._is_awaited.wait()

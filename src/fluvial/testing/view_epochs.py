@@ -1,0 +1,143 @@
+"""Checks that each row which a view has ever published is one of its query for the prefix of an epoch."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+import duckdb
+import numpy as np
+
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.operators.batch import EVENT
+from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.views.audit.reference import Row, ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.marks import EPOCH_HEADER, REFRESH_HEADER
+from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.layout import PARTITION, carrier_type
+from fluvial.stream_apps.views.results.rows import fields_to_cells, restore_rows
+from fluvial.stream_apps.views.tables.decoding import events_to_arrow
+from fluvial.transport.deletions import DELETED_HEADER
+from fluvial.transport.messages import PlainRecord, columns_of
+
+REFERENCE_BYTES = 1 << 30
+# A topic and a partition.
+Place = tuple[str, int]
+# The offset before which records count, by place. Other places have no records.
+Prefix = Mapping[Place, int]
+
+
+class PrefixQuery:
+    """Runs the text of a view over prefixes of the logs of its tables. Neither plan nor operator take part."""
+
+    def __init__(
+        self,
+        view: PlannedView,
+        logs: Mapping[Place, Sequence[PlainRecord]],
+        new_stage: Callable[[str, int], PartitionStage],
+    ) -> None:
+        self._view = view
+        topics = {table.topic for table in view.tables.values()}
+        self._logs = {place: log for place, log in logs.items() if place[0] in topics}
+        self.whole_logs = {place: log[-1].offset + 1 if log else 0 for place, log in self._logs.items()}
+        self._batches = {
+            place: new_stage(*place).validate(columns_of(*place, log, self.whole_logs[place]))[0]
+            for place, log in self._logs.items()
+        }
+        self._database = open_database(REFERENCE_BYTES)
+        self._results: dict[tuple[int, ...], list[Row]] = {}
+
+    def close(self) -> None:
+        """Free the database."""
+        self._database.close()
+
+    def compute(self, prefix: Prefix) -> list[Row]:
+        """Return the rows of the view. Raises DuckDB's error if an expression fails, or a `LimitExceededError`."""
+        events = {
+            place: np.flatnonzero((batch.kind == EVENT) & (batch.offset < prefix.get(place, 0)))
+            for place, batch in self._batches.items()
+        }
+        counts = tuple(map(len, events.values()))
+        if counts not in self._results:
+            self._results[counts] = self._run_query(events)
+        return self._results[counts]
+
+    def _run_query(self, events: Mapping[Place, I64]) -> list[Row]:
+        view = self._view
+        with self._database.cursor() as cursor:
+            reference = ViewReference(cursor, view.tables.values(), (*view.upstream, view.declared))
+            for table in view.tables.values():
+                schema = reference.schema_of(table.name)
+                for (topic, partition), rows in events.items():
+                    if topic == table.topic and len(rows):
+                        records = events_to_arrow(table, self._batches[topic, partition].events, rows, schema)
+                        reference.add_records(table.name, records, partition)
+            texts = [column.name for column in view.columns if carrier_type(column.type) != column.type]
+            return list_rows(reference.compute(view.name, texts))
+
+    def list_epochs(self, generation: int) -> dict[int, Prefix]:
+        """Return the prefix of each epoch whose barrier is in all partitions, the earliest first."""
+        prefixes = defaultdict[int, dict[Place, int]](dict)
+        logs = {place: log for place, log in self._logs.items() if place[0] in self._view.topics.values()}
+        for place, log in logs.items():
+            for mark in self._list_marks(place, generation):
+                if epoch := int(dict(mark.headers).get(EPOCH_HEADER) or 0):
+                    end = next(record.offset for record in log if record is mark or record.timestamp > epoch)
+                    prefixes[epoch].setdefault(place, end)
+        return {epoch: prefixes[epoch] for epoch in sorted(prefixes) if len(prefixes[epoch]) == len(logs)}
+
+    def list_local_epochs(self, partition: int, offset: int) -> list[Prefix]:
+        """Return the prefixes whose rows a view without barriers may publish at an offset, the latest first."""
+        [topic] = self._view.topics.values()
+        place = (topic, partition)
+        ends = [record.offset + 1 for record in self._logs.get(place, ()) if record.offset <= offset]
+        return [{place: end} for end in reversed(ends)] or [{}]
+
+    def _list_marks(self, place: Place, generation: int) -> list[PlainRecord]:
+        header = (REFRESH_HEADER + self._view.name, b"%d" % generation)
+        return [record for record in self._logs[place] if header in record.headers]
+
+
+def check_epochs(
+    view: PlannedView, query: PrefixQuery, results: Sequence[PlainRecord], decoder: Decoder
+) -> Iterator[str]:
+    """Check that the upserts of each version are rows of one epoch, and that no partition returns to an earlier one."""
+    remaining: dict[tuple[int, int], list[Prefix]] = {}
+    for (generation, partition, offset), rows in sorted(_group_upserts(view, results, decoder).items()):
+        if not view.has_barriers:
+            remaining[generation, partition] = query.list_local_epochs(partition, offset)
+        elif (generation, partition) not in remaining:
+            remaining[generation, partition] = list(query.list_epochs(generation).values())
+        prefixes = remaining[generation, partition]
+        while prefixes and not _can_have_rows(query, prefixes[0], rows):
+            del prefixes[0]
+        if not prefixes:
+            yield f"I8: {view.name} has published rows of no epoch in partition {partition} at offset {offset}: {rows[:3]}"
+            return
+
+
+def _can_have_rows(query: PrefixQuery, prefix: Prefix, rows: Sequence[Row]) -> bool:
+    try:
+        return not compare_rows(query.compute(prefix), rows).unexpected
+    except (duckdb.Error, LimitExceededError):
+        return True  # SQL cannot say what remains without the rows that are left out
+
+
+def _group_upserts(
+    view: PlannedView, results: Sequence[PlainRecord], decoder: Decoder
+) -> dict[tuple[int, ...], list[Row]]:
+    """Return the distinct rows by generation, partition and offset."""
+    values = dict.fromkeys(record.value for record in results if DELETED_HEADER not in dict(record.headers))
+    if not values:
+        return {}
+    upserts = [PlainRecord(offset, 0, None, value) for offset, value in enumerate(values)]
+    fields = decoder.decode(columns_of(view.result_topic, 0, upserts, len(upserts)))
+    rows = list_rows(restore_rows(view.layout, fields_to_cells(view.layout, fields.columns)))
+    versions = (
+        fields.longs(name).values.tolist() for name in ("generation", view.layout.fields[PARTITION], "source_offset")
+    )
+    groups = defaultdict[tuple[int, ...], list[Row]](list)
+    for row, *version in zip(rows, *versions, strict=True):
+        groups[tuple(version)].append(row)
+    return groups

@@ -1,0 +1,316 @@
+"""Runs the nodes of one partition epoch by epoch. Like them, it follows from the log alone, and knows nothing of Kafka.
+
+The rows of a view without exchanges depend on one partition each. Its epochs are local: each mark ends one, named by its time.
+"""
+
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from itertools import islice
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, Refreshed
+from fluvial.stream_apps.views.epochs.alignment import Aligner, Barrier, Lane
+from fluvial.stream_apps.views.epochs.outbox import Outbox
+from fluvial.stream_apps.views.epochs.recent import RecentChanges
+from fluvial.stream_apps.views.nodes import portions
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Node
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.storage.file_format import serialize_rows
+from fluvial.stream_apps.views.workspace import Workspace
+
+_TABLE_LANE = (TABLE, 0)
+# A refresh adds at most one batch to the lane of a table, so with this number it catches up.
+TABLE_BATCHES_PER_REFRESH = 2
+# Fewer changes stay in the table's own arrays, which all views share. Storing a batch has a fixed cost for each view.
+COLLECTED_ROWS = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class EpochStep:
+    """The outcome of a refresh.
+
+    Attributes:
+        refreshed: what to publish.
+        barriers: the epochs that end after these changes, by the number of the exchange.
+        finished_before: if the partition has finished an epoch, the offset before which that has all records.
+    """
+
+    refreshed: Refreshed
+    barriers: Mapping[int, int] = field(default_factory=dict)
+    finished_before: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Outlet:
+    """The numbers of the nodes and of the channels on which the changes for an exchange depend."""
+
+    nodes: frozenset[int]
+    channels: frozenset[int]
+
+
+class EpochFlow:
+    """Decides which input the `Dataflow` gets, and when its output is published.
+
+    Attributes:
+        has_epochs: False for a view of 0.3 before its first barrier, which must repeat what 0.3 has published.
+        left_out: the last epoch that this partition of a table could not cut out of its records.
+        refreshes: how many it has had in this process.
+    """
+
+    def __init__(
+        self, view: PlannedView, place: str, dataflow: Dataflow, workspace: Workspace, partitions: Mapping[str, int]
+    ) -> None:
+        """``partitions`` has the number of partitions of the view's topics."""
+        self._dataflow = dataflow
+        self._is_local = not view.has_barriers
+        self._is_shuffled = place == SHUFFLE
+        senders = {TABLE: 1}
+        self._table_channels = frozenset(senders)
+        if self._is_shuffled:
+            sources = {number: node.inputs[0].traits.place for number, node in _list_exchanges(view).items()}
+            senders = {number: partitions[view.topics[source]] for number, source in sources.items()}
+            self._table_channels = frozenset(number for number, source in sources.items() if source != SHUFFLE)
+        self._channels = frozenset(senders)
+        self._outlets = _find_outlets(view, place, self._table_channels)
+        self._aligner = Aligner(workspace, senders)
+        self._recent = RecentChanges(workspace, [] if self._is_shuffled else sorted(view.fields_of(place)))
+        self._collected: list[pa.Table] = []
+        self._outbox = Outbox(workspace, view.nodes[-1].columns, view.types)
+        self._holds_output = view.has_transient_rows
+        self.has_epochs = view.begins_with_epochs
+        self.left_out = 0
+        self.refreshes = 0
+        # The exchanges that have got the barrier of the goal.
+        self._ended: set[int] = set()
+        # Whether the nodes have run since the last finished epoch.
+        self._has_begun_epoch = False
+
+    @property
+    def is_dirty(self) -> bool:
+        """Whether anything is not published yet, or not followed by its barrier."""
+        is_waiting = bool(self._collected or self._recent or self._aligner or self._outbox)
+        return is_waiting or self._has_begun_epoch or self._dataflow.is_dirty
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a refresh brings an epoch closer to its end, without further input."""
+        aligner = self._aligner
+        if not self.has_epochs or aligner.newest <= aligner.finished:
+            return False
+        goal = self._choose_goal()
+        ended = self._ended if goal == aligner.goal else ()
+        awaited = [outlet.channels for number, outlet in self._outlets.items() if number not in ended]
+        return any(aligner.find_reached(channels) >= goal for channels in (*awaited, self._channels))
+
+    @property
+    def newest_epoch(self) -> int:
+        """The latest epoch of which it knows."""
+        return max(self._aligner.newest, self.left_out)
+
+    @property
+    def finished_epoch(self) -> int:
+        """The last epoch that it has finished or given up."""
+        return self._aligner.finished
+
+    @property
+    def newest_change_ms(self) -> int:
+        """The latest broker time of a change of its table."""
+        return self._recent.newest_ms
+
+    # --- input
+
+    def receive_rows(self, changes: pa.Table) -> None:
+        """Take changes of the table, with the offsets and times of their records."""
+        if len(changes):
+            self._recent.note_arrived(changes)
+            self._collected.append(changes.select(self._recent.names))
+        if sum(map(len, self._collected)) >= COLLECTED_ROWS:
+            self._store_collected()
+
+    def _store_collected(self) -> None:
+        if not self._collected:
+            return
+        changes = pa.concat_tables(self._collected).combine_chunks()
+        self._collected = []
+        if self.has_epochs and (not self._is_local or self._is_blocked(_TABLE_LANE) or self._recent):
+            self._recent.append(changes)
+        else:
+            self._recent.note_taken(changes)
+            self._dataflow.receive_rows(changes)
+
+    def receive_erasure(self, removals: pa.Table) -> None:
+        """Take the rows that were erased from the table."""
+        self._store_collected()
+        self._pass_rows(self._recent.take_all())
+        for stream in self._dataflow.serialize_erasure(removals):
+            self.receive(_TABLE_LANE, stream)
+
+    def receive(self, lane: Lane, changes: pa.Buffer) -> None:
+        """Take serialized changes. No bytes mean a purge."""
+        if self._is_blocked(lane):
+            self._aligner.append(lane, changes)
+        else:
+            self._dataflow.receive(lane[0], changes)
+
+    def _is_blocked(self, lane: Lane) -> bool:
+        return self._aligner.is_blocked(lane) or (self.has_epochs and self._dataflow.backfill is not None)
+
+    def receive_barrier(self, lane: Lane, epoch: int, offset: int) -> bool:
+        """Take the barrier of a sender. Return whether it was the last one for which some nodes have waited."""
+        self.has_epochs = True
+        reached = self._aligner.find_reached(lane[:1])
+        self._aligner.add_barrier(lane, Barrier(epoch, offset + 1))
+        return self._aligner.find_reached(lane[:1]) > reached and self.is_due
+
+    def receive_mark(self, epoch: int, offset: int, time_ms: int) -> None:
+        """Take a mark with the header of an epoch, which is `LOCAL_EPOCH` unless all partitions get it."""
+        self._store_collected()
+        self.has_epochs = True
+        if self._is_shuffled:
+            return
+        if self._is_local:
+            if not self.is_due:
+                self._end_table_epoch(max(time_ms, self.newest_epoch + 1), self._recent.take_all(), offset)
+        elif epoch > self.newest_epoch:
+            if epoch < self._recent.taken_ms:
+                self.left_out = epoch
+            else:
+                self._end_table_epoch(epoch, self._recent.take_through(epoch), offset)
+
+    def _end_table_epoch(self, epoch: int, batches: Sequence[pa.Table], offset: int) -> None:
+        self._pass_rows(batches)
+        next_offset = self._recent.first_offset if self._recent else offset + 1
+        self._aligner.add_barrier(_TABLE_LANE, Barrier(epoch, next_offset))
+
+    def _pass_rows(self, batches: Sequence[pa.Table]) -> None:
+        if batches:
+            inputs = pa.concat_tables(map(self._dataflow.projection.project, batches))
+            self.receive(_TABLE_LANE, serialize_rows(inputs))
+
+    # --- refreshes
+
+    def refresh(self, *, is_backlog: bool) -> EpochStep:
+        """Give the nodes a portion of the current epoch, and run them."""
+        self._store_collected()
+        self.refreshes += 1
+        dataflow = self._dataflow
+        if not self.has_epochs:
+            return EpochStep(dataflow.refresh(is_backlog=is_backlog))
+        if not self._is_shuffled:
+            self._advance_table(is_backlog=is_backlog)
+        is_due = self.is_due
+        self._admit_portion()
+        dataflow.is_table_ahead = bool(self._recent) or self._aligner.has_changes(_TABLE_LANE)
+        refreshed = Refreshed()
+        if dataflow.is_dirty:
+            self._has_begun_epoch = not self._is_local
+            refreshed = dataflow.refresh(is_backlog=is_backlog and not is_due)
+        aligned = self._aligner.list_aligned()
+        barriers = self._end_exchanges(aligned) if is_due else {}
+        is_aligned = is_due and aligned == self._channels
+        is_exact = (is_aligned or self._is_local) and not dataflow.is_dirty
+        if is_exact:
+            refreshed.last_changes = self._outbox.release(refreshed.last_changes)
+        elif self._holds_output:
+            self._outbox.hold(refreshed.last_changes)
+            refreshed.last_changes = None
+        if not is_aligned or not is_exact or self._outbox:
+            return EpochStep(refreshed, barriers)
+        self._has_begun_epoch = False
+        return EpochStep(refreshed, barriers, self._aligner.finish())
+
+    def _advance_table(self, *, is_backlog: bool) -> None:
+        if self._dataflow.needs_table:
+            # After an erasure, a node reads the present table again. So it first needs all changes up to that.
+            self.left_out = self.newest_epoch
+            self._aligner.give_up()
+            self._pass_rows(self._recent.take_all())
+        elif is_backlog:
+            self._pass_rows(self._recent.take_all() if self._is_local else self._recent.take_settled())
+
+    def _choose_goal(self) -> int:
+        aligner = self._aligner
+        # Between two epochs, it skips to the newest. Its barriers make the other receivers follow; tables would never see them.
+        can_skip = self._is_shuffled and aligner.goal == aligner.finished
+        return aligner.find_goal(aligner.find_reached(self._table_channels) if can_skip else 0)
+
+    def _admit_portion(self) -> None:
+        aligner = self._aligner
+        if aligner.newest > aligner.finished and (goal := self._choose_goal()) != aligner.goal:
+            aligner.goal = goal
+            self._ended = set()
+        if self._dataflow.backfill is not None:
+            return
+        admitted_bytes = 0
+        # The sizes of a table's batches depend on how its log was fetched.
+        max_batches = None if self._is_shuffled else TABLE_BATCHES_PER_REFRESH
+        for channel, segment in islice(aligner.take_admitted(), max_batches):
+            self._dataflow.admit(channel, segment)
+            admitted_bytes += 0 if segment is None else segment.size_bytes
+            if self._is_shuffled and admitted_bytes >= portions.BYTES_PER_REFRESH:
+                break
+
+    def _end_exchanges(self, aligned: Set[int]) -> dict[int, int]:
+        """Return the barriers of the exchanges that have now got all changes of the goal."""
+        busy_nodes = self._dataflow.list_busy_nodes()
+        ending = [
+            number
+            for number, outlet in self._outlets.items()
+            if number not in self._ended and outlet.channels <= aligned and outlet.nodes.isdisjoint(busy_nodes)
+        ]
+        self._ended.update(ending)
+        return dict.fromkeys(ending, self._aligner.goal)
+
+    # --- checkpoints
+
+    def state(self) -> State:
+        """Return its state and that of the nodes, for a checkpoint."""
+        self._store_collected()
+        return with_prefix("nodes", self._dataflow.state()) | with_prefix("epochs", self._own_state())
+
+    def _own_state(self) -> State:
+        return {
+            "progress": np.array(
+                [self.has_epochs, self._has_begun_epoch, self.left_out, *sorted(self._ended)], np.int64
+            ),
+            **with_prefix("lanes", self._aligner.state()),
+            **with_prefix("recent", self._recent.state()),
+            **with_prefix("outbox", self._outbox.state()),
+        }
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self._dataflow.restore(part_of("nodes", arrays))
+        arrays = part_of("epochs", arrays)
+        if not arrays:  # a checkpoint of 0.3
+            self.has_epochs = False
+            return
+        has_epochs, has_begun_epoch, self.left_out, *ended = arrays["progress"].tolist()
+        self.has_epochs = bool(has_epochs)
+        self._has_begun_epoch = bool(has_begun_epoch)
+        self._ended = set(ended)
+        self._aligner.restore(part_of("lanes", arrays))
+        self._recent.restore(part_of("recent", arrays))
+        self._outbox.restore(part_of("outbox", arrays))
+
+
+def _list_exchanges(view: PlannedView) -> dict[int, Exchange]:
+    return {number: node for number, node in enumerate(view.nodes) if isinstance(node, Exchange)}
+
+
+def _find_outlets(view: PlannedView, place: str, table_channels: frozenset[int]) -> dict[int, _Outlet]:
+    """Return the exchanges to which a place sends. Each waits for all tables, so that one refresh serves as many as possible."""
+    exchanges = _list_exchanges(view)
+    ancestors: dict[Node, frozenset[int]] = {}
+    for number, node in enumerate(view.nodes):
+        inputs = () if number in exchanges else node.inputs
+        ancestors[node] = frozenset([number]).union(*(ancestors[one] for one in inputs))
+    sources = {number: node.inputs[0] for number, node in exchanges.items() if node.inputs[0].traits.place == place}
+    return {
+        number: _Outlet(ancestors[source], table_channels | ancestors[source].intersection(exchanges))
+        for number, source in sources.items()
+    }

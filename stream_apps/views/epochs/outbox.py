@@ -1,0 +1,71 @@
+"""Holds the changes of a view until their epoch is finished. Rows that come and go meanwhile are never published."""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.portions import count_portion_rows
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage.changes import drop_unchanged, numbers_of, with_columns
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.runs import Key
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
+from fluvial.stream_apps.views.workspace import Workspace
+
+# Its removals are those of published rows, so no merge would get rid of them.
+_POLICY = MergePolicy(max_removed_share=1.0)
+# Only the ids order its rows.
+_ALL_ROWS = Regions(*np.zeros((3, 1), np.int64))
+
+
+class Outbox:
+    """A large epoch waits on disk, and leaves in portions."""
+
+    def __init__(self, workspace: Workspace, columns: Sequence[str], types: Mapping[str, str]) -> None:
+        self._names = [ID, SIGN, *columns]
+        schema = workspace.schema_of([*KEY_COLUMNS, *columns], types)
+        self._new_store = partial(Store, workspace, schema, is_by_time=False, policy=_POLICY)
+        self._held = self._new_store()
+        self._leaving = self._new_store()
+        self._next_key: Key = ()
+
+    def __bool__(self) -> bool:
+        return bool(self._held.runs or self._leaving.runs)
+
+    def hold(self, changes: pa.Table | None) -> None:
+        """Add changes after which the rows may be those of no epoch."""
+        if changes is not None:
+            zeros = np.zeros(len(changes), np.int64)
+            rows = with_columns(changes, {SCOPE: zeros, POSITION: zeros})
+            self._held.write(rows.select(self._held.schema.names).cast(self._held.schema))
+
+    def release(self, changes: pa.Table | None) -> pa.Table | None:
+        """Add the last changes of an epoch, and return the next ones to publish. Call it until the outbox is empty."""
+        if not self:
+            return changes
+        self.hold(changes)
+        if not self._leaving.runs:
+            self._leaving, self._held = self._held, self._leaving
+        count = max(count_portion_rows(self._leaving.row_bytes), 2)
+        portion, self._next_key = self._leaving.read_page(_ALL_ROWS, self._next_key, count)
+        if not self._next_key:
+            self._leaving = self._new_store()
+        elif numbers_of(portion, ID)[-1] == self._next_key[-1]:  # the next portion has both halves of this update
+            portion = portion[:-1]
+        portion = drop_unchanged(portion.select(self._names))
+        return portion if len(portion) else None
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        state = with_prefix("held", self._held.state()) | with_prefix("leaving", self._leaving.state())
+        return state | ({"next_key": np.array(self._next_key, np.int64)} if self._next_key else {})
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self._held.restore(part_of("held", arrays))
+        self._leaving.restore(part_of("leaving", arrays))
+        self._next_key = tuple(map(int, arrays.get("next_key", ())))

@@ -1,0 +1,106 @@
+"""Decides when a worker writes barriers. Only the records have an effect, so this may use clocks, and is in no checkpoint.
+
+A view gets its next barrier when the worker's partitions have finished the last. So under load, epochs grow instead of queueing.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.operators.protocol import EncodedRecords
+from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.views.epochs.progress import ViewProgress, list_progress
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
+
+# A worker that was killed may have written a barrier into only some partitions. The pauses before further ones double.
+FIRST_RETRY_SECONDS = 4.0
+MAX_RETRY_SECONDS = 60.0
+# All workers finish an epoch at about the same time. All but one then wait this long, or each would write the next barrier.
+FOLLOWER_SECONDS = 1.0
+
+
+@dataclass(slots=True)
+class _Pace:
+    """The newest epoch of a view, and the monotonic times at which the worker has seen its start and its end."""
+
+    epoch: int = 0
+    started_at: float = -math.inf
+    finished_at: float | None = -math.inf
+    retry_seconds: float = FIRST_RETRY_SECONDS
+    # An epoch is not lost while its partitions keep refreshing.
+    refreshes: int = 0
+    advanced_at: float = -math.inf
+
+    def start(self, epoch: int, now: float) -> None:
+        is_retry = self.finished_at is None and now >= self.advanced_at + self.retry_seconds
+        self.retry_seconds = min(2 * self.retry_seconds, MAX_RETRY_SECONDS) if is_retry else FIRST_RETRY_SECONDS
+        self.epoch = epoch
+        self.started_at = self.advanced_at = now
+        self.finished_at = None
+
+
+class EpochPacer:
+    """The barriers of one worker. ``plans`` and ``partitions`` are by topic."""
+
+    def __init__(self, plans: Mapping[str, TopicPlan], partitions: Mapping[str, int]) -> None:
+        self._plans = plans
+        self._partitions = partitions
+        self._paces = defaultdict[str, _Pace](_Pace)
+
+    def list_barriers(
+        self, stages: Iterable[PartitionStage], request: Flush, earliest_ms: int = 0
+    ) -> list[EncodedRecords]:
+        """Return the barriers to publish now: one record for each partition, which names all due views that read it.
+
+        Args:
+            stages: those of the worker. They may be processing records meanwhile.
+            request: other than at a timer, the stages have read their logs, so no earlier barrier is on its way.
+            earliest_ms: a time that the brokers' clocks have passed. With it, an epoch includes a whole backlog.
+        """
+        by_view = defaultdict[str, list[ViewProgress]](list)
+        for progress in list_progress(stages):
+            by_view[progress.view.name].append(progress)
+        due = {name: own for name, own in by_view.items() if self._is_due(self._paces[name], own, request)}
+        if not due:
+            return []
+        newest_change_ms = max(progress.newest_change_ms for own in due.values() for progress in own)
+        epoch = max(earliest_ms, newest_change_ms, *(self._paces[name].epoch + 1 for name in due))
+        generations = defaultdict[str, dict[str, int]](dict)
+        for name, (progress, *_) in due.items():
+            self._paces[name].start(epoch, request.now)
+            for topic in progress.view.table_topics.values():
+                generations[topic][name] = progress.generation
+        return [self._encode(topic, views, epoch) for topic, views in generations.items()]
+
+    def _is_due(self, pace: _Pace, own: Sequence[ViewProgress], request: Flush) -> bool:
+        if not own[0].view.has_barriers:
+            return False
+        now = request.now
+        if (newest := max(progress.newest_epoch for progress in own)) > pace.epoch:
+            pace.start(newest, now)
+        if (refreshes := sum(progress.refreshes for progress in own)) != pace.refreshes:
+            pace.refreshes = refreshes
+            pace.advanced_at = now
+        is_finished = all(progress.finished_epoch >= pace.epoch for progress in own)
+        has_failed = any(progress.left_out_epoch >= pace.epoch for progress in own)
+        if pace.finished_at is None and (is_finished or has_failed):
+            pace.finished_at = now
+        if any(progress.needs_mark for progress in own) or not any(progress.is_dirty for progress in own):
+            return False
+        if request.reason is not FlushReason.TIMER:
+            return True
+        if pace.finished_at is None:
+            return now >= min(pace.advanced_at + pace.retry_seconds, pace.started_at + MAX_RETRY_SECONDS)
+        is_leader = any(progress.place == SHUFFLE and progress.partition == 0 for progress in own)
+        rest_seconds = 0.0 if request.is_simulated else max(progress.rest_seconds for progress in own)
+        return now >= max(pace.started_at + rest_seconds, pace.finished_at) + (0 if is_leader else FOLLOWER_SECONDS)
+
+    def _encode(self, topic: str, generations: Mapping[str, int], epoch: int) -> EncodedRecords:
+        from fluvial.stream_apps.views.marks import refresh_mark  # loads Arrow
+
+        plan = self._plans[topic]
+        marks = [refresh_mark(plan, partition, generations, epoch) for partition in range(self._partitions[topic])]
+        return EncodedRecords(topic, marks)

@@ -1,0 +1,59 @@
+"""How far a view is in one partition. Its operator replaces this after each batch, so other threads can read it at any time."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, cast
+
+from fluvial.stream_apps.views.freshness.positions import ViewPosition
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import ViewStep
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.stage import PartitionStage
+    from fluvial.stream_apps.views.operator import ViewOperator
+
+
+@dataclass(frozen=True, slots=True)
+class ViewProgress:
+    """See `EpochFlow` for the epochs.
+
+    Attributes:
+        is_dirty: whether rows or barriers are not published yet.
+        needs_mark: whether it can continue with a mark of its own, and so does not wait for a barrier.
+        rest_seconds: how far apart its refreshes should be, by the cost of the last.
+        published_before: while it is dirty, the offset before which it is not.
+    """
+
+    view: PlannedView
+    place: str
+    partition: int
+    generation: int
+    is_dirty: bool
+    needs_mark: bool
+    rest_seconds: float
+    newest_change_ms: int
+    newest_epoch: int
+    finished_epoch: int
+    left_out_epoch: int
+    published_before: int
+    refreshes: int
+
+    def find_position(self, next_offset: int) -> ViewPosition:
+        """Return what it has published, of the records before an offset."""
+        # Without barriers, nothing makes up for an epoch that was given up.
+        is_given_up = not self.view.has_barriers and self.finished_epoch == self.left_out_epoch
+        # Even an empty partition can have rows to publish.
+        published_before = (self.published_before or -1) if self.is_dirty else next_offset
+        return ViewPosition(published_before, 0 if is_given_up else self.finished_epoch)
+
+
+def list_progress(stages: "Iterable[PartitionStage]") -> list[ViewProgress]:
+    """Return the progress of all views in some stages."""
+    heads = (branch.head for stage in stages for branch in stage.branches if isinstance(branch.step, ViewStep))
+    return [cast("ViewOperator", head).progress for head in heads]
+
+
+def list_positions(stage: "PartitionStage") -> dict[str, ViewPosition]:
+    """Return the position of each view, between two batches."""
+    offsets = {branch.step.name: branch.next_offset for branch in stage.branches}
+    return {one.view.name: one.find_position(offsets[one.view.name]) for one in list_progress([stage])}

@@ -1,0 +1,103 @@
+"""The newest changes of a table, whose epoch is not known yet.
+
+Barriers reach the partitions one after another. If their offsets ended an epoch, it could have an order and lack the payment that
+was acknowledged before it. So the time of a barrier decides, which is a little earlier than any of its records.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
+from fluvial.stream_apps.views.storage.file_format import serialize_rows
+from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME
+from fluvial.stream_apps.views.workspace import Workspace
+
+
+class RecentChanges:
+    """What it returns does not depend on how the log was fetched.
+
+    Attributes:
+        names: the columns of the changes.
+        newest_ms: the latest broker time of any change so far.
+        taken_ms: the same of the changes that have left. No earlier epoch is possible any more.
+    """
+
+    def __init__(self, workspace: Workspace, fields: Sequence[str]) -> None:
+        self._workspace = workspace
+        self.names = [ID, SIGN, RECORD_OFFSET, RECORD_TIME, *fields]
+        self._segments = deque[Segment]()
+        self.newest_ms = 0
+        self.taken_ms = 0
+        self._settled_ms = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._segments)
+
+    @property
+    def first_offset(self) -> int:
+        """The offset of the oldest change. There must be one."""
+        return int(numbers_of(self._segments[0].open(), RECORD_OFFSET).min())
+
+    def note_arrived(self, changes: pa.Table) -> None:
+        """Note the changes of the next records."""
+        self.newest_ms = max(self.newest_ms, _find_newest(changes))
+
+    def append(self, changes: pa.Table) -> None:
+        """Keep changes that have arrived."""
+        self._segments.append(self._store(changes))
+
+    def note_taken(self, changes: pa.Table) -> None:
+        """Note changes that the nodes get."""
+        self.taken_ms = max(self.taken_ms, _find_newest(changes))
+
+    def take_through(self, time_ms: int) -> list[pa.Table]:
+        """Remove and return the changes before the first record with a later time."""
+        batches = []
+        has_later = False
+        while self._segments and not has_later:
+            changes = self._segments.popleft().open()
+            offsets = numbers_of(changes, RECORD_OFFSET)
+            later_offsets = offsets[numbers_of(changes, RECORD_TIME) > time_ms]
+            if has_later := bool(len(later_offsets)):
+                is_later = offsets >= later_offsets.min()
+                self._segments.appendleft(self._store(take_rows(changes, is_later)))
+                changes = take_rows(changes, ~is_later)
+            if len(changes):
+                self.note_taken(changes)
+                batches.append(changes)
+        return batches
+
+    def take_settled(self) -> list[pa.Table]:
+        """Take what it had at the previous call. A barrier that cuts the newer changes may be on its way."""
+        batches = self.take_through(self._settled_ms)
+        self._settled_ms = self.newest_ms
+        return batches
+
+    def take_all(self) -> list[pa.Table]:
+        """Remove and return all changes."""
+        return self.take_through(self.newest_ms)
+
+    def _store(self, changes: pa.Table) -> Segment:
+        return Segment(self._workspace, serialize_rows(changes), is_brief=True)
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        segments = {f"changes.{number}": segment.state() for number, segment in enumerate(self._segments)}
+        return {"times": np.array([self.newest_ms, self.taken_ms, self._settled_ms], np.int64), **segments}
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self.newest_ms, self.taken_ms, self._settled_ms = arrays["times"].tolist()
+        stored = part_of("changes", arrays)
+        self._segments = deque(Segment.of_state(self._workspace, stored[name]) for name in sorted(stored, key=int))
+
+
+def _find_newest(changes: pa.Table) -> int:
+    return int(numbers_of(changes, RECORD_TIME).max())

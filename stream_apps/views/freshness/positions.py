@@ -1,0 +1,65 @@
+"""The positions of a partition's views, which are the metadata of the workers' committed offset."""
+
+import asyncio
+import base64
+import json
+import zlib
+from collections import deque
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from typing import NamedTuple
+
+# Kafka's default of offset.metadata.max.bytes. It refuses a commit with more.
+MAX_METADATA_BYTES = 4096
+_PREFIX = "views1:"
+# confluent-kafka takes metadata for a C string, and would read beyond its end.
+_TERMINATOR = "\0"
+
+
+class ViewPosition(NamedTuple):
+    """Kafka has all output for the records before ``published_before``. ``epoch`` is the last finished one, or 0."""
+
+    published_before: int
+    epoch: int
+
+
+def encode_positions(positions: Mapping[str, ViewPosition]) -> str:
+    """Return the metadata for positions by view. Of many hundred views, it has as many as fit."""
+    items = list(positions.items())
+    while items:
+        content = zlib.compress(json.dumps(dict(items), separators=(",", ":")).encode())
+        if len(metadata := _PREFIX + base64.b85encode(content).decode() + _TERMINATOR) <= MAX_METADATA_BYTES:
+            return metadata
+        items = items[: len(items) * 9 // 10]
+    return ""
+
+
+@lru_cache(1024)  # each view of a partition asks
+def decode_positions(metadata: str) -> Mapping[str, ViewPosition]:
+    """Undo `encode_positions`. The commits of earlier releases and of Kafka's tools have no positions."""
+    if not metadata.startswith(_PREFIX):
+        return {}
+    fields = json.loads(zlib.decompress(base64.b85decode(metadata.removeprefix(_PREFIX).removesuffix(_TERMINATOR))))
+    return {view: ViewPosition(*numbers) for view, numbers in fields.items()}
+
+
+class ConfirmedPositions:
+    """The newest positions of one partition whose output Kafka has acknowledged. For use in the event loop."""
+
+    def __init__(self) -> None:
+        self._confirmed: Mapping[str, ViewPosition] = {}
+        self._pending = deque[tuple[Mapping[str, ViewPosition], list[asyncio.Task[None]]]]()
+
+    def add(self, positions: Mapping[str, ViewPosition], deliveries: Iterable[asyncio.Task[None]]) -> None:
+        """Note positions that count when some tasks have ended. If one fails, the worker commits nothing any more."""
+        self._pending.append((positions, list(deliveries)))
+        self._confirm()
+
+    def encode(self) -> str:
+        """Return the metadata to commit."""
+        self._confirm()
+        return encode_positions(self._confirmed)
+
+    def _confirm(self) -> None:
+        while self._pending and all(task.done() and not task.cancelled() for task in self._pending[0][1]):
+            self._confirmed, _ = self._pending.popleft()

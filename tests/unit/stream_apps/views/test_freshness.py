@@ -1,0 +1,105 @@
+"""A view is complete through a moment only when copiers, workers and sinks have passed its records in turn."""
+
+import asyncio
+import random
+
+import pytest
+
+from fluvial.stream_apps.views.freshness.positions import (
+    MAX_METADATA_BYTES,
+    ConfirmedPositions,
+    ViewPosition,
+    decode_positions,
+    encode_positions,
+)
+from fluvial.stream_apps.views.freshness.tracking import FreshnessTracker, Offsets
+from fluvial.transport.groups import GroupPosition
+from support.dataflows import plan
+
+SHUFFLE_TOPIC = "fluvial.v.shuffle"
+
+
+class Groups:
+    """One partition of each topic. All have processed ten records, and epoch 5."""
+
+    def __init__(self, select="SELECT count(*) AS n FROM readings"):
+        self.tracker = FreshnessTracker(plan(select))
+        self.ends = dict.fromkeys(["source", "readings", SHUFFLE_TOPIC, "fluvial.v"], 10)
+        self.committed = dict(self.ends)
+        self.positions = dict.fromkeys(["readings", SHUFFLE_TOPIC], ViewPosition(10, 5))
+        self.is_copied = False
+
+    def process(self, topic, epoch=0):
+        self.committed[topic] = self.ends[topic]
+        self.positions[topic] = ViewPosition(self.ends[topic], epoch)
+
+    def observe(self, time_ms, rebuilding=()):
+        metadata = {topic: encode_positions({"v": position}) for topic, position in self.positions.items()}
+        topics = {
+            topic: [GroupPosition(topic, 0, self.committed[topic], 0, end, metadata.get(topic, ""))]
+            for topic, end in self.ends.items()
+        }
+        copiers = {"readings": topics["source"]} if self.is_copied else {}
+        self.tracker.update(Offsets(time_ms, copiers, topics, topics, rebuilding))
+        return self.tracker.freshness.complete_through, self.tracker.freshness.waiting_for
+
+
+def test_moment_is_followed_through_each_service_although_records_keep_arriving():
+    groups = Groups()
+    groups.is_copied = True
+    assert groups.observe(100) == (100, None)
+    groups.ends["source"] += 1
+    assert groups.observe(200) == (100, "the copier of source[0]")
+    steps = [
+        ("source", "readings", "the worker of readings[0]"),
+        ("readings", SHUFFLE_TOPIC, f"the worker of {SHUFFLE_TOPIC}[0]"),
+        (SHUFFLE_TOPIC, "fluvial.v", "the sink of fluvial.v[0]"),
+    ]
+    for time_ms, (topic, output, waiting_for) in enumerate(steps, 300):
+        groups.process(topic, epoch=250)
+        groups.ends[topic] += 1
+        groups.ends[output] += 1
+        assert groups.observe(time_ms) == (100, waiting_for)
+    groups.process("fluvial.v")
+    assert groups.observe(400) == (200, "the copier of source[0]")
+
+
+@pytest.mark.parametrize("select", ["SELECT count(*) AS n FROM readings", "FROM readings"])
+def test_stalled_view_has_the_time_of_its_last_epoch_which_ends_no_wait(select):
+    groups = Groups(select)
+    groups.ends["readings"] = groups.committed["readings"] = 11
+    for time_ms in range(100, 200):
+        assert groups.observe(time_ms) == (5, "the worker of readings[0]")
+    assert groups.tracker.confirmed_ms == 0
+    groups.process("readings", epoch=150)
+    groups.process(SHUFFLE_TOPIC, epoch=150)
+    assert groups.observe(200) == (200, None)
+
+
+def test_view_that_is_rebuilt_left_out_or_not_provisioned_is_not_complete():
+    groups = Groups()
+    assert groups.observe(100, rebuilding={"v"}) == (None, "the end of `fluvial apply`")
+    del groups.positions[SHUFFLE_TOPIC]
+    assert groups.observe(200) == (None, f"a worker that runs it in {SHUFFLE_TOPIC}[0]")
+    del groups.ends["fluvial.v"]
+    assert groups.observe(300) == (None, "the missing topic fluvial.v")
+
+
+@pytest.mark.parametrize("views", [1, 200, 5_000])
+def test_positions_never_exceed_the_limit_of_a_commit(views):
+    rng = random.Random(1)
+    positions = {f"view_{rng.getrandbits(40):x}": ViewPosition(10**9 + rng.randrange(9), 10**12) for _ in range(views)}
+    metadata = encode_positions(positions)
+    assert len(metadata) <= MAX_METADATA_BYTES
+    assert decode_positions(metadata).items() <= positions.items()
+    assert len(decode_positions(metadata)) >= min(views, 200)
+
+
+async def test_position_is_only_committed_after_the_output_before_it():
+    delivery = asyncio.Future()
+    positions = ConfirmedPositions()
+    positions.add({"v": ViewPosition(1, 0)}, [])
+    positions.add({"v": ViewPosition(2, 0)}, [delivery])
+    assert decode_positions(positions.encode()) == {"v": (1, 0)}
+    delivery.set_result(None)
+    assert decode_positions(positions.encode()) == {"v": (2, 0)}
