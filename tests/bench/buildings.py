@@ -7,8 +7,9 @@ import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from stored_bytes import measure_checkpoints
 from fluvial import Fluvial
 from fluvial.formats.avro.registry import Registry
 from fluvial.library.events import encode_table_rows
+from fluvial.serving.freshness import wait_for_views
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
 from fluvial.transport.publisher import Publisher
@@ -34,6 +36,7 @@ DECLARATIONS = Path(__file__).with_name("buildings.sql")
 ROWS_PER_FILE = 500_000
 DISK_SAMPLE_SECONDS = 1.0
 QUERY_RUNS = 7
+WORKERS = 3
 LATE_EVENTS = 1_000
 EVENTS_PER_DAY = DEVICES * 86_400_000_000 // INTERVAL_US
 # 50 million events get 500 MB.
@@ -169,16 +172,52 @@ class _Application:
 
 def measure_application(bench: Bench) -> Result:
     """With the default settings."""
-    return _measure(bench, bench.sizes.view_records // 2, {})
+    return _measure(bench, bench.sizes.view_records // 2, {}, _run)
 
 
 def measure_small_cache(bench: Bench) -> Result:
     """With ten times the events, and a cache of ten bytes for each."""
     events = 5 * bench.sizes.view_records
-    return _measure(bench, events, {"view_disk_mb": events // EVENTS_PER_CACHE_MB})
+    return _measure(bench, events, {"view_disk_mb": events // EVENTS_PER_CACHE_MB}, _run)
 
 
-def _measure(bench: Bench, events: int, limits: dict[str, int]) -> Result:
+def measure_kills(bench: Bench) -> Result:
+    """With three workers, which are killed in turn while events arrive."""
+    return _measure(bench, WORKERS * SECONDS * EVENTS_PER_SECOND, {}, _run_with_kills)
+
+
+def _run_with_kills(application: _Application, events: int) -> Result:
+    deployment = application.deployment
+    catalog = load_catalog(deployment.settings)
+    wait_for_all = partial(wait_for_views, deployment.settings, catalog, [view.name for view in catalog.views], 600)
+    application.publish_devices()
+    with ExitStack() as services:
+        services.enter_context(deployment.start("sink"))
+        workers = [services.enter_context(deployment.start("worker")) for _ in range(WORKERS)]
+        wait_for_all()
+        began = time.monotonic()
+        for second in range(WORKERS * SECONDS):
+            time.sleep(max(began + second - time.monotonic(), 0))
+            application.publish_until(application.readings + EVENTS_PER_SECOND)
+            if second % SECONDS == SECONDS // 2:
+                workers.pop(0).child.kill()
+                workers.append(services.enter_context(deployment.start("worker")))
+        sent_at = time.monotonic()
+        wait_for_all()
+        ended = time.monotonic()
+        row_count = asyncio.run(application.check())
+        return Result(
+            "",
+            events,
+            ended - began,
+            sum(worker.cpu_seconds() for worker in workers),
+            max(worker.peak_mb() for worker in workers),
+            f"all {row_count:,} rows equal SQL",
+            figures={"seconds from the last event until a reader's wait for all views ends": ended - sent_at},
+        )
+
+
+def _measure(bench: Bench, events: int, limits: dict[str, int], run: Callable[[_Application, int], Result]) -> Result:
     with tempfile.TemporaryDirectory(dir=bench.build) as name:
         folder = Path(name)
         for part in ("cache", "storage"):
@@ -191,7 +230,7 @@ def _measure(bench: Bench, events: int, limits: dict[str, int]) -> Result:
         }
         with new_deployment(bench, "buildings", worker=worker, storage={"url": str(folder / "storage")}) as deployment:
             compile_kernels(bench, deployment, "views")
-            return _run(_Application(deployment, folder, events), events)
+            return run(_Application(deployment, folder, events), events)
 
 
 def _run(application: _Application, events: int) -> Result:
