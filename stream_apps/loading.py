@@ -49,12 +49,21 @@ def load_undeployed_catalog(settings: Settings) -> Catalog:
     return _build_catalog(settings, (), frozenset)
 
 
+def list_sql_files(settings: Settings) -> list[Path]:
+    """Return the SQL files among the declarations."""
+    return [Path(name) for name in _list_names(settings) if _is_sql_file(name)]
+
+
+def _list_names(settings: Settings) -> list[str]:
+    return [name.strip() for name in settings.worker.declarations.split(",") if name.strip()]
+
+
 def _build_catalog(settings: Settings, given: Sequence[Declaration], list_subjects: ListSubjects) -> Catalog:
     if settings.sink.raw_readings and not settings.worker.shipped:
         raise SettingsError(
             "sink.raw_readings writes a shipped table, but worker.shipped is false", hint="change one of them"
         )
-    names = [name.strip() for name in settings.worker.declarations.split(",") if name.strip()]
+    names = _list_names(settings)
     declarations = list(given)
     for name in names:
         loaded = _load_declaration(name)

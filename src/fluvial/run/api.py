@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -21,8 +22,9 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.operations.monitoring.health import Heartbeat
 from fluvial.operations.monitoring.pipeline import PipelineObserver, pipeline_metrics
 from fluvial.plan.graph import Catalog
+from fluvial.run.following import follow_declarations
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
-from fluvial.serving.api.access import NOTHING_BY_ID, AccessControl, SeriesById, series_by_id
+from fluvial.serving.api.access import AccessControl, series_by_id
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.context import Api, ApiMetrics
 from fluvial.serving.api.declaration import describe_declaration
@@ -79,12 +81,19 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
             )  # fmt: skip
             reader = CassandraReader(session, settings.cassandra.keyspace)
             api = build_api(
-                api_settings, reader, pool, live=live, pipeline=pipeline_view, rules=lambda: reader.alert_rules(catalog),
-                by_id=series_by_id(catalog, settings.gateway.pseudonyms),
+                api_settings, reader, pool, live=live, pipeline=pipeline_view, rules=tuple,
             )  # fmt: skip
-            api.sql, api.windows = statements, {p.table.name: p.window for p in catalog.pipelines}
-            api.declaration = describe_declaration(settings, catalog)
-            api.freshness = FreshnessService(FreshnessObserver(settings, catalog, catalog.views), catalog)
+            api.sql = statements
+            _declare(api, reader, settings, catalog)
+
+            async def follow() -> None:
+                async for changed in follow_declarations(settings, catalog):
+                    _declare(api, reader, settings, changed)
+                    live.source = ResultTopics(settings.kafka, changed, registry)
+                    statements.replace_database(Database(session, settings, changed))
+                    await asyncio.to_thread(pipeline_view.replace_observer, PipelineObserver(settings, changed))
+
+            following = asyncio.create_task(follow())
             heartbeat = Heartbeat()
             api.counts.registry.register(
                 ServiceCollector(lambda: _process_metrics(heartbeat), lambda: _pipeline_metrics(pipeline_view))
@@ -100,11 +109,21 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
                     await _serve(server, live, api_settings)
             finally:
                 beating.cancel()
+                following.cancel()
     finally:
         statements.close()
         pool.shutdown(cancel_futures=True)
         pipeline_view.close()
         close(session)
+
+
+def _declare(api: Api, reader: CassandraReader, settings: Settings, catalog: Catalog) -> None:
+    """Set what the next requests know of the declarations."""
+    api.access_control.by_id = series_by_id(catalog, settings.gateway.pseudonyms)
+    api.rules = partial(reader.alert_rules, catalog)
+    api.windows = {pipeline.table.name: pipeline.window for pipeline in catalog.pipelines}
+    api.declaration = describe_declaration(settings, catalog)
+    api.freshness = FreshnessService(FreshnessObserver(settings, catalog, catalog.views), catalog)
 
 
 def _mysql_server(api: Api, statements: StatementRunner, api_settings: ApiSettings) -> AbstractAsyncContextManager[Any]:
@@ -142,7 +161,6 @@ def build_api(
     live: LiveHub | None,
     pipeline: Callable[[], Any] | None,
     rules: Callable[[], tuple[str, ...]],
-    by_id: SeriesById = NOTHING_BY_ID,
 ) -> Api:
     """Create the API from its parts."""
     configured = api_settings.secret("cursor_secret")
@@ -168,7 +186,6 @@ def build_api(
             login if api_settings.auth == "keys" else None,
             api_settings.requests_per_second,
             ANONYMOUS_READER,
-            by_id,
         ),
         counts=counts,
         pool=pool,
@@ -204,6 +221,12 @@ class CachedPipelineView:
             return self._found
         finally:
             self._lock.release()
+
+    def replace_observer(self, observer: PipelineObserver) -> None:
+        """Continue with other declarations. Blocking."""
+        with self._lock:
+            self._look.close()
+            self._look = observer
 
     def close(self) -> None:
         """Close the connections."""

@@ -171,7 +171,7 @@ def watch_rotation(settings: Settings) -> Callable[[], Coroutine[Any, Any, str]]
     """Return a function that waits until a certificate or password that is only read at the start differs from now."""
     sections = [section for _, section in settings if not isinstance(section, str)]
     files = [Path(v) for s in sections for name, v in s if v is not None and _READ_AT_START.fullmatch(name)]
-    return partial(_rotation, files, _digest(files))
+    return partial(_rotation, files, digest_files(files))
 
 
 class _Restart:
@@ -203,13 +203,13 @@ async def _rotation(files: Sequence[Path], first: bytes) -> str:
     while True:
         # At random times, because all services of a deployment may share the files.
         await asyncio.sleep(ROTATION_SECONDS * (0.5 + random.random()))  # noqa: S311 — jitter
-        before, latest = latest, await asyncio.to_thread(_digest, files)
+        before, latest = latest, await asyncio.to_thread(digest_files, files)
         # A certificate and its key are not replaced at the same moment.
         if latest == before != first:
             return "a certificate or password has changed"
 
 
-def _digest(files: Sequence[Path]) -> bytes:
+def digest_files(files: Sequence[Path]) -> bytes:
     """Return a digest of the files' contents. Directories and missing files count as empty."""
     return hashlib.sha256(
         b"".join(hashlib.sha256(f.read_bytes() if f.is_file() else b"").digest() for f in files)

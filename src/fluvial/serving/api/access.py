@@ -140,7 +140,7 @@ class AccessControl:
     ) -> None:
         self._authenticate = authenticate
         self._anyone = anyone
-        self._by_id = by_id
+        self.by_id = by_id
         self._rates = RateLimiter(requests_per_second, own=lambda grant: grant.requests_per_second)
 
     @property
@@ -164,7 +164,7 @@ class AccessControl:
         Raises:
             ApiError: the API key is missing, invalid or without read access.
         """
-        return ReadAccess(self._grant(header), self._by_id, lambda: self._look_up(header))
+        return ReadAccess(self._grant(header), self.by_id, lambda: self._look_up(header))
 
     def key_name(self, access: ReadAccess) -> str | None:
         """Return the name by which a caller has a share of the server; None if callers cannot be told apart."""

@@ -213,7 +213,7 @@ class LiveHub:
     """All live streams of this process."""
 
     def __init__(self, source: LiveSource, *, max_subscribers: int, queue_rows: int, heartbeat_seconds: float) -> None:
-        self._source = source
+        self.source = source
         self._max = max_subscribers
         self._queue_rows = queue_rows
         self.heartbeat_seconds = heartbeat_seconds
@@ -229,7 +229,7 @@ class LiveHub:
 
     def tables(self) -> Mapping[str, tuple[str, ...]]:
         """Return the tables with live rows, and the names of the parts of their keys."""
-        return self._source.tables()
+        return self.source.tables()
 
     @contextlib.asynccontextmanager
     async def subscribe(
@@ -295,7 +295,7 @@ class LiveHub:
 
     async def _read(self, table: str, feed: _TableFeed) -> None:
         try:
-            async with self._source.reading(table) as reading:
+            async with self.source.reading(table) as reading:
                 feed.positions = {p: end for p, (_, end) in (await reading.bounds()).items()}
                 feed.started.set()
                 async for batch in reading.batches(dict(feed.positions)):
@@ -369,7 +369,7 @@ class LiveHub:
     ) -> AsyncIterator[LiveEvent]:
         """Yield the rows between ``after`` and the position of the shared reader when the client subscribed."""
         goal = dict(sent)
-        async with self._source.reading(table) as reading:
+        async with self.source.reading(table) as reading:
             bounds = await reading.bounds()
             # Partitions that the last event did not include have been added since.
             start = {p: after.get(p, 0) for p in goal if after.get(p, 0) < goal[p]}

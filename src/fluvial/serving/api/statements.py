@@ -40,6 +40,7 @@ class StatementRunner:
 
     def __init__(self, database: Database) -> None:
         self.database = database
+        self._replaced: list[Database] = []
         self.queue = StatementQueue(database.settings.concurrency, database.settings.wait_seconds)
         self.results = ResultBudget(database.settings.memory_mb << 20)
         self._threads = ThreadPoolExecutor(database.settings.concurrency, "sql")
@@ -76,6 +77,13 @@ class StatementRunner:
             except FluvialError as error:
                 raise _problem(error, self.database.settings.max_read_ceiling) from error
 
+    def replace_database(self, database: Database) -> None:
+        """Give further statements other declarations. Those that have arrived keep theirs, for as long as they may take."""
+        self._replaced.append(self.database)
+        self.database = database
+        longest_seconds = database.settings.wait_seconds + database.settings.timeout_seconds
+        asyncio.get_running_loop().call_later(longest_seconds, lambda: self._replaced.pop(0).close())
+
     def check_max_read(self, max_read: int | None) -> None:
         """Check the number of rows that a client allows itself to read.
 
@@ -93,7 +101,8 @@ class StatementRunner:
 
     def close(self) -> None:
         """End all statements, and their processes."""
-        self.database.close()
+        for database in (*self._replaced, self.database):
+            database.close()
         self._threads.shutdown(cancel_futures=True)
 
 
