@@ -21,7 +21,7 @@ import pyarrow.parquet as pq
 from bench import Bench, Result
 from buildings_input import DEVICES, INTERVAL_US, PROBE, draw_probes, draw_readings, list_devices
 from buildings_live import EVENTS_PER_SECOND, SECONDS, LiveTraffic
-from deployments import Deployment, compile_kernels, new_deployment
+from deployments import Deployment, change_settings, compile_kernels, new_deployment
 from stored_bytes import measure_checkpoints
 
 from fluvial import Fluvial
@@ -189,7 +189,10 @@ def measure_kills(bench: Bench) -> Result:
 def _run_with_kills(application: _Application, events: int) -> Result:
     deployment = application.deployment
     catalog = load_catalog(deployment.settings)
-    wait_for_all = partial(wait_for_views, deployment.settings, catalog, [view.name for view in catalog.views], 600)
+    # Commands add the prefix when they load the settings.
+    sink_group = deployment.settings.kafka.id(deployment.settings.sink.group)
+    settings = change_settings(deployment.settings, {"sink": {"group": sink_group}})
+    wait_for_all = partial(wait_for_views, settings, catalog, [view.name for view in catalog.views], 120)
     application.publish_devices()
     with ExitStack() as services:
         services.enter_context(deployment.start("sink"))
