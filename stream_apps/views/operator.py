@@ -381,15 +381,16 @@ class ViewOperator(Operator):
     def _describe_progress(self) -> ViewProgress:
         epochs = self.epochs
         is_due = epochs.is_due
+        is_dirty = epochs.is_dirty
         can_continue = is_due or self.dataflow.is_behind or self.dataflow.needs_table
-        has_work = can_continue if self.view.has_barriers else epochs.is_dirty
-        is_busy = self._schedule.unrefreshed_bytes and not is_due and epochs.is_dirty
+        has_work = can_continue if self.view.has_barriers else is_dirty
+        is_busy = self._schedule.unrefreshed_bytes and not is_due and is_dirty
         return ViewProgress(
             view=self.view,
             place=SHUFFLE if self._declared_table is None else self._declared_table.name,
             partition=self._context.partition,
             generation=self._context.generation,
-            is_dirty=epochs.is_dirty,
+            is_dirty=is_dirty,
             needs_mark=has_work or self._needs_memory_mark or self._needs_alert_mark,
             rest_seconds=self._statement_seconds / (BUSY_SHARE if is_busy else IDLE_SHARE),
             newest_change_ms=epochs.newest_change_ms,
@@ -406,9 +407,10 @@ class ViewOperator(Operator):
         self._awaits_mark = True
         self._marked_at = self._timer.now
         context = self._context
-        mark = refresh_mark(context.plan, context.partition, {self.name: context.generation})
         if self._needs_alert_mark:
             mark = AlertMark(MAX_OFFSET).as_record(context.plan, context.partition, self.name, context.generation)
+        else:
+            mark = refresh_mark(context.plan, context.partition, {self.name: context.generation})
         memory_mb = context.settings.view_memory_mb
         add_mark(output.marks, mark if memory_mb == self.dataflow.memory_mb else with_memory_limit(mark, memory_mb))
 
