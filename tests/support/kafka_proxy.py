@@ -10,6 +10,7 @@ from support.proxy import Proxy
 
 # Kafka's API keys.
 PRODUCE = 0
+FIND_COORDINATOR = 10
 ADD_PARTITIONS_TO_TXN = 24
 END_TXN = 26
 
@@ -32,6 +33,7 @@ class KafkaProxy(Proxy):
 
     Attributes:
         intercept: gets each request first. If it returns False, the request is dropped and its connection closed.
+        rewrite: gets the API key and the frame of each response, and returns the frame for the client.
         upload_bytes_per_second: the limit for all connections together.
     """
 
@@ -41,6 +43,9 @@ class KafkaProxy(Proxy):
         self._kafka = kafka
         self._uplink = asyncio.Lock()
         self.intercept: Callable[[Request], Awaitable[bool]] | None = None
+        self.rewrite: Callable[[int, bytes], bytes] = lambda api_key, frame: frame
+        # By the local address of the connection to the broker, and by correlation id.
+        self._api_keys: dict[tuple[object, bytes], int] = {}
         self.upload_bytes_per_second: int | None = None
 
     @property
@@ -69,12 +74,15 @@ class KafkaProxy(Proxy):
                     async with self._uplink:
                         await asyncio.sleep(min(remaining_bytes, UPLOAD_PIECE_BYTES) / rate)
             await self._forwarding.wait()
+            self._api_keys[writer.get_extra_info("sockname"), request.frame[8:12]] = request.api_key
             writer.write(request.frame)
 
     async def _forward_responses(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         host, port = self._server
+        address = reader._transport.get_extra_info("sockname")
         while not writer.is_closing():
             frame = await _read_frame(reader)
+            frame = self.rewrite(self._api_keys.pop((address, frame[4:8])), frame)
             await asyncio.sleep(self.delay_seconds)
             await self._forwarding.wait()
             writer.write(frame.replace(host.encode() + port.to_bytes(4), host.encode() + self.port.to_bytes(4)))

@@ -14,14 +14,14 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Self
 
 from aiokafka.errors import GroupCoordinatorNotAvailableError, NotCoordinatorForGroupError, for_code
 from aiokafka.protocol.commit import OffsetCommitRequest, OffsetFetchRequest
-from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
+from confluent_kafka import Consumer, IsolationLevel, KafkaError, KafkaException, TopicCollection
 from confluent_kafka.admin import (
     AdminClient,
     AlterConfigOpType,
@@ -47,6 +47,7 @@ _NO_COORDINATOR = (
     KafkaError.NOT_COORDINATOR,
 )
 _COORDINATOR_POLL_SECONDS = 0.1
+_COORDINATOR_WAIT_SECONDS = 0.5
 _MAX_STEPS_AFTER_FAILURE = 3
 
 _ADMIN_OPTIONS = {
@@ -114,12 +115,15 @@ class KafkaAdmin:
     client: AdminClient
     brokers: str
     timeout_seconds: float = ANSWER_SECONDS
+    #: For further clients.
+    kafka: KafkaSettings | None = field(default=None, repr=False)
+    _coordinated_groups: set[str] = field(default_factory=set, init=False, compare=False)
 
     @classmethod
     def connect(cls, kafka: KafkaSettings, timeout_seconds: float = ANSWER_SECONDS) -> Self:
         """Return a client that connects in the background. It logs nothing, because its failures are raised."""
         with kafka_errors("use the [kafka] settings"):
-            return cls(admin_client(kafka, {"log_level": 0}), kafka.brokers, timeout_seconds)
+            return cls(admin_client(kafka, {"log_level": 0}), kafka.brokers, timeout_seconds, kafka)
 
     def metadata(self) -> ClusterMetadata:
         """Return the brokers, and the topics that the user may see."""
@@ -224,12 +228,16 @@ class KafkaAdmin:
             try:
                 return self._describe_group_once(group)
             except KafkaRequestError as error:
+                self._coordinated_groups.discard(group)
                 if error.code not in _NO_COORDINATOR or time.monotonic() > deadline:
                     raise
             time.sleep(_COORDINATOR_POLL_SECONDS)
 
     def _describe_group_once(self, group: str) -> GroupDescription:
         with kafka_errors(f"read the members of group {group}", KafkaError.GROUP_ID_NOT_FOUND):
+            if self.kafka is not None and group not in self._coordinated_groups:
+                _wait_for_coordinator(self.kafka, group, self.timeout_seconds)
+                self._coordinated_groups.add(group)
             answer = self.client.describe_consumer_groups([group], request_timeout=self.timeout_seconds)[group].result()
             if (state := answer.state.name.lower()) != "dead":
                 return GroupDescription(state, {member.member_id: member.host.lstrip("/") for member in answer.members})
@@ -245,6 +253,28 @@ class KafkaAdmin:
     ) -> dict[PartitionId, ListOffsetsResultInfo]:
         with kafka_errors(f"read offsets from Kafka at {self.brokers}"):
             return list_offsets(self.client, specs, self.timeout_seconds, isolation)
+
+
+def _wait_for_coordinator(kafka: KafkaSettings, group: str, timeout_seconds: float) -> None:
+    """Wait with a consumer that does not join the group, and raise its `KafkaException`.
+
+    An admin client stops asking for a coordinator after a few attempts, and lets its request expire. If that request is then
+    repeated, the client hangs when it is destroyed.
+    """
+    deadline = time.monotonic() + timeout_seconds
+    config = librdkafka_config(kafka) | {"group.id": group, "enable.auto.commit": False, "log_level": 0}
+    with closing(Consumer(config)) as consumer:
+        while True:
+            try:
+                consumer.committed([], _COORDINATOR_WAIT_SECONDS)
+                return
+            except KafkaException:
+                if time.monotonic() > deadline:
+                    raise
+            event = consumer.poll(_COORDINATOR_POLL_SECONDS)
+            error = None if event is None else event.error()
+            if error is not None and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
+                raise KafkaException(error)
 
 
 def verify_topics(config: Mapping[str, Any], expected: Mapping[str, int | None]) -> dict[str, str]:
