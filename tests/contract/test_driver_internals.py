@@ -244,3 +244,22 @@ async def test_batch_goes_to_the_first_node_of_the_drivers_plan(monkeypatch: pyt
 
 def test_driver_has_the_checked_version() -> None:
     assert cassandra.__version__ == "3.30.1"
+
+
+def test_responses_may_be_cut_at_any_byte() -> None:
+    bodies = [b"first", b"second"]
+    segments = io.BytesIO()
+    for stream, body in enumerate(bodies):
+        SegmentCodec().encode(segments, struct.pack(">BBhBi", 0x85, 0, stream, ResultMessage.opcode, len(body)) + body)
+    received = segments.getvalue()
+
+    for cut in range(1, len(received)):
+        connection = _Connection.__new__(_Connection)
+        Connection.__init__(connection, protocol_version=5)
+        connection._enable_checksumming()
+        connection.process_msg = Mock()
+        connection.defunct = Mock()
+        for piece in (received[:cut], received[cut:]):
+            connection._iobuf.write(piece)
+            connection.process_io_buffer()
+        assert [call.args[1] for call in connection.process_msg.call_args_list] == bodies, cut

@@ -85,6 +85,12 @@ class _Connection(Cluster.connection_class):  # type: ignore[misc]
     in_buffer_size = 64 << 10
     out_buffer_size = 1 << 20
 
+    def _process_segment_buffer(self) -> None:
+        """Keep the first bytes of a segment's header. The driver would drop them, and then fail all requests in flight."""
+        super()._process_segment_buffer()
+        if not self._io_buffer.has_consumed_segment:
+            self._iobuf.seek(0)
+
 
 class _Cluster(Cluster):  # type: ignore[misc]
     """A cluster that negotiates the protocol version, starting with the newest that is not specific to a product."""
