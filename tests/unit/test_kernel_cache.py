@@ -2,6 +2,7 @@
 
 import ast
 import os
+import shutil
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -144,3 +145,17 @@ def test_old_folders_are_deleted_unless_a_process_uses_them(tmp_path: Path) -> N
     os.close(in_use)
     remove_unused_folders(tmp_path)
     assert set(tmp_path.iterdir()) == set(folders[:RETAINED_FOLDERS])
+
+
+@pytest.mark.slow
+def test_installation_in_another_folder_compiles_nothing(tmp_path: Path) -> None:
+    package = shutil.copytree(Path(fluvial.__file__).parent, tmp_path / "first" / "fluvial")
+    (package / "double.py").write_text("from fluvial.compiling import kernel\n@kernel\ndef double(x): return 2 * x\n")
+    script = "from fluvial.double import double; print(double(21), len(double.stats.cache_hits))"
+    environment = os.environ | {"FLUVIAL_CACHE_DIR": str(tmp_path / "cache"), "NUMBA_CACHE_DIR": ""}
+
+    def run(folder: Path) -> list[str]:
+        return subprocess.check_output([sys.executable, "-c", script], cwd=folder, env=environment, text=True).split()
+
+    assert run(package.parent) == ["42", "0"]
+    assert run(package.parent.rename(tmp_path / "second")) == ["42", "1"]

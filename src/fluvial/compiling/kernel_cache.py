@@ -39,9 +39,24 @@ RETAINED_FOLDERS = 8
 LOCK_FILE = ".in-use"
 
 _IMPORT_TIME_NS = time.time_ns()
+_PACKAGE_FOLDER = Path(__file__).parents[1]
 
 
-class _ReadOnlyLocator(UserProvidedCacheLocator):  # type: ignore[misc]
+class _Locator(UserProvidedCacheLocator):  # type: ignore[misc]
+    @classmethod
+    def get_suitable_cache_subpath(cls, source_path: str) -> str:
+        """Let all installations with equal kernels share their machine code: numba's name depends on the absolute path."""
+        folder = Path(source_path).parent
+        if folder.is_relative_to(_PACKAGE_FOLDER):
+            return ".".join(("fluvial", *folder.relative_to(_PACKAGE_FOLDER).parts))
+        return str(super().get_suitable_cache_subpath(source_path))
+
+
+class _Implementation(CompileResultCacheImpl):  # type: ignore[misc]
+    _locator_classes = (_Locator,)
+
+
+class _ReadOnlyLocator(_Locator):
     def ensure_cache_path(self) -> None:
         """Do nothing: numba would create the folder, and reject it unless it is writable."""
 
@@ -51,6 +66,8 @@ class _ReadOnlyImplementation(CompileResultCacheImpl):  # type: ignore[misc]
 
 
 class _KernelCache(FunctionCache):  # type: ignore[misc]
+    _impl_class = _Implementation
+
     def load_overload(self, signature: Any, context: Any) -> Any:
         """Load machine code without setting up the compiler, which takes longer than loading all kernels of a worker."""
         # Machine code refers to the symbols that these two define.
@@ -100,7 +117,7 @@ class LazyCache:
 def kernel_sources() -> list[Path]:
     """Return the files that determine the behaviour of the kernels."""
     # In a checkout, four folders of the package are links.
-    tree = os.walk(Path(__file__).parents[1], followlinks=True)
+    tree = os.walk(_PACKAGE_FOLDER, followlinks=True)
     files = sorted(Path(folder, name) for folder, _, names in tree for name in names if name.endswith(".py"))
     return [file for file in files if str(file).endswith(INCLUDED_FILES) or KERNEL_IMPORT in file.read_bytes()]
 
