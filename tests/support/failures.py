@@ -1,6 +1,7 @@
 """Report the command that repeats a failed test, and the last log lines of its servers and processes."""
 
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +12,8 @@ from support.soak_failures import keep
 
 LINES = 15
 SERVERS = {"kafka", "registry", "cassandra", "cluster_settings"}
+# Without its JMX metrics, Cassandra prints this after every garbage collection.
+_HARMLESS_TRACE = re.compile(r'.*"gcState" is null\n(\tat .*\n)*')
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -56,4 +59,5 @@ def _logs(item: pytest.Item) -> Iterator[Path]:
 def _last_lines(log: Path) -> str:
     with log.open("rb") as file:
         file.seek(max(0, os.fstat(file.fileno()).st_size - (64 << 10)))
-        return "\n".join(file.read().decode(errors="replace").splitlines()[-LINES:])
+        text = _HARMLESS_TRACE.sub("", file.read().decode(errors="replace"))
+    return "\n".join(text.splitlines()[-LINES:])

@@ -30,6 +30,12 @@ LOCAL, CONTAINERS = "local", "containers"
 # directory, which another run may delete while the servers stop.
 SHARED = "SHARED_TEST_CLUSTER"
 LEAST_FREE_MEMORY_BYTES = 6 << 30
+# Parallel tests overload a small machine, and the speed of a request is not what they check. Tests of timeouts set their own.
+SHARED_REQUEST_SECONDS = 60
+_SHARED_TIMEOUTS = " -Dcassandra.config.allow_system_properties=true" + "".join(
+    f" -Dcassandra.settings.{kind}_timeout={SHARED_REQUEST_SECONDS}s"
+    for kind in ("request", "read_request", "range_request", "write_request", "native_transport")
+)
 
 
 class Servers(Protocol):
@@ -58,7 +64,8 @@ class LocalServers:
         return self._settings_with("registry").registry
 
     def cassandra(self) -> "CassandraSettings":
-        return self._settings_with("cassandra-1").cassandra
+        cassandra = self._settings_with("cassandra-1").cassandra
+        return cassandra.model_copy(update={"request_timeout_seconds": float(SHARED_REQUEST_SECONDS)})
 
     def close(self) -> None:
         if not self._shared:
@@ -66,7 +73,7 @@ class LocalServers:
 
     def _settings_with(self, name: str) -> "Settings":
         with pytest.MonkeyPatch.context() as environ:
-            environ.setenv(JAVA_OPTIONS, DISPOSABLE_DATA)
+            environ.setenv(JAVA_OPTIONS, DISPOSABLE_DATA + _SHARED_TIMEOUTS)
             return self._started_with(name)
 
     def _started_with(self, name: str) -> "Settings":
