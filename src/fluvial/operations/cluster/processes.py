@@ -34,11 +34,13 @@ class ProcessId:
 def spawn(argv: Sequence[str], env: Mapping[str, str], log: Path) -> ProcessId:
     """Start a program in its own session, and append its output to ``log``."""
     log.parent.mkdir(parents=True, exist_ok=True)
-    to_log = (os.POSIX_SPAWN_OPEN, 1, str(log), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-    no_input = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
-    both = (os.POSIX_SPAWN_DUP2, 1, 2)
-    pid = os.posix_spawn(argv[0], list(argv), dict(env), file_actions=[no_input, to_log, both], setsid=True)
-    return ProcessId(pid, _start_mark(pid) or "")
+    # Not `os.posix_spawn`: in builds of Python for old C libraries, such as conda's, it cannot start a session.
+    with log.open("ab") as output:
+        child = subprocess.Popen(  # noqa: S603
+            argv, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
+        )
+    child.returncode = 0  # so that `Popen` neither warns about the child nor reaps it; `is_alive` does that
+    return ProcessId(child.pid, _start_mark(child.pid) or "")
 
 
 def identify(pid: int) -> ProcessId | None:

@@ -33,7 +33,10 @@ def started() -> Iterator[list[ProcessId]]:
     assert wait_gone(processes, 60) == []
 
 
-def test_process_has_its_own_session_and_log(tmp_path: Path, started: list[ProcessId]) -> None:
+def test_process_has_its_own_session_and_log(
+    tmp_path: Path, started: list[ProcessId], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(os, "posix_spawn")  # some builds of Python cannot start a session with it
     log = tmp_path / "logs" / "x.log"
     process = spawn([SHELL, "-c", "echo out $GREETING; echo err >&2; exec sleep 60"], {"GREETING": "hello"}, log)
     started.append(process)
