@@ -13,7 +13,6 @@ from dataclasses import replace
 from typing import Any, Self
 
 import numpy as np
-import pyarrow as pa
 
 from fluvial.diagnostics import metrics
 from fluvial.errors import FluvialError, ViewMemoryError
@@ -24,8 +23,8 @@ from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput
 from fluvial.stream_apps.shared_state import SOURCE, SOURCE_HISTORY
 from fluvial.stream_apps.views.alerts import ViewAlerts
-from fluvial.stream_apps.views.dataflow import Dataflow, name_results
-from fluvial.stream_apps.views.epochs.flow import EpochFlow, EpochStep
+from fluvial.stream_apps.views.dataflow import Dataflow
+from fluvial.stream_apps.views.epochs.flow import EpochFlow
 from fluvial.stream_apps.views.epochs.progress import ViewProgress
 from fluvial.stream_apps.views.lost_files import naming_lost_files
 from fluvial.stream_apps.views.marks import (
@@ -37,35 +36,24 @@ from fluvial.stream_apps.views.marks import (
     refresh_mark,
     with_memory_limit,
 )
+from fluvial.stream_apps.views.outputs import ViewOutputs
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN, Exchange
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.step import ViewStep
-from fluvial.stream_apps.views.results.records import ViewChanges
 from fluvial.stream_apps.views.schedule import BatchPart, RefreshCause, RefreshSchedule, cut_batch
-from fluvial.stream_apps.views.shuffle import (
-    Receiver,
-    Stream,
-    as_records,
-    cut_pieces,
-    list_barrier_pieces,
-    list_purge_pieces,
-)
+from fluvial.stream_apps.views.shuffle import Receiver, Stream
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
-from fluvial.stream_apps.views.storage.changes import Failure
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.batches import TableUpdate, apply_parts, open_table
 from fluvial.stream_apps.views.tables.operator import TableOperator
 from fluvial.stream_apps.views.tables.private_copies import COPY, convert_copy
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import open_workspace
-from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
 
 # The shares of its time that a partition spends on the statements of one view: while records keep arriving, and afterwards.
 # So an expensive view is refreshed less often, and leaves the threads to the others.
 BUSY_SHARE = 0.1
 IDLE_SHARE = 0.5
-# The label values of changes in metrics, with their signs.
-_CHANGE_SIGNS = {"added": 1, "removed": -1}
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered")
 
 
@@ -99,6 +87,7 @@ class ViewOperator(Operator):
         self.dataflow = Dataflow(view, step.place, context.partition, workspace, self.fork)
         self.epochs = EpochFlow(view, step.place, self.dataflow, workspace, context.partitions)
         self._receiver = Receiver()
+        self._outputs = ViewOutputs(step, context)
         self._alerts = None
         if view.declared.alert and step.place == SHUFFLE:
             self._alerts = ViewAlerts(view, context.generation, context.partition)
@@ -292,10 +281,9 @@ class ViewOperator(Operator):
         self._statement_seconds = self._workspace.cpu_seconds - started
         self._has_purged |= self.dataflow.purges.refreshes > purges
         self.erasures += self._has_purged
-        if step.refreshed.last_changes is not None:
-            self._publish_rows(flow.output, step.refreshed.last_changes, offset, time_ms)
-        self._send_shuffled(flow.output, step, offset, time_ms)
-        flow.output.failures.extend(self._as_dead_letter(one, offset, time_ms) for one in step.refreshed.failures)
+        if self._alerts is not None and step.refreshed.last_changes is not None:
+            self._alerts.observe(step.refreshed.last_changes, offset)
+        self._outputs.add(flow.output, step, offset, time_ms)
         if step.finished_before is not None:
             self._update_alerts(flow, record_row, MAX_OFFSET)
             self._has_purged = False
@@ -304,49 +292,6 @@ class ViewOperator(Operator):
         if not self.epochs.is_dirty:
             self.dirty_since_ms = None
             self._published_before = offset + 1
-
-    def _publish_rows(self, output: StageOutput, last_changes: pa.Table, offset: int, time_ms: int) -> None:
-        context = self._context
-        if self._alerts is not None:
-            self._alerts.observe(last_changes, offset)
-        signs = last_changes[SIGN].to_numpy()
-        for change, sign in _CHANGE_SIGNS.items():
-            output.counts.append((metrics.VIEW_CHANGES, (self.name, change), int((signs == sign).sum())))
-        rows = name_results(self.view, last_changes)
-        output.changes.append(ViewChanges(self.view, rows, context.generation, context.partition, offset, time_ms))
-
-    def _send_shuffled(self, output: StageOutput, step: EpochStep, offset: int, time_ms: int) -> None:
-        context = self._context
-        refreshed = step.refreshed
-        origin = {
-            "generation": context.generation,
-            "sender": context.partition,
-            "sender_offset": offset,
-            "event_time": time_ms,
-        }
-        for number in sorted({*refreshed.exchanged, *refreshed.purged, *step.barriers}):
-            exchange = self.view.nodes[number]
-            assert isinstance(exchange, Exchange)
-            partitions = context.partitions[self.view.shuffle_topic]
-            changes = refreshed.exchanged.get(number)
-            pieces = [] if changes is None else list(cut_pieces(exchange, changes, partitions))
-            if number in refreshed.purged:
-                pieces += list_purge_pieces(partitions)
-            if number in step.barriers:
-                pieces += list_barrier_pieces(step.barriers[number], partitions)
-            output.plain.append(as_records(self.view.shuffle_topic, pieces, origin | {"node": number}))
-
-    def _as_dead_letter(self, failure: Failure, offset: int, time_ms: int) -> DeadLetter:
-        describe = self.view.describe_column
-        values = {describe(column): text for column, text in failure.values.items()}
-        offset = offset if failure.offset is None or failure.offset < 0 else failure.offset
-        record = (self._context.plan.topic, self._context.partition, offset, time_ms)
-        error_type = ROW_TOO_LARGE if failure.is_oversized else EXPRESSION_ERROR
-        letter = report_left_out_row(self.name, error_type, describe(failure.message[:1000]), values, record)
-        key = None if self._declared_table is None else values.get(self._declared_table.key or "")
-        if key is None or not failure.is_oversized:
-            return letter
-        return DeadLetter(key.encode(), letter.fields | {"key": key.encode()})
 
     def flush(self, request: Flush, output: StageOutput) -> None:
         """Ask for a refresh. The rows follow when the mark is read, so a bounded run must flush until nothing comes of it."""
@@ -424,8 +369,7 @@ class ViewOperator(Operator):
         return counts | ({"holds_rows": 1, "published_before": min(offsets)} if offsets else {})
 
     def list_counters(self) -> list[tuple[metrics.MetricSpec, tuple[str, ...]]]:
-        changes = [(metrics.VIEW_CHANGES, (self.name, change)) for change in _CHANGE_SIGNS]
-        return [*changes, (metrics.VIEW_FAILURES, (self.name,))]
+        return self._outputs.list_counters()
 
     def gauges(self) -> Mapping[metrics.MetricSpec, float]:
         """Return the size of its stored rows."""
