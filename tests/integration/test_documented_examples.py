@@ -1,6 +1,7 @@
 """The commands of the first tutorial, run in an empty folder with servers of its own, and their output."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,14 @@ from support.markdown import File, printed_by, steps
 PAGE = Path(__file__).parents[2] / "docs" / "getting-started.md"
 
 pytestmark = [pytest.mark.extended, pytest.mark.integration]
+
+
+def check_waits(folder: Path, environment: dict[str, str]) -> None:
+    """Run the commands of the page on freshness, which continue the tutorial."""
+    lines = re.findall(r"^\$ (.*)", PAGE.with_name("freshness.md").read_text(encoding="utf-8"), re.M)
+    assert lines
+    for line in lines:
+        assert "4.5" in printed_by(line, folder, environment), line
 
 
 def test_commands_print_the_documented_output(tmp_path: Path) -> None:
@@ -32,9 +41,11 @@ def test_commands_print_the_documented_output(tmp_path: Path) -> None:
             if isinstance(step, File):
                 step.write(tmp_path)
             else:
+                if step.line.startswith("fluvial audit"):
+                    check_waits(tmp_path, environment)
                 step.check(printed_by(step.line, tmp_path, environment))
                 subcommands.append(step.line.split()[1])
     finally:
         subprocess.run(["fluvial", "down", "--delete"], cwd=tmp_path, env=environment, check=True, timeout=120)
     assert subcommands[0] == "up"
-    assert "sql" in subcommands
+    assert {"sql", "audit"} <= set(subcommands)
