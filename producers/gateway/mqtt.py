@@ -13,7 +13,7 @@ import json
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count, groupby
@@ -200,8 +200,7 @@ class MqttMessageParser:
         self._counts = counts
         self._qos_zero = QosZeroMonitor(counts)
         self._request_rebirth = request_rebirth
-        numbers, own = count(time.time_ns()), ("sequence", "integer")
-        self._numbers = {t: numbers for t, i in ingest.topics.items() if own in {(f.name, f.kind) for f in i.fields}}
+        self._numbers = count(time.time_ns())
         self._matched: dict[str, tuple[MqttRoute | None, dict[str, str]]] = {}
 
     def events_of(self, batch: Sequence[MqttMessage], session: int, now_ms: int) -> EventsByTopic:
@@ -232,8 +231,12 @@ class MqttMessageParser:
         self._counts.waiting = self._nodes.waiting.messages
         return found
 
+    def _find_numbers(self, topic: str) -> Iterator[int] | None:
+        """Return the sequence numbers for the events of a topic, if it has that field now."""
+        return self._numbers if self._ingest.topics[topic].has_sequence else None
+
     def _parse(self, route: MqttRoute, levels: dict[str, str], m: MqttMessage) -> list[Any]:
-        numbers = self._numbers.get(route.topic)
+        numbers = self._find_numbers(route.topic)
         if route.mapping is None:
             events = parse_events(levels, m.payload, m.received_ms, numbers)
         else:
@@ -256,7 +259,7 @@ class MqttMessageParser:
             messages, of_message = (list(column) for column in zip(*group, strict=True))
             m = messages[0]
             route = self._route_of(m.topic)[0] or self._routes[0]
-            numbers = self._numbers.get(route.topic)
+            numbers = self._find_numbers(route.topic)
             self._ingest.correct_times(route.topic, of_message, m.received_ms, route.pattern, numbers)
             of_topic, origin = found.setdefault(route.topic, ([], []))
             of_topic += of_message

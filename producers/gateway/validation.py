@@ -10,6 +10,7 @@ import re
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from heapq import nsmallest
 from threading import Lock
 from typing import Any
@@ -200,6 +201,11 @@ class EventValidator:
     def is_plausible_time(self, time_ms: float, now_ms: int) -> bool:
         """Return whether a clock that is set, and not too far ahead, can have shown this time. `_check_times` has that rule."""
         return not UNSET_CLOCK_MS.start <= time_ms < UNSET_CLOCK_MS.stop and time_ms <= now_ms + self._max_ahead_ms
+
+    @cached_property
+    def has_sequence(self) -> bool:
+        """Whether events have a sequence number."""
+        return any((field.name, field.kind) == ("sequence", "integer") for field in self.fields)
 
     def warm_up(self) -> None:
         """Compile or load the kernels now, so that the first batch does not wait for it."""

@@ -46,7 +46,6 @@ class ViewTasks(WorkerExtension):
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
         self._positions: dict[TP, ConfirmedPositions] = {}
         if self._has_views:
-            worker.app.describe_commit = self._describe_commit
             partitions = max(worker.factory.partitions.values())
             worker.max_in_flight = min(worker.max_in_flight, RECORDS_IN_FLIGHT_PER_PARTITION * partitions)
             worker.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_WAIT_MS)
@@ -57,12 +56,14 @@ class ViewTasks(WorkerExtension):
             from fluvial.stream_apps.views.cache_tasks import CacheTasks  # loads DuckDB and Arrow
 
             self._cache_tasks = CacheTasks(worker)
+            worker.app.describe_commit = self._describe_commit
 
     async def on_assigned(self) -> None:
         self._positions = {}
         for state in self._worker.list_states():
+            self._open_positions(state)
             if state.stage.plan.views:
-                self._worker.start_visit(state, self._note_first_positions)
+                self._worker.start_visit(state, self._note_positions_between_batches)
         if self._cache_tasks is not None:
             await self._cache_tasks.on_assigned()
 
@@ -77,15 +78,20 @@ class ViewTasks(WorkerExtension):
         if _has_live_dirty_views(state.stage):
             self._early_flush.fire()
 
-    async def _note_first_positions(self, state: PartitionState) -> None:
+    async def _note_positions_between_batches(self, state: PartitionState) -> None:
         async with state.lock:  # old records may be processed already
             if not state.broken:
                 self._note_positions(state)
 
     def _note_positions(self, state: PartitionState) -> None:
         if state.stage.plan.views:
-            positions = self._positions.setdefault(state.tp, ConfirmedPositions())
-            positions.add(list_positions(state.stage), state.unfinished)
+            self._open_positions(state).add(list_positions(state.stage), state.unfinished)
+
+    def _open_positions(self, state: PartitionState) -> ConfirmedPositions:
+        if state.tp not in self._positions:
+            table_digest = next((table.declaration_digest for table in state.stage.plan.tables), "")
+            self._positions[state.tp] = ConfirmedPositions(table_digest)
+        return self._positions[state.tp]
 
     def _describe_commit(self, tp: TP) -> str:
         return self._positions[tp].encode() if tp in self._positions else ""

@@ -13,14 +13,11 @@ import pytest
 
 from fluvial import Fluvial
 from fluvial.errors import StaleViewError
-from fluvial.run import following
 from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.workspace import Workspace
 from support.deployment import configured
 from support.ports import PORTS
 from support.view_deployments import deployed_views
-from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
@@ -111,22 +108,3 @@ def test_readers_get_their_writes_and_no_false_row_under_traffic_and_a_kill(view
         assert HEADER in api.get("/v1/query?table=total&format=csv").headers
     [unpaid] = views.catalog.select_views("unpaid")
     assert not any(read_logs(views.settings, [unpaid.result_topic])[unpaid.result_topic].end_offsets)
-
-
-def test_running_api_follows_an_applied_view_and_column(cluster_settings, tmp_path):
-    table = "CREATE TABLE payments (id BIGINT PRIMARY KEY{});"
-    settings = configured(cluster_settings, api={"url": f"http://127.0.0.1:{PORTS.pick()}"})
-    with deployed_views(settings, tmp_path, table.format("")) as views, views.serving_api() as api:
-        views.publish("payments", [{"id": 1}])
-        views.catch_up()
-        (tmp_path / "views.sql").write_text(
-            table.format(", note VARCHAR") + "CREATE MATERIALIZED VIEW paid AS FROM payments"
-        )
-        assert not following._is_applied(views.settings, views.catalog, load_catalog(views.settings))
-        views.commands.run("apply", "--yes")
-
-        until(lambda: api.get("/v1/query?table=paid&wait=10").is_success, 120)
-        assert api.post("/v1/sql", json={"sql": "SELECT id, note FROM payments"}).json()["rows"] == [[1, None]]
-        until(lambda: [one["view"] for one in api.get("/v1/pipeline").json()["freshness"]] == ["paid"], 120)
-        with api.stream("GET", "/v1/live?table=paid") as stream:
-            assert stream.is_success

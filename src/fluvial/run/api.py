@@ -22,7 +22,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.operations.monitoring.health import Heartbeat
 from fluvial.operations.monitoring.pipeline import PipelineObserver, pipeline_metrics
 from fluvial.plan.graph import Catalog
-from fluvial.run.following import follow_declarations
+from fluvial.run.following import following_declarations, require_rebuilt, require_registered
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
 from fluvial.serving.api.access import AccessControl, series_by_id
 from fluvial.serving.api.app import api_app
@@ -86,14 +86,15 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
             api.sql = statements
             _declare(api, reader, settings, catalog)
 
-            async def follow() -> None:
-                async for changed in follow_declarations(settings, catalog):
-                    _declare(api, reader, settings, changed)
-                    live.source = ResultTopics(settings.kafka, changed, registry)
-                    statements.replace_database(Database(session, settings, changed))
-                    await asyncio.to_thread(pipeline_view.replace_observer, PipelineObserver(settings, changed))
+            async def switch(current: Catalog, edited: Catalog) -> None:
+                await asyncio.to_thread(require_registered, settings, edited)
+                # The text of a view decides which API keys may read it, so it must not count before the table has its rows.
+                await asyncio.to_thread(require_rebuilt, settings, current, edited)
+                _declare(api, reader, settings, edited)
+                live.source = ResultTopics(settings.kafka, edited, registry)
+                statements.replace_database(Database(session, settings, edited))
+                await asyncio.to_thread(pipeline_view.replace_observer, PipelineObserver(settings, edited))
 
-            following = asyncio.create_task(follow())
             heartbeat = Heartbeat()
             api.counts.registry.register(
                 ServiceCollector(lambda: _process_metrics(heartbeat), lambda: _pipeline_metrics(pipeline_view))
@@ -105,11 +106,13 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
             await asyncio.to_thread(_warm_up)
             log.info("api: %s", api_settings.url)
             try:
-                async with _mysql_server(api, statements, api_settings):
+                async with (
+                    following_declarations(settings, catalog, switch),
+                    _mysql_server(api, statements, api_settings),
+                ):
                     await _serve(server, live, api_settings)
             finally:
                 beating.cancel()
-                following.cancel()
     finally:
         statements.close()
         pool.shutdown(cancel_futures=True)

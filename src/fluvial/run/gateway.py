@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
 from inspect import isasyncgenfunction
 from typing import Any
 from urllib.parse import urlsplit
@@ -28,11 +28,13 @@ from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_routes
 from fluvial.producers.gateway.sparkplug import BirthFile
 from fluvial.producers.gateway.validation import EventValidator, event_validators
 from fluvial.producers.ticks import event_clock
+from fluvial.run.following import following_declarations, require_registered, require_stored
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
 from fluvial.serving.web.access_log import access_log, begin_request, observed_logins
 from fluvial.serving.web.http_server import HttpServer
 from fluvial.serving.web.loopback import is_loopback, loopback_only
 from fluvial.settings import GatewaySettings, Settings
+from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.bulk import BulkPublisher
 
@@ -86,7 +88,7 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
             async def kafka() -> str | None:
                 try:
                     async with asyncio.timeout(READY_TIMEOUT_SECONDS):
-                        await asyncio.to_thread(partition_counts, settings.kafka, full_names)
+                        await asyncio.to_thread(partition_counts, settings.kafka, set(full_names))
                 except (FluvialError, TimeoutError) as e:
                     return f"Kafka does not answer: {e or 'timeout'}"
                 return None
@@ -128,7 +130,23 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
                 await set_serving(health, False)
                 await rpc.stop(gateway.drain_seconds)
 
-            async with _run_bridge(ingest, topics, counts, gateway) as bridging:
+            async def switch(current: Catalog, edited: Catalog) -> None:
+                known_topics = {validator.topic for validator in ingest.topics.values()}
+                changed = await asyncio.to_thread(
+                    _build_changed_validators, settings, registry, current, edited, known_topics
+                )
+                # Removed tables stay: MQTT routes and requests in progress may refer to them.
+                validators = {**ingest.topics, **changed}
+                if gateway.mqtt_url is not None:
+                    gateway_routes(gateway, _list_fields(validators))  # they may need a removed column
+                ingest.topics = validators
+                # `fluvial apply` may delete their topics, which must not make the gateway unready.
+                full_names.intersection_update(edited.event_topics)
+
+            async with (
+                following_declarations(settings, catalog, switch),
+                _run_bridge(ingest, topics, counts, gateway) as bridging,
+            ):
                 broken = asyncio.create_task(publisher.broken.wait())
                 await _serve(http, gateway, {broken, *([bridging] if bridging else [])}, close)
                 broken.cancel()
@@ -138,6 +156,38 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
             if publisher.fatal is not None:
                 raise GatewayError(f"the producer has failed for good: {publisher.fatal}", hint="restart the gateway")
             log.info("gateway: all accepted events are in Kafka")
+
+
+def _build_changed_validators(
+    settings: Settings, registry: Registry, current: Catalog, edited: Catalog, known_topics: Set[str]
+) -> dict[str, EventValidator]:
+    """Return the validators of new and changed tables. ``known_topics`` include those of removed tables. Blocking.
+
+    Raises:
+        NotAppliedError: a worker would leave a new column out of the stored rows.
+    """
+    changed_topics = {topic for topic, _ in _describe_tables(edited).items() - _describe_tables(current).items()}
+    if not changed_topics:
+        return {}
+    require_registered(settings, edited)
+    stored_tables = edited.select_tables(settings.worker.pipelines)
+    # No worker reads a new topic with another declaration.
+    altered_topics = changed_topics & known_topics
+    if altered := [table for table in stored_tables if table.topic in altered_topics]:
+        require_stored(settings, altered)
+    partition_counts(settings.kafka, changed_topics)  # the gateway may lack the permission for a new one
+    validators = event_validators(settings, edited, registry)
+    return {name: validator for name, validator in validators.items() if validator.topic in changed_topics}
+
+
+def _describe_tables(catalog: Catalog) -> dict[str, tuple[str, str]]:
+    """Return what the validator of each table depends on, by topic."""
+    tables = (table for table in catalog.tables.values() if not table.source)
+    return {one.topic: (TableStep(one).declaration_digest, repr(catalog.schema_of(one.topic))) for one in tables}
+
+
+def _list_fields(validators: Mapping[str, EventValidator]) -> dict[str, Sequence[str]]:
+    return {topic: [field.name for field in validator.fields] for topic, validator in validators.items()}
 
 
 class AccessLogInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
@@ -194,7 +244,7 @@ async def _run_bridge(
             "gateway.mqtt_cert and gateway.mqtt_key belong together, and need TLS",
             hint="set both, and use mqtts:// in gateway.mqtt_url",
         )
-    routes = gateway_routes(gateway, {t: [f.name for f in i.fields] for t, i in topics.items()})
+    routes = gateway_routes(gateway, _list_fields(topics))
     if gateway.mqtt_sparkplug_host and not any(r.is_sparkplug for r in routes):
         raise SettingsError(
             "gateway.mqtt_sparkplug_host is set, but no route reads Sparkplug data",

@@ -1,4 +1,4 @@
-"""The positions of a partition's views, which are the metadata of the workers' committed offset."""
+"""The metadata of the workers' committed offset: the positions of a partition's views, and how its table is declared."""
 
 import asyncio
 import base64
@@ -23,12 +23,13 @@ class ViewPosition(NamedTuple):
     epoch: int
 
 
-def encode_positions(positions: Mapping[str, ViewPosition]) -> str:
+def encode_positions(positions: Mapping[str, ViewPosition], table_digest: str = "") -> str:
     """Return the metadata for positions by view. Of many hundred views, it has as many as fit."""
     items = list(positions.items())
-    while items:
+    while items or table_digest:
         content = zlib.compress(json.dumps(dict(items), separators=(",", ":")).encode())
-        if len(metadata := _PREFIX + base64.b85encode(content).decode() + _TERMINATOR) <= MAX_METADATA_BYTES:
+        metadata = f"{_PREFIX}{table_digest}:{base64.b85encode(content).decode()}{_TERMINATOR}"
+        if len(metadata) <= MAX_METADATA_BYTES:
             return metadata
         items = items[: len(items) * 9 // 10]
     return ""
@@ -39,14 +40,20 @@ def decode_positions(metadata: str) -> Mapping[str, ViewPosition]:
     """Undo `encode_positions`. The commits of earlier releases and of Kafka's tools have no positions."""
     if not metadata.startswith(_PREFIX):
         return {}
-    fields = json.loads(zlib.decompress(base64.b85decode(metadata.removeprefix(_PREFIX).removesuffix(_TERMINATOR))))
+    fields = json.loads(zlib.decompress(base64.b85decode(metadata.rpartition(":")[2].removesuffix(_TERMINATOR))))
     return {view: ViewPosition(*numbers) for view, numbers in fields.items()}
+
+
+def decode_table_digest(metadata: str) -> str:
+    """Return the `TableStep.declaration_digest` of the worker that has committed, if it stores a table."""
+    return metadata.removeprefix(_PREFIX).rpartition(":")[0] if metadata.startswith(_PREFIX) else ""
 
 
 class ConfirmedPositions:
     """The newest positions of one partition whose output Kafka has acknowledged. For use in the event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, table_digest: str = "") -> None:
+        self._table_digest = table_digest
         self._confirmed: Mapping[str, ViewPosition] = {}
         self._pending = deque[tuple[Mapping[str, ViewPosition], list[asyncio.Task[None]]]]()
 
@@ -58,7 +65,7 @@ class ConfirmedPositions:
     def encode(self) -> str:
         """Return the metadata to commit."""
         self._confirm()
-        return encode_positions(self._confirmed)
+        return encode_positions(self._confirmed, self._table_digest)
 
     def _confirm(self) -> None:
         while self._pending and all(task.done() and not task.cancelled() for task in self._pending[0][1]):

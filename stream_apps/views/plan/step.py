@@ -64,6 +64,12 @@ class TableStep(Step):
         rules = (table.time, table.identity, table.primary_key, table.version, table.has_change_data, hashed_types)
         return digest_text(ascii(rules))
 
+    @property
+    def declaration_digest(self) -> str:
+        """Unlike `digest`, it covers all columns, and the record key."""
+        columns = [(column.name, column.type) for column in self.table.columns]
+        return digest_text(ascii((self.describe(), columns)))
+
     def describe(self) -> dict[str, str]:
         table = self.table
         parts = {

@@ -206,7 +206,7 @@ def find_altered_tables(sources: PlanSources) -> Iterator[Change]:
             else describe_changes(before, after)
         )
         needs = [] if is_compatible else [_READABLE_RECORDS]
-        effect = "register its new schema; gateways and other producers use it after a restart"
+        effect = "register its new schema; gateways follow the workers, and other producers use it after a restart"
         yield Change(table.name, "alter", 0, tuple(reasons), (effect,), needs=tuple(needs))
 
 

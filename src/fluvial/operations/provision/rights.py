@@ -152,7 +152,14 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             ),
             tuple(CqlGrant(p) for p in ("CREATE", "ALTER", "SELECT", "MODIFY")),
         ),
-        ServiceRights("gateway", (_topics([*events, *lookups], "Write"),)),
+        ServiceRights(
+            "gateway",
+            (
+                _topics([*events, *lookups], "Write"),
+                # To learn when the workers store a new column.
+                *([_groups([worker], "Describe")] if catalog.tables else []),
+            ),
+        ),
         ServiceRights(
             "import",
             (

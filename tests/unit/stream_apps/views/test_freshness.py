@@ -10,6 +10,7 @@ from fluvial.stream_apps.views.freshness.positions import (
     ConfirmedPositions,
     ViewPosition,
     decode_positions,
+    decode_table_digest,
     encode_positions,
 )
 from fluvial.stream_apps.views.freshness.tracking import FreshnessTracker, Offsets
@@ -103,3 +104,10 @@ async def test_position_is_only_committed_after_the_output_before_it():
     assert decode_positions(positions.encode()) == {"v": (1, 0)}
     delivery.set_result(None)
     assert decode_positions(positions.encode()) == {"v": (2, 0)}
+
+
+@pytest.mark.parametrize("positions", [{}, {"v": ViewPosition(3, 4)}])
+@pytest.mark.parametrize("table_digest", ["", "0123456789abcdef"])
+def test_metadata_has_the_declaration_of_the_table(positions, table_digest):
+    metadata = encode_positions(positions, table_digest)
+    assert (decode_positions(metadata), decode_table_digest(metadata)) == (positions, table_digest)

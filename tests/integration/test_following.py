@@ -1,0 +1,68 @@
+"""A running API and a running gateway follow `fluvial apply`."""
+
+from contextlib import closing
+
+import httpx
+import pytest
+
+from fluvial.run.following import NotAppliedError, require_rebuilt
+from fluvial.stream_apps.loading import load_catalog
+from support.deployment import configured
+from support.gateway_process import GatewayProcess
+from support.ports import PORTS
+from support.view_deployments import deployed_views
+from support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+PAYMENTS = "CREATE TABLE payments (id BIGINT PRIMARY KEY);"
+WITH_NOTE = "CREATE TABLE payments (id BIGINT PRIMARY KEY, note VARCHAR);"
+REFUNDS = "CREATE TABLE refunds (id BIGINT PRIMARY KEY);"
+
+
+def test_api_follows_a_view_and_a_column(cluster_settings, tmp_path):
+    settings = configured(cluster_settings, api={"url": f"http://127.0.0.1:{PORTS.pick()}"})
+    with deployed_views(settings, tmp_path, PAYMENTS) as views, views.serving_api() as api:
+        views.publish("payments", [{"id": 1}])
+        views.catch_up()
+        (tmp_path / "views.sql").write_text(WITH_NOTE + "CREATE MATERIALIZED VIEW paid AS FROM payments")
+        with pytest.raises(NotAppliedError, match="view paid"):
+            require_rebuilt(views.settings, views.catalog, load_catalog(views.settings))
+        views.commands.run("apply", "--yes")
+
+        until(lambda: api.get("/v1/query?table=paid&wait=10").is_success, 120)
+        assert api.post("/v1/sql", json={"sql": "SELECT id, note FROM payments"}).json()["rows"] == [[1, None]]
+        until(lambda: [one["view"] for one in api.get("/v1/pipeline").json()["freshness"]] == ["paid"], 120)
+        with api.stream("GET", "/v1/live?table=paid") as stream:
+            assert stream.is_success
+
+
+def test_gateway_accepts_a_column_only_when_the_workers_store_it(cluster_settings, tmp_path):
+    def is_accepted(table, event):
+        answer = httpx.post(f"{gateway.http_url}/v1/topics/{table}/events", json=[event], timeout=120)
+        return answer.json().get("accepted") == 1
+
+    def wait_for_log(text):
+        until(lambda: text in (tmp_path / "gateway.log").read_text(), 120, text)
+
+    with (
+        deployed_views(configured(cluster_settings, gateway={"auth": "none"}), tmp_path, PAYMENTS) as views,
+        closing(GatewayProcess(views.settings, tmp_path)) as gateway,
+    ):
+        gateway.start()
+        assert is_accepted("payments", {"id": 1})
+        views.catch_up()
+
+        (tmp_path / "views.sql").write_text(WITH_NOTE + REFUNDS)
+        wait_for_log("is not registered")
+        views.commands.run("apply", "--yes")
+        wait_for_log("no worker stores")
+        assert not is_accepted("payments", {"id": 2, "note": "too early"})
+        assert is_accepted("payments", {"id": 3})
+
+        views.commands.run("run", "--until-caught-up")
+        until(lambda: is_accepted("payments", {"id": 4, "note": "kept"}), 120)
+        assert is_accepted("refunds", {"id": 4})
+        assert gateway.ready()
+        printed = views.commands.run("sql", "SELECT id, note FROM payments ORDER BY id", "--format", "csv")
+        assert printed.out.split()[1:] == ["1,", "3,", '4,"kept"']
