@@ -23,6 +23,9 @@ class WorkerExtension:
     def on_batch(self, state: PartitionState) -> None:
         """Note that a partition has processed a batch. Its output is among the unfinished tasks."""
 
+    def on_skipped(self, state: PartitionState) -> None:
+        """Note that a partition has passed over deleted records."""
+
     def prepare_bounded_run(self) -> None:
         """Change options, before the worker starts."""
 

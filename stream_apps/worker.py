@@ -490,6 +490,8 @@ class Worker:
         state = self._states[TP(gap.topic, gap.partition)]
         state.stage.skip(gap.lost, gap.first)
         await self._checkpoints.write(state)
+        for extension in self._extensions:
+            extension.on_skipped(state)
 
     async def _on_revoked(self, tps: frozenset[TP]) -> None:
         await self._hand_over.revoke([self._states[tp] for tp in tps if tp in self._states])

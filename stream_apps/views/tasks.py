@@ -78,6 +78,10 @@ class ViewTasks(WorkerExtension):
         if _has_live_dirty_views(state.stage):
             self._early_flush.fire()
 
+    def on_skipped(self, state: PartitionState) -> None:
+        if state.stage.plan.views:  # no further batch may come
+            self._worker.start_visit(state, self._note_positions_between_batches)
+
     async def _note_positions_between_batches(self, state: PartitionState) -> None:
         async with state.lock:  # old records may be processed already
             if not state.broken:
