@@ -183,10 +183,11 @@ def test_a_gap_of_a_copier_is_reported_and_stops_new_views(cluster_settings, tmp
 @pytest.mark.extended
 def test_a_wait_ends_when_a_worker_has_skipped_to_the_end_of_the_log(views):
     views.catch_up()
+    rows_before_gap = len(views.read("counts"))
     views.publish("sales", SALES)
     expire(views, views.settings.kafka.topic("sales"))
     with views.commands.started("run", "--from-available", "all"):
         printed = views.commands.run(
             "sql", "SELECT count(*) FROM counts", "--wait", "--timeout", "180", "--format", "csv"
         )
-    assert printed.out.split()[1:] == ["0"]
+    assert printed.out.split()[1:] == [str(rows_before_gap)]
