@@ -182,7 +182,6 @@ def test_a_gap_of_a_copier_is_reported_and_stops_new_views(cluster_settings, tmp
 
 @pytest.mark.extended
 def test_a_wait_ends_when_a_worker_has_skipped_to_the_end_of_the_log(views):
-    views.catch_up()
     rows_before_gap = len(views.read("counts"))
     views.publish("sales", SALES)
     expire(views, views.settings.kafka.topic("sales"))
