@@ -168,6 +168,9 @@ class Assignment:
                 log.info("%s[%d]: %s has no checkpoint and reads the log from its start", *tp, name)
         stage.report_progress = ignore_progress
         is_stored = snapshot is None or snapshot.get("revision", 0) == self.factory.deployment.revision
+        # Commands wait until checkpoints show a view at the end of the shuffle topic, and a new one may begin there.
+        new_views = {view.name for view in stage.plan.views}.difference(snapshot["components"] if snapshot else ())
+        is_stored = is_stored and not any(map(stage.rebuilds.first_offset, new_views))
         checkpointed = stage.next_offset if is_stored else -1
         self.states[tp] = PartitionState(
             stage, self._topic_id(tp), checkpointed=checkpointed, flushed_at=self.checkpoints.clients.clock()

@@ -71,10 +71,11 @@ def read_sql_status(settings: "Settings", status: Status) -> SqlStatus:
     from fluvial.serving.freshness import read_freshness
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
+    from fluvial.stream_apps.views.deployed import read_deployed_catalog
 
     try:
         catalog = load_catalog(settings)
-        incomplete_views = find_incomplete_views(settings, catalog.views)
+        incomplete_views = find_incomplete_views(settings, read_deployed_catalog(settings, catalog).views)
         return SqlStatus(incomplete_views, summarize_tables(settings, catalog), read_freshness(settings, catalog))
     except FluvialError as e:
         sys.stderr.write(f"Tables and views are not shown: {e.message}\n")

@@ -1,6 +1,7 @@
 """The catalog: all topics, schemas and pipelines of a deployment, as `fluvial.plan.planner` derives them."""
 
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
@@ -89,6 +90,33 @@ class Catalog:
         self.views = tuple(graph.views.values())
         self.notices = tuple(graph.notices)
         self._schemas = graph.schemas
+        self._newest: Catalog | None = None
+
+    @property
+    def newest(self) -> "Catalog":
+        """Itself with the newest plan of each view, which new and rebuilt views get."""
+        return self._newest or self
+
+    @property
+    def original(self) -> "Catalog":
+        """Itself with the first plan of each view, in which that has a shuffle topic of its own."""
+        return self._with_views(tuple(view.original for view in self.newest.views))
+
+    def with_versions(self, digests: Mapping[str, str]) -> "Catalog":
+        """Return itself with the plans that have some digests, by view. Other views have their newest plan."""
+        views = (view.as_deployed([digests[view.name]]) if view.name in digests else view for view in self.newest.views)
+        return self._with_views(tuple(views))
+
+    def _with_views(self, views: tuple[PlannedView, ...]) -> "Catalog":
+        if views == self.views:
+            return self
+        catalog = copy(self)
+        for name, attribute in vars(Catalog).items():
+            if isinstance(attribute, cached_property):
+                vars(catalog).pop(name, None)
+        catalog.views = views
+        catalog._newest = self.newest
+        return catalog
 
     def select(self, names: str) -> tuple[PlannedPipeline, ...]:
         """Return the named pipelines (comma separated; empty: all) and those that feed them.
@@ -180,6 +208,11 @@ class Catalog:
         dead = [KafkaTopic(name + DEAD_LETTER_SUFFIX, "dead-letter", load_schema(DEAD_LETTER)) for name in names]
         lookups = [KafkaTopic(self.kafka.topic(t.topic), "lookup", version_schema(t)) for t in self.lookups.values()]
         return (*topics, *late, *dead, *lookups)
+
+    @property
+    def topics_of_all_versions(self) -> tuple[KafkaTopic, ...]:
+        """The `topics` that exist with any plan of the views."""
+        return tuple({topic.name: topic for topic in (*self.newest.topics, *self.original.topics)}.values())
 
     @property
     def _windowed_topics(self) -> list[str]:

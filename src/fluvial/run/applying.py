@@ -46,6 +46,7 @@ from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
 from fluvial.stream_apps.pipelines.replay.run import ReplayRun
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
+from fluvial.stream_apps.views.rebuild.own_shuffles import delete_own_shuffles
 from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import RebuildInput, Status, deployment_topic, read_deployment, store_deployment
 from fluvial.transport.groups import GroupProgress
@@ -67,7 +68,8 @@ class Application:
         self, settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress = no_report
     ) -> None:
         self._settings = settings
-        self._catalog = catalog
+        # An earlier release may have begun a rebuild.
+        self._catalog = catalog.with_versions({name: one.digest for name, one in plan.deployment.rebuilds.items()})
         self._plan = plan
         self._report = report
         self._deployment = plan.deployment
@@ -166,6 +168,7 @@ class Application:
     def _clean_up(self) -> None:
         """Delete unused seeds, and the files of dropped tables. Each run does so, in case another was interrupted."""
         delete_unused_seeds(self._settings, read_deployment(self._settings))
+        delete_own_shuffles(self._settings, self._catalog, self._deployment)
         for name, rebuild in self._deployment.rebuilds.items():
             if name.startswith(TABLE_PREFIX) and rebuild.status == "removed":
                 open_checkpoints_for_writing(self._settings).drop_listed_table(name.removeprefix(TABLE_PREFIX))
@@ -229,7 +232,7 @@ class Application:
         rekeyed = [step.name for step in steps if not isinstance(step.declared, PlannedPipeline)]
         rekeyed += [topic for pipeline in pipelines for topic in pipeline.copy_topics]
         views = self._views_with_status("paused")
-        rekeyed += [view.shuffle_topic for view in views if view.shuffle_topic in view.topics.values()]
+        rekeyed += [view.shuffle_topic for view in views if view.original.shuffle_topic in view.topics.values()]
         results: list[PlannedPipeline | PlannedView] = [*pipelines, *views]
         self._report(ProgressStep("tables", "altering tables, topics and schemas"))
         delete_checkpoints(s, [*rekeyed, *self._plan.lost_topics])

@@ -11,6 +11,7 @@ from fluvial.run.together import run_until_caught_up
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.storage.log.replays import check_generation
+from fluvial.stream_apps.views.deployed import read_deployed_catalog
 from fluvial.transport.deployment import read_deployment
 
 
@@ -29,7 +30,8 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress) -> No
         needs_copier = catalog.external_topics(names) and not services.members()
         if needs_copier and not asyncio.run(run_until_caught_up(settings, catalog, report)):
             raise KeyboardInterrupt
-        progress = RebuildProgress(settings, read_deployment(settings), list_awaited_steps(catalog, names))
+        steps = list_awaited_steps(read_deployed_catalog(settings, catalog), names)
+        progress = RebuildProgress(settings, read_deployment(settings), steps)
         services.wait_for_workers(progress, "tables")
         services.wait_for_sinks([result.result_topic for result in catalog.select_results(names)])
     except FluvialError as error:

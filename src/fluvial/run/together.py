@@ -102,7 +102,6 @@ async def run_until_caught_up(
 async def _run_bounded(
     settings: Settings, catalog: Catalog, report: ReportProgress, from_available: AcceptedGaps | None
 ) -> bool:
-    plans = catalog.plans(settings.worker.pipelines)
     progress = GroupProgress(settings.kafka)
     report(ProgressStep("worker", "starting; without `fluvial compile`, the first start takes up to a minute"))
     async with (
@@ -119,7 +118,7 @@ async def _run_bounded(
         async def catch_up() -> None:
             await copiers.catch_up(report)
             is_copied.set()
-            await _caught_up(settings, progress, worker, sink, set(plans), report)
+            await _caught_up(settings, progress, worker, sink, set(worker.factory.plans), report)
 
         async def outlast_traffic() -> None:
             await is_copied.wait()

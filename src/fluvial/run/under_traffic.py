@@ -15,6 +15,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.views.deployed import read_deployed_catalog
 from fluvial.stream_apps.views.tasks import ViewTasks
 from fluvial.stream_apps.worker import FLUSH_SECONDS, Worker
 from fluvial.transport.groups import GroupProgress, Patience
@@ -34,6 +35,7 @@ async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: W
     )
     log.info("events keep arriving: the run ends when the current ones are in Cassandra")
     sink.expects_more = lambda topic: False
+    catalog = await asyncio.to_thread(read_deployed_catalog, settings, catalog, worker.deployment)
     progress = await asyncio.to_thread(RebuildProgress, settings, worker.deployment, list_awaited_steps(catalog, names))
     while (backlog := await asyncio.to_thread(progress.poll)) is not None:
         if backlog.has_only_new_repairs:

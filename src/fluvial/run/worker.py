@@ -41,7 +41,8 @@ from fluvial.stream_apps.rebuilds import view_generations
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
-from fluvial.stream_apps.views.rebuild.plan_versions import keep_deployed_plans
+from fluvial.stream_apps.views.rebuild.plan_versions import settle_versions
+from fluvial.stream_apps.views.shuffle_starts import settle_shuffle_starts
 from fluvial.stream_apps.views.tasks import ViewTasks
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker, WorkerServices
@@ -106,6 +107,8 @@ def building_worker(
 ) -> Iterator[Worker]:
     """Yield what `build_worker` returns. Its kernels are loaded while this function and the block wait for servers."""
     reuse_batch_memory()
+    deployment = read_deployment(settings)
+    catalog = settle_versions(settings, catalog, deployment)
     plans = catalog.plans(settings.worker.pipelines)
     rekeyed = {topic for plan in plans.values() for topic in plan.rekeyed_topics}
     # Before the warm-up, which may compile for a minute.
@@ -122,7 +125,6 @@ def building_worker(
         writers = topic_encoders(plans, rekeyed, catalog, registry)
         generation = settings.worker.generation
         erased = read_erased(settings.kafka, plans, below_generation=generation) if generation else NOTHING_ERASED
-        deployment = read_deployment(settings)
         # Only their oldest windows lack deleted events. A new view needs the consent that `fluvial apply` records.
         pipeline_steps = plan_steps(catalog.select(settings.worker.pipelines))
         first_offsets = settle_first_offsets(settings, plans, pipeline_steps, deployment)
@@ -133,11 +135,11 @@ def building_worker(
 
             deployment = record_raised_generation(settings, catalog, registry, deployment)
         require_deployed(settings, catalog, deployment)
-        plans = keep_deployed_plans(settings, plans, deployment)
+        shuffle_starts = settle_shuffle_starts(settings, plans, deployment)
         factory = _new_factory(settings, catalog, registry, plans, partitions, deployment)
         factory = replace(
             factory,
-            first_offsets={**first_offsets, **settle_table_offsets(settings, plans, deployment)},
+            first_offsets={**first_offsets, **shuffle_starts, **settle_table_offsets(settings, plans, deployment)},
             table_logs=TableLogs(partial(_read_log_start, settings), registry.list_schema_ids),
         )
         pipeline_tasks = partial(

@@ -9,6 +9,7 @@ from fluvial.errors import FluvialError, PipelineError, StaleViewError
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.names import copier_id
 from fluvial.settings import Settings
+from fluvial.stream_apps.views.deployed import read_deployed_catalog
 from fluvial.stream_apps.views.freshness.tracking import FreshnessTracker, Offsets, ViewFreshness
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
@@ -26,7 +27,9 @@ class FreshnessObserver:
     def __init__(self, settings: Settings, catalog: Catalog, views: Sequence[PlannedView]) -> None:
         self._settings = settings
         self._views = views
-        self._topics = {topic for view in views for topic in view.topics.values()}
+        #: With the versions that were deployed at the last `observe`.
+        self.catalog = catalog
+        self._topics = {topic for view in views for version in view.versions for topic in version.topics.values()}
         self._sources = {
             copy.name: copy.source.topic
             for copy in catalog.external_topics()
@@ -82,6 +85,9 @@ class FreshnessObserver:
         sinks = self._read_group(settings.sink.group, [view.result_topic for view in self._views])
         if (ends := [at.end for at in workers.get(record_topic, ())]) != self._deployment_ends:
             self._deployment = read_deployment(settings)
+            self.catalog = read_deployed_catalog(settings, self.catalog, self._deployment)
+            for view in self.catalog.select_views(",".join(self._trackers)):
+                self._trackers[view.name].use_version(view)
             self._deployment_ends = ends
         rebuilding = {name for name, rebuild in self._deployment.rebuilds.items() if rebuild.is_unfinished}
         return Offsets(time_ms, copiers, workers, sinks, rebuilding)

@@ -19,6 +19,7 @@ from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.shuffle_starts import SHARED_SHUFFLE_TOPIC, ShuffleStart, read_shuffle_starts
 from fluvial.stream_apps.views.tables.completeness import find_lacks
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin, partitions_of
@@ -70,6 +71,7 @@ def find_incomplete_views(
     manifests = manifests or {}
     sink_gaps = read_sink_gaps(settings)
     copier_gaps = read_copier_gaps(settings.kafka, views)
+    shuffle_starts = read_shuffle_starts(settings, deployment) if any(first_offsets.values()) else {}
     incomplete_views = []
     for view in views:
         generation = deployment.recorded_generation + deployment.raised_by(view.name)
@@ -80,7 +82,8 @@ def find_incomplete_views(
         # A recorded loss is usually the table's, in other words.
         lacks = lacks or list(describe_table_lacks(settings, view, generation, manifests))
         if rebuild is None or rebuild.status == "done":
-            lacks += _describe_unread_records(settings, view, rebuild, manifests, first_offsets)
+            starts = _list_starts(rebuild, shuffle_starts.get(view.name), first_offsets)
+            lacks += _describe_unread_records(settings, view, starts, manifests, first_offsets)
         if sink_gaps.get(view.result_topic) == generation:
             lacks.append(f"changes in {view.result_topic} that a sink has skipped")
         if lacks:
@@ -151,19 +154,29 @@ def _read_history(manifest: Manifest, view: str, generation: int) -> TableHistor
     return TableHistory.from_json(stored) if stored else None
 
 
+def _list_starts(
+    rebuild: Rebuild | None, shuffle: ShuffleStart | None, first_offsets: Mapping[PartitionId, int]
+) -> dict[PartitionId, int]:
+    """Return where a view without a state begins, unless that is offset 0."""
+    by_topic: dict[str, Sequence[int]] = {one.topic: one.first_offsets for one in (rebuild.tables if rebuild else ())}
+    if shuffle is not None:
+        by_topic[shuffle.topic] = shuffle.offsets
+    # A view that has not begun in the shared topic needs none of its deleted records.
+    starts = {place: offset for place, offset in first_offsets.items() if place[0].endswith(SHARED_SHUFFLE_TOPIC)}
+    for topic, offsets in by_topic.items():
+        starts |= {(topic, partition): offset for partition, offset in enumerate(offsets)}
+    return starts
+
+
 def _describe_unread_records(
     settings: Settings,
     view: PlannedView,
-    rebuild: Rebuild | None,
+    starts: Mapping[PartitionId, int],
     manifests: Mapping[StateId, Manifest],
     first_offsets: Mapping[PartitionId, int],
 ) -> Iterator[str]:
     """Yield what Kafka has deleted while workers did not run a view. One that runs may be ahead of its checkpoints."""
-    next_offsets = {
-        (table.topic, partition): offset
-        for table in (rebuild.tables if rebuild else ())
-        for partition, offset in enumerate(table.first_offsets)
-    }
+    next_offsets = dict(starts)
     running_partitions = set()
     for place, manifest in manifests.items():
         if component := manifest.values["components"].get(view.name):

@@ -41,6 +41,7 @@ from fluvial.storage.archive.reader import Place
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.storage.log.sources import TopicSource, log_extent
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.deployed import read_deployed_catalog
 from fluvial.stream_apps.views.erase.history import erase_history, open_history
 from fluvial.stream_apps.views.erase.stored_rows import StoredRows, remove_former_files
 from fluvial.stream_apps.views.erase.tables import SubjectView
@@ -48,6 +49,7 @@ from fluvial.stream_apps.views.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
+from fluvial.stream_apps.views.shuffle_starts import SHARED_SHUFFLE_TOPIC
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import MarkedViews
 from fluvial.transport.groups import GroupProgress
@@ -93,6 +95,7 @@ class ViewErasure:
     def find(self, bounds: Bounds, topics_with_id: Collection[str], report: ReportProgress) -> Iterator[Found]:
         """Yield what tables and views have of the id. ``bounds`` are the records that were searched for it."""
         self._bounds = bounds
+        self._catalog = read_deployed_catalog(self._settings, self._catalog)
         for name in self._stored.types:
             if self._catalog.tables[name].topic in bounds:
                 report(ProgressStep("stored tables", name))
@@ -136,8 +139,9 @@ class ViewErasure:
         """Return where tables and views may still have the id after `finish`."""
         kafka = self._settings.kafka
         # Expressions can put the id into any column, and into the reports of their failures.
-        topics = [topic for view in self._affected for topic in (view.result_topic, view.shuffle_topic)]
-        topics += [topic + DEAD_LETTER_SUFFIX for view in self._affected for topic in view.topics.values()]
+        topics = [topic for view in self._affected for topic in (view.result_topic, *_list_side_topics(view))]
+        # It also has the records of dropped views.
+        topics += [kafka.topic(SHARED_SHUFFLE_TOPIC)] if self._marked else []
         topics += [kafka.topic(ALERTS_TOPIC) for view in self._affected if view.declared.alert]
         positions = GroupProgress(kafka).positions(self._settings.worker.group, set(topics)) if topics else []
         used_topics = sorted({position.topic for position in positions if position.end})
@@ -158,7 +162,7 @@ class ViewErasure:
             if view.time:
                 yield Remaining(f"former series of {view.name}", until)
         for place in self._archives:
-            topics = [view.shuffle_topic, *(topic + DEAD_LETTER_SUFFIX for topic in view.topics.values())]
+            topics = _list_side_topics(view)
             # What has replaced a row from before a gap is unknown.
             if has_gap(place, view.result_topic, log_extent(self._settings.kafka, view.result_topic).bounds):
                 topics.append(view.result_topic)
@@ -288,3 +292,9 @@ class ViewErasure:
                 arrivals.append(((topic, batch.partition), records.offset[is_erased]))
         self._mark_offsets |= {(topic, partition): ends[partition] for partition in searched}
         return arrivals
+
+
+def _list_side_topics(view: PlannedView) -> list[str]:
+    """Return the topics with a view's shuffled rows and dead letters, also those of its earlier plans."""
+    dead_letter_topics = {topic + DEAD_LETTER_SUFFIX for version in view.versions for topic in version.topics.values()}
+    return sorted({view.shuffle_topic, view.original.shuffle_topic, *dead_letter_topics})

@@ -61,6 +61,12 @@ class FreshnessTracker:
         self.confirmed_ms = 0
         self.freshness = ViewFreshness(view.name, None, None)
 
+    def use_version(self, view: PlannedView) -> None:
+        """Continue with the deployed plan. Probes that follow other topics would never end."""
+        if view.topics != self._view.topics:
+            self._probes = []
+        self._view = view
+
     def update(self, offsets: Offsets) -> None:
         """Begin a probe, and advance all."""
         self._offsets = offsets
@@ -130,10 +136,9 @@ class FreshnessTracker:
         now_ms = self._offsets.time_ms
         if not view.table_topics or not self._offsets.copiers.keys().isdisjoint(view.topics.values()):
             return 0
-        positions = self._list_positions([view.shuffle_topic] if view.has_barriers else view.topics.values())
-        unfinished = (
-            position.epoch for at, position in positions if view.has_barriers or position.published_before < at.end
-        )
+        has_shuffle = SHUFFLE in view.topics
+        positions = self._list_positions([view.shuffle_topic] if has_shuffle else view.topics.values())
+        unfinished = (position.epoch for at, position in positions if has_shuffle or position.published_before < at.end)
         epoch = min(unfinished, default=0)
         return epoch if epoch < now_ms else 0
 

@@ -183,7 +183,10 @@ class ViewPlanner:
 
     def _find_former_losses(self) -> list[AcceptedLoss]:
         """Return what its table lacks now, and so until the end of the rebuild."""
-        incomplete_views = find_incomplete_views(self._sources.settings, [self.view], self._deployed.manifests)
+        # The former declaration may have used another shuffle topic, or none.
+        has_shuffled = self.view.name in self._deployed.shuffle_starts
+        former = self.view if has_shuffled else self.view.original
+        incomplete_views = find_incomplete_views(self._sources.settings, [former], self._deployed.manifests)
         return [AcceptedLoss("former", "", lack) for view in incomplete_views for lack in view.lacks]
 
 

@@ -12,6 +12,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.views.shuffle_starts import SHARED_SHUFFLE_TOPIC
 
 # Only a view with a fork of its own has the first of these arrays. In a table's topic, the others are a copy of 0.3.
 _OWN_ROWS = ("differs_from", "input.0.0", ":segments")
@@ -58,6 +59,7 @@ def find_abandoned_topics(catalog: Catalog, deployed: Deployed, changed: Collect
         name for name in changed if name.startswith(TABLE_PREFIX) or SELECT_OF + name in deployed.description(name)
     ]
     topics = {state.topic for name in names for state in deployed.stored(name)}
+    topics -= {view.original.shuffle_topic for view in catalog.views}  # `delete_own_shuffles` waits for their rebuilds
     remaining_tables = [name for name in list_undeclared_tables(catalog, deployed) if name not in changed]
     return (
         topics - catalog.plans().keys() - {state.topic for name in remaining_tables for state in deployed.stored(name)}
@@ -67,7 +69,8 @@ def find_abandoned_topics(catalog: Catalog, deployed: Deployed, changed: Collect
 def _has_own_rows(name: str, topic: str, deployed: Deployed) -> bool:
     if name.startswith(TABLE_PREFIX):
         return True
-    if SELECT_OF + name not in deployed.description(name) or topic.endswith(f"fluvial.{name}.shuffle"):
+    shuffle_topics = (f"fluvial.{name}.shuffle", SHARED_SHUFFLE_TOPIC)
+    if SELECT_OF + name not in deployed.description(name) or topic.endswith(shuffle_topics):
         return False
     arrays = (manifest.arrays.get(name, {}) for manifest in deployed.checkpoints_of(topic).values())
     return any(not own.keys().isdisjoint(_OWN_ROWS) for own in arrays)

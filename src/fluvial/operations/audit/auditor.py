@@ -53,6 +53,8 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
 from fluvial.stream_apps.views.audit.results import AuditedView
+from fluvial.stream_apps.views.deployed import read_deployed_catalog
+from fluvial.stream_apps.views.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress, Patience
@@ -341,7 +343,7 @@ class Auditor:
             PipelineError: a name is unknown.
         """
         self._settings = settings
-        self._catalog = catalog
+        self._catalog = catalog = read_deployed_catalog(settings, catalog)
         self._report = report
         self._partitions = partitions
         by_name = {p.name: p for p in catalog.select(",".join(names) or settings.worker.pipelines)}
@@ -361,6 +363,10 @@ class Auditor:
     @cached_property
     def _deployment(self) -> DeploymentRecord:
         return read_deployment(self._settings)
+
+    @cached_property
+    def _shuffle_starts(self) -> Mapping[str, ShuffleStart]:
+        return read_shuffle_starts(self._settings, self._deployment) if self._views else {}
 
     def audit(self, rows: RowAuditOptions | None) -> Audit:
         """Compare the ledger with the log, copies with their sources and, if ``rows`` is given, the tables with recomputed rows.
@@ -503,7 +509,10 @@ class Auditor:
         return present
 
     def _find_seed_offset(self, line: LedgerLine) -> int:
-        """Return the offset at which a view has begun with the stored table, or else 0."""
+        """Return the offset at which a view has begun with the stored table or in the shuffle topic, or else 0."""
+        start = self._shuffle_starts.get(line.pipeline)
+        if start is not None and start.topic == line.topic and line.partition < len(start.offsets):
+            return start.offsets[line.partition]
         rebuild = self._deployment.rebuilds.get(line.pipeline)
         for table in rebuild.tables if rebuild else ():
             if table.seed and table.topic == line.topic and line.partition < len(table.first_offsets):

@@ -12,6 +12,8 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
+from fluvial.stream_apps.views.deployed import read_deployed_catalog
+from fluvial.stream_apps.views.shuffle_starts import SHARED_SHUFFLE_TOPIC
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.groups import GroupProgress
 
@@ -83,7 +85,7 @@ def read_ledger(settings: Settings, catalog: Catalog, partitions: range = EVERY_
     Raises:
         ProvisioningError, TransportError, CheckpointError: Kafka does not answer, or a topic is missing.
     """
-    plans = catalog.plans(settings.worker.pipelines)
+    plans = read_deployed_catalog(settings, catalog).plans(settings.worker.pipelines)
     checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
     counts = partition_counts(settings.kafka, {*plans, checkpoints})
     places = [StateId(t, p, settings.worker.generation) for t in plans for p in range(counts[t]) if p in partitions]
@@ -127,7 +129,7 @@ def describe_joins(lines: Iterable[LedgerLine]) -> Iterable[str]:
 class LogAccount:
     """The content of a partition's log: its begin and end offsets, and the number of records before ``covered``.
 
-    ``seeded`` of them precede the first offset of a view that has begun with the stored table.
+    ``seeded`` of them precede the first offset of a view that has begun with the stored table, or after other views.
     """
 
     begin: int
@@ -195,7 +197,8 @@ def check_account(
     if log.gaps > 0:
         notes.append(f"{log.gaps:,} offsets hold no record (transaction markers, compaction)")
     if log.seeded:
-        notes.append(f"{ledger.pipeline} has begun with the stored table, instead of {log.seeded:,} records of the log")
+        origin = "after" if ledger.topic.endswith(SHARED_SHUFFLE_TOPIC) else "with the stored table, instead of"
+        notes.append(f"{ledger.pipeline} has begun {origin} {log.seeded:,} records of the log")
     if ledger.skipped:
         notes.append(f"{ledger.skipped:,} offsets were deleted before they were read, and skipped as configured")
     notes.extend(f"{kept.topic} has lost its oldest records to retention" for kept in (late, dead) if kept.cut)

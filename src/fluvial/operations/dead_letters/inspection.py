@@ -77,7 +77,7 @@ class DeadLetterCheck:
         self._registry = registry
         self._partitions: dict[str, int] = {}
         self._kafka = settings.kafka
-        self._plans: dict[str, TopicPlan] = catalog.plans()
+        self._plans: dict[str, TopicPlan] = catalog.original.plans() | catalog.plans()
         self._decoders: dict[str, Decoder | None] = {}
         self._external = ExternalLetters(settings, catalog, registry)
 

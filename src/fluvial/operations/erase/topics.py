@@ -114,7 +114,7 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
 
     ``column_types`` has its SQL type by stored table. Older records have the field even if it is no longer declared.
     """
-    schemas = {topic.name: topic.schema for topic in catalog.topics}
+    schemas = {topic.name: topic.schema for topic in catalog.topics_of_all_versions}
     for table_name, sql_type in (column_types or {}).items():
         table_topic = catalog.tables[table_name].topic
         schemas[table_topic] = _with_field(schemas[table_topic], field, sql_type)
@@ -125,14 +125,16 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
     record_keys |= {pipeline.result_topic: pipeline.key for pipeline in catalog.pipelines}
     topics: dict[str, SearchedTopic] = {}
     views = {view.result_topic: view for view in catalog.views}
-    shuffle_topics = {view.shuffle_topic for view in catalog.views}
+    # The dead letters of a view's own shuffle topic outlast its rebuild.
+    versions = [version for view in catalog.newest.views for version in view.versions]
+    shuffle_topics = {view.shuffle_topic for view in versions}
     report_topics = {
         topic + DEAD_LETTER_SUFFIX
-        for view in catalog.views
+        for view in versions
         if any(_id_columns(schemas[topic], field) for topic in view.table_topics.values())
         for topic in view.topics.values()
     }
-    for topic in catalog.topics:
+    for topic in catalog.topics_of_all_versions:
         if topic.role in ("late", "dead-letter"):
             suffix = LATE_SUFFIX if topic.role == "late" else DEAD_LETTER_SUFFIX
             wrapped = topics.get(topic.name.removesuffix(suffix)) or _copy_of(topic.name, topics)

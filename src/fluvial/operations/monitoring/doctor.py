@@ -28,6 +28,7 @@ from fluvial.serving.web.keys import KeyFile
 from fluvial.serving.web.loopback import is_loopback
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import DRIVER_ERRORS, connected
+from fluvial.stream_apps.views.deployed import read_deployed_catalog
 from fluvial.transport.admin import MISSING_GROUP, RIGHTS_HINT, KafkaAdmin, KafkaRequestError, partitions_of
 from fluvial.transport.deployment import APPLY_HINT
 
@@ -125,7 +126,7 @@ def _kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
             "error", "kafka", f"{count_of(len(known.brokers), 'broker')} up, {replicas} replicas configured",
             "topics cannot be created, or writes fail", "start the missing brokers (see `fluvial status`)",
         )  # fmt: skip
-    specs = topic_specs(catalog, settings.kafka, settings.worker.group)
+    specs = topic_specs(read_deployed_catalog(settings, catalog), settings.kafka, settings.worker.group)
     missing = [s.name for s in specs if s.name not in known.topics]
     if missing:
         more = f" ({len(missing) - 1} more like it)" if len(missing) > 1 else ""
@@ -184,7 +185,7 @@ def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return the views that are incomplete. Blocking."""
     from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views  # loads numba
 
-    for view in find_incomplete_views(settings, catalog.views):
+    for view in find_incomplete_views(settings, read_deployed_catalog(settings, catalog).views):
         yield Advice("warning", "views", view.problem, "its rows differ from its SELECT over all records", view.hint)
 
 

@@ -328,6 +328,24 @@ class PipelineObserver:
 
         self._settings = settings
         self._wall_ms = wall_ms
+        self._watch(catalog)
+        self._kafka = KafkaObserver(settings.kafka)
+        self._kept: dict[StateId, Manifest] = {}
+        self._checkpoints_read_at = self._tables_at = float("-inf")
+        self._incomplete_views: tuple[IncompleteView, ...] = ()
+        self._views_checked_at = float("-inf")
+        self._freshness_observer = FreshnessObserver(settings, catalog, self._views)
+        self._freshness: tuple[ViewFreshness, ...] = ()
+        self._session: Any = None
+        self._tables: tuple[TableView, ...] = ()
+        self._pool = ThreadPoolExecutor(3, "fluvial-look")
+        self._requests: dict[str, Future[Any]] = {}
+        self._before: tuple[float, KafkaState] | None = None
+
+    def _watch(self, catalog: Catalog) -> None:
+        """Choose the topics and groups to observe."""
+        settings = self._settings
+        self._catalog = catalog
         pipelines = catalog.select(settings.worker.pipelines)
         self._plans = catalog.plans(settings.worker.pipelines)
         self._routes = tuple(
@@ -363,20 +381,8 @@ class PipelineObserver:
             *self._plans,
             *(t.name + SOURCE_SUFFIX for t in catalog.external_topics(settings.worker.pipelines)),
         ]
-        self._kafka = KafkaObserver(settings.kafka)
         self._checkpoints_reader: CheckpointFollower | None = None
-        self._kept: dict[StateId, Manifest] = {}
-        self._checkpoints_read_at = self._tables_at = float("-inf")
         self._views = catalog.select_views(settings.worker.pipelines)
-        self._incomplete_views: tuple[IncompleteView, ...] = ()
-        self._views_checked_at = float("-inf")
-        self._freshness_observer = FreshnessObserver(settings, catalog, self._views)
-        self._freshness: tuple[ViewFreshness, ...] = ()
-        self._session: Any = None
-        self._tables: tuple[TableView, ...] = ()
-        self._pool = ThreadPoolExecutor(3, "fluvial-look")
-        self._requests: dict[str, Future[Any]] = {}
-        self._before: tuple[float, KafkaState] | None = None
 
     def observe(self) -> PipelineView:
         """Return the current state."""
@@ -411,6 +417,9 @@ class PipelineObserver:
     def _query_kafka(self) -> KafkaState:
         facts = self._kafka.observe(self._roles, self._reads)
         self._freshness = tuple(self._freshness_observer.observe())
+        if self._freshness_observer.catalog is not self._catalog:
+            self._watch(self._freshness_observer.catalog)
+            facts = self._kafka.observe(self._roles, self._reads)
         partitions = len(facts.topic(self._checkpoints))
         if partitions and time.monotonic() - self._checkpoints_read_at >= CHECKPOINTS_SECONDS:
             if self._checkpoints_reader is None:

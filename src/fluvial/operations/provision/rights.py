@@ -87,8 +87,9 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     """
     pipelines = catalog.select(settings.worker.pipelines)
     pipelines_and_views = catalog.select_results(settings.worker.pipelines)
-    plans = catalog.plans(settings.worker.pipelines)
-    names = {t.name: t.role for t in catalog.topics}
+    # No server is asked, so any view may still have a shuffle topic of its own.
+    plans = catalog.original.plans(settings.worker.pipelines) | catalog.plans(settings.worker.pipelines)
+    names = {t.name: t.role for t in catalog.topics_of_all_versions}
     worker, sink, kafka = settings.worker.group, settings.sink.group, settings.kafka
     readers = {name: kafka.id(group) for name, group in READER_GROUPS.items()}
     checkpoints = kafka.topic(f"{worker}.checkpoints")
@@ -117,11 +118,11 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     # Workers and replays mark new versions there.
     marked = [p.source for p in pipelines if p.join]
     worker_output += marked
-    # Views are refreshed at marks in all that they read, and repartition through a topic of their own.
+    # Views are refreshed at marks in all that they read, and repartition through a shuffle topic.
     worker_output += [topic for topic, plan in plans.items() if plan.views]
     starts = [kafka.topic(starts_topic(worker))] if marked else []
     specs = topic_specs(catalog, kafka, worker)
-    provisioned = [spec.name for spec in specs]
+    provisioned = [*names, *(spec.name for spec in specs)]
     retained_topics = [spec.name for spec in specs if spec.required_retention]
     copied = catalog.external_topics(settings.worker.pipelines)
     sources, copiers = [t.source.topic for t in copied if t.source], [copier_id(kafka, t.name) for t in copied]

@@ -100,7 +100,8 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
     specs.append(topic_spec(kafka.topic(f"{worker_group}.checkpoints"), kafka, checkpoints))
     checkpoint_spec = specs[-1]
     # A misspelled name must not create a topic with the default, because the number is hard to change later.
-    if unused := kafka.unused_overrides([*(s.name for s in specs), kafka.topic(DELETIONS)]):
+    names = [topic.name for topic in catalog.topics_of_all_versions if topic.role != "lookup"]
+    if unused := kafka.unused_overrides([*names, checkpoint_spec.name, kafka.topic(DELETIONS)]):
         raise SettingsError(
             f"kafka.topic_partitions: {unused[0]} applies to no topic",
             hint="correct the name, or move it before the patterns that include it",

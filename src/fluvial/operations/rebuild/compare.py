@@ -24,6 +24,7 @@ from fluvial.stream_apps.pipelines.rebuild.steps import writer_of
 from fluvial.stream_apps.views.plan.duckdb_version import describe_duckdb_change
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, describe_view
+from fluvial.transport.admin import TopicShape
 from fluvial.transport.deployment import Rebuild, RebuildInput
 
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"
@@ -65,7 +66,24 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
     if stored and reasons == [_UNDESCRIBED]:
         reasons = ["its plan differs from the one that the workers have computed, as it can after an upgrade"]
     failures = list(_rebuild_failures(view, deployed)) or missed_records(view.name, deployed)
-    return reasons + (failures or list(_find_lost_states(view, deployed)))
+    return reasons + (failures or [*_find_lost_states(view, deployed), *_find_lost_shuffle(view.name, deployed)])
+
+
+def _find_lost_shuffle(view: str, deployed: Deployed) -> Iterator[str]:
+    """Yield a reason if the shared shuffle topic no longer has what a view needs."""
+    start = deployed.shuffle_starts.get(view)
+    if start is None or lost_checkpoints(start.topic, deployed):
+        return
+    log = deployed.log(start.topic)
+    if start.shape != TopicShape(log.topic_id, len(log.end_offsets)):
+        yield f"topic {start.topic} was deleted, or has got more partitions"
+        return
+    stored_partitions = {state.partition for state in deployed.current(view, view) if state.topic == start.topic}
+    for partition, offset in enumerate(start.offsets):
+        is_in_log = log.first_offsets[partition] <= offset <= log.end_offsets[partition]
+        if not is_in_log and partition not in stored_partitions:
+            yield f"the workers have no state of it in {start.topic}[{partition}]"
+            return
 
 
 def _find_lost_states(view: PlannedView, deployed: Deployed) -> Iterator[str]:
@@ -75,7 +93,8 @@ def _find_lost_states(view: PlannedView, deployed: Deployed) -> Iterator[str]:
         return
     stored = {(state.topic, state.partition) for state in deployed.current(view.name, view.name)}
     inputs = {table.topic: table for table in rebuild.tables} if rebuild else {}
-    for topic in view.topics.values():
+    topics = view.table_topics if view.name in deployed.shuffle_starts else view.topics
+    for topic in topics.values():
         table = inputs.get(topic, RebuildInput(topic, (), ()))
         starts = dict(enumerate(table.first_offsets))
         for partition, first in enumerate(deployed.log(topic).first_offsets):

@@ -1,6 +1,6 @@
 """Read what is deployed: the record of rebuilds, checkpoints, logs and tables."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -13,6 +13,7 @@ from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, add_owners
 from fluvial.stream_apps.rebuilds import list_needed_seeds, seed_name
+from fluvial.stream_apps.views.shuffle_starts import SHARED_SHUFFLE_TOPIC, ShuffleStart, read_shuffle_starts
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.messages import write_records
@@ -37,11 +38,13 @@ class Deployed:
         deployment: the record of rebuilds.
         logs: the existing topics that pipelines read, by name.
         manifests: the newest checkpoint of each partition, in the highest generation that workers have used.
+        shuffle_starts: by view, if the shuffle topic was asked for.
     """
 
     deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
     logs: Mapping[str, Log] = field(default_factory=dict)
     manifests: Mapping[StateId, Manifest] = field(default_factory=dict)
+    shuffle_starts: Mapping[str, ShuffleStart] = field(default_factory=dict)
 
     @property
     def is_generation_raised(self) -> bool:
@@ -101,7 +104,7 @@ def _describe_component(place: StateId, component: Mapping[str, Any]) -> StoredO
     )
 
 
-def read_deployed(settings: Settings, topics: Iterable[str]) -> Deployed:
+def read_deployed(settings: Settings, topics: Collection[str]) -> Deployed:
     """Return what Kafka has of the deployment that reads these topics. Blocking.
 
     Raises:
@@ -121,8 +124,10 @@ def read_deployed(settings: Settings, topics: Iterable[str]) -> Deployed:
             hint=f"set worker.generation={highest}",
         )
     manifests = {place: manifest for place, manifest in complete.items() if place.generation == checkpointed}
-    # Read after the checkpoints, so that none of them covers more than the log has.
-    return Deployed(deployment, read_logs(settings, topics), manifests)
+    has_shuffle = settings.kafka.topic(SHARED_SHUFFLE_TOPIC) in topics
+    shuffle_starts = read_shuffle_starts(settings, deployment) if has_shuffle else {}
+    # Read last, so that no checkpoint or start is beyond the end of its log.
+    return Deployed(deployment, read_logs(settings, topics), manifests, shuffle_starts)
 
 
 def delete_unused_seeds(settings: Settings, deployment: DeploymentRecord) -> None:

@@ -34,6 +34,7 @@ from fluvial.stream_apps.pipelines.rebuild.replays import needs_written_rows, re
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, with_dependents
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.rebuilds import operator_owners
+from fluvial.stream_apps.views.deployed import read_deployed_catalog
 from fluvial.stream_apps.views.plan.planned import SHUFFLE_SUFFIX, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.plan import Damage, ViewPlanner, find_altered_tables, plan_retentions
@@ -43,6 +44,7 @@ from fluvial.stream_apps.views.rebuild.removals import (
     list_undeclared_tables,
     refuse_to_discard_rows,
 )
+from fluvial.stream_apps.views.shuffle_starts import SHARED_SHUFFLE_TOPIC
 from fluvial.transport.deployment import Horizon, Rebuild, Status
 
 if TYPE_CHECKING:
@@ -75,7 +77,8 @@ class _ChangePlanner:
         self._pipelines = catalog.select(settings.worker.pipelines)
         self._plans = catalog.plans(settings.worker.pipelines)
         views = catalog.select_views(settings.worker.pipelines)
-        self._deployed = read_deployed(settings, self._plans)
+        self._running_plans = read_deployed_catalog(settings, catalog).plans(settings.worker.pipelines)
+        self._deployed = read_deployed(settings, self._plans | self._running_plans)
         self._deployment = self._deployed.deployment
         self._rebuilds = RebuildPlanner(
             settings, catalog, registry, self._deployed, rows, settings.worker.archive or ""
@@ -238,13 +241,14 @@ class _ChangePlanner:
         return {name: topic for name, topic in names.items() if topic in self._external}
 
     def _find_lost_stores(self) -> None:
-        for topic in self._plans:
+        for topic in self._plans | self._running_plans:
             if (lost := lost_checkpoints(topic, self._deployed)) is not None:
                 self._lost_topics.append(topic)
                 self._note_lost_topic(topic, lost[0], self._emptied if lost[1] else self._widened)
         for loss in find_losses(self._settings, self._catalog):
             self._lost_generations[loss.pipeline] = loss.generation
-            if loss.topic not in self._plans:
+            # Other views may have begun in the shared topic after the loss.
+            if loss.topic not in self._running_plans or loss.topic == self._settings.kafka.topic(SHARED_SHUFFLE_TOPIC):
                 self._add_reason(loss.pipeline, loss.reason)
             elif loss.topic not in self._lost_topics:
                 self._lost_topics.append(loss.topic)
@@ -263,10 +267,13 @@ class _ChangePlanner:
                     self._note_lost_topic(pipeline.source, f"{pipeline.source} has lost its records", self._emptied)
 
     def _note_lost_topic(self, topic: str, reason: str, event_topics: set[str]) -> None:
-        for name in dict.fromkeys([topic, *operator_owners(self._plans[topic]).values()]):
+        plan = self._running_plans.get(topic)
+        if plan is None:
+            return
+        for name in dict.fromkeys([topic, *operator_owners(plan).values()]):
             if name in self._names:
                 self._add_reason(name, reason)
-        if self._plans[topic].upstream is None:
+        if plan.upstream is None:
             event_topics.add(topic)
 
     def _find_changed_declarations(self) -> None:

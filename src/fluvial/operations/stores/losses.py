@@ -30,6 +30,7 @@ from fluvial.plan.results import ResultTable
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.views.deployed import read_deployed_catalog
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
 from fluvial.transport.groups import CommittedOffsets
@@ -128,7 +129,6 @@ class StoreCheck:
         self._session = session
         self._registry = registry
         self._keyspace = settings.cassandra.keyspace
-        self._pipelines = catalog.select_results(settings.worker.pipelines)
         self._checkpoint_topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
         self._clients = ExitStack()
         self._decoders: dict[str, Decoder] = {}
@@ -185,6 +185,11 @@ class StoreCheck:
                 self._last_written.pop(pipeline, None)
                 if marks.written is not None and not marks.written.is_lost:
                     self._last_written[pipeline] = marks.written
+
+    @cached_property
+    def _pipelines(self) -> tuple[ResultTable, ...]:
+        catalog = read_deployed_catalog(self._settings, self._catalog, self._deployment)
+        return catalog.select_results(self._settings.worker.pipelines)
 
     @cached_property
     def _admin(self) -> KafkaAdmin:

@@ -238,7 +238,7 @@ def _is_by_id(view: PlannedView, topics_with_ids: Collection[str]) -> bool:
     nodes = view.original.nodes[:-1] if view.declared.alert else view.original.nodes
     return (
         bool(view.key)
-        and all(view.topics[node.traits.place] in topics_with_ids for node in nodes)
+        and all(view.original.topics[node.traits.place] in topics_with_ids for node in nodes)
         and nodes[-1].traits.partitioning == (outputs[view.key[0]],)
     )
 

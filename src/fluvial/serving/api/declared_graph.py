@@ -124,7 +124,8 @@ def _nodes_of_view(view: PlannedView, catalog: Catalog) -> Iterator[GraphNode]:
         details=f"by {key}" if key else "without a key",
         inputs=[GraphInput(node=topic, is_repartitioned=SHUFFLE in view.topics) for topic in topics],
         topic=view.result_topic,
-        reads=list(view.topics.values()),
+        # Which version is deployed can change while the page is open.
+        reads=list(dict.fromkeys([*view.topics.values(), *view.original.topics.values()])),
         sql=view.declared.select,
         steps=[
             PlanStep(

@@ -1,0 +1,58 @@
+"""Finds the version of its plan with which each view is deployed. That decides which shuffle topic it uses.
+
+A catalog has the newest versions. Whoever follows the records of running views needs the deployed ones instead.
+"""
+
+import json
+from collections.abc import Sequence
+
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.admin import existing_topics
+from fluvial.transport.control import ControlTopic
+from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
+
+
+def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: DeploymentRecord | None = None) -> Catalog:
+    """Return a catalog whose views have the deployed topics. Blocking; needs no access to checkpoints.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    views = [view for view in catalog.newest.views if any(other.route != view.route for other in view.versions)]
+    if not views:
+        return catalog
+    digests = read_recorded_digests(settings, views, deployment or read_deployment(settings))
+    # Such a view is new, edited, of another worker group, or still run by 0.3.
+    if unknown_views := [view for view in views if digests.get(view.name) not in view.digests]:
+        topics = existing_topics(settings.kafka)
+        digests |= {view.name: view.original.digest for view in unknown_views if view.original.shuffle_topic in topics}
+    return catalog.with_versions(digests)
+
+
+def read_recorded_digests(
+    settings: Settings, views: Sequence[PlannedView], deployment: DeploymentRecord
+) -> dict[str, str]:
+    """Return the digests that rebuilds or workers have recorded, by the names of the views. Blocking."""
+    is_generation_raised = deployment.worker_generation > deployment.recorded_generation
+    rebuilds = {} if is_generation_raised else deployment.rebuilds
+    digests = {view.name: rebuilds[view.name].digest for view in views if view.name in rebuilds}
+    keys = {view.name: _name_record(settings, view) for view in views if view.name not in digests}
+    records = dict(_open_records(settings).read_all()) if keys else {}
+    return digests | {name: records[key] for name, key in keys.items() if key in records}
+
+
+def record_digests(settings: Settings, views: Sequence[PlannedView]) -> None:
+    """Record the versions of views that have no rebuild. Blocking."""
+    _open_records(settings).write({_name_record(settings, view): view.digest for view in views})
+
+
+def _name_record(settings: Settings, view: PlannedView) -> str:
+    # With the digest in the key, a start with an edited view decides nothing about the deployed one.
+    return f"plan|{view.name}|{settings.worker.generation}|{view.original.digest}"
+
+
+def _open_records(settings: Settings) -> ControlTopic[str]:
+    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
+    return ControlTopic(settings.kafka, topic, lambda digest: json.dumps(digest).encode(), json.loads)

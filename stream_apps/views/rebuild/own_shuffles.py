@@ -1,0 +1,25 @@
+"""Deletes the shuffle topics that views had for themselves, once a rebuild has moved them to the shared one."""
+
+from fluvial.operations.provision.topics import delete_topics
+from fluvial.operations.rebuild.deployed import delete_checkpoints
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.transport.admin import admin_client, existing_topics
+from fluvial.transport.deployment import DeploymentRecord
+
+
+def delete_own_shuffles(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
+    """Delete those of all finished rebuilds, with their checkpoints. Blocking.
+
+    Raises:
+        FluvialError: Kafka does not answer, or refuses it.
+    """
+    digests = {name: rebuild.digest for name, rebuild in deployment.rebuilds.items() if rebuild.status == "done"}
+    topics = [
+        view.original.shuffle_topic
+        for view in catalog.newest.views
+        if digests.get(view.name) == view.digest and view.original.shuffle_topic not in view.topics.values()
+    ]
+    if topics:
+        delete_checkpoints(settings, topics)
+        delete_topics(admin_client(settings.kafka), sorted(existing_topics(settings.kafka).intersection(topics)))

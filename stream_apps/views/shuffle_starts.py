@@ -1,0 +1,105 @@
+"""Where each generation of a view begins in the shuffle topic of all views.
+
+All workers must use the same offsets, and these must precede the view's first record. So a worker that finds no start proposes
+one before it runs the view, and the first proposal in the deployment topic counts. Each proposal has a key of its own, so
+compaction keeps that one.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from fluvial.plan.plans import TopicPlan
+from fluvial.settings import Settings
+from fluvial.stream_apps.first_offsets import FirstOffsets
+from fluvial.stream_apps.tasks.topic_guard import require_same_shape
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.admin import KafkaAdmin, TopicShape
+from fluvial.transport.control import ControlTopic
+from fluvial.transport.deployment import DeploymentRecord, deployment_topic
+from fluvial.transport.groups import GroupProgress
+
+SHARED_SHUFFLE_TOPIC = "fluvial.all-views.shuffle"
+_PREFIX = "shuffle-start|"
+
+
+class ShuffleStart(NamedTuple):
+    """The first offset of a view in each partition of a topic."""
+
+    topic: str
+    topic_id: str
+    offsets: Sequence[int]
+
+    @property
+    def shape(self) -> TopicShape:
+        """That of the topic when the view began."""
+        return TopicShape(self.topic_id, len(self.offsets))
+
+
+def read_shuffle_starts(settings: Settings, deployment: DeploymentRecord) -> dict[str, ShuffleStart]:
+    """Return the starts of the current generations, by view. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    starts: dict[str, ShuffleStart] = {}
+    for key, value in _open_records(settings).read_all():
+        if key.startswith(_PREFIX):
+            _, view, generation, _ = key.split("|")
+            if int(generation) == deployment.generation(view):
+                starts.setdefault(view, ShuffleStart(**value))
+    return starts
+
+
+def settle_shuffle_starts(
+    settings: Settings, plans: Mapping[str, TopicPlan], deployment: DeploymentRecord
+) -> FirstOffsets:
+    """Return the first offsets of the views of some plans, after recording those of the new ones. Blocking.
+
+    Raises:
+        CheckpointError: since a view began, the topic was created again or has got more partitions.
+        TransportError: Kafka does not answer, or does not accept the record.
+    """
+    topic = settings.kafka.topic(SHARED_SHUFFLE_TOPIC)
+    if topic not in plans:
+        return {}
+    views = plans[topic].views
+    shape = KafkaAdmin.connect(settings.kafka).topic_shapes([topic])[topic]
+    starts = read_shuffle_starts(settings, deployment)
+    if new_views := [view for view in views if view.name not in starts]:
+        proposal_id = uuid4().hex
+        proposals = {
+            f"{_PREFIX}{name}|{deployment.generation(name)}|{proposal_id}": ShuffleStart(
+                topic, shape.id, offsets
+            )._asdict()
+            for name, offsets in _choose_offsets(settings, topic, new_views, deployment).items()
+        }
+        _open_records(settings).write(proposals)
+        starts = read_shuffle_starts(settings, deployment)
+    for view in views:
+        require_same_shape(topic, starts[view.name].shape, shape, since=f"the start of view {view.name}")
+    return {view.name: {topic: starts[view.name].offsets} for view in views}
+
+
+def _choose_offsets(
+    settings: Settings, topic: str, views: Sequence[PlannedView], deployment: DeploymentRecord
+) -> dict[str, list[int]]:
+    topics = [topic, *(view.result_topic for view in views)]
+    positions = GroupProgress(settings.kafka).positions(settings.worker.group, topics)
+    written_topics = {at.topic for at in positions if at.end}
+    partitions = [at for at in positions if at.topic == topic]
+    is_shortened = any(at.begin for at in partitions)
+    # At the end of the log, a new view would be ahead of the running ones, which would then have to catch up with it.
+    current_offsets = [at.committed if at.begin <= at.committed <= at.end else at.end for at in partitions]
+    offsets = {}
+    for view in views:
+        # Any other view may have run before the deployment topic was lost, so it must not skip records.
+        is_new = view.name in deployment.rebuilds or (is_shortened and view.result_topic not in written_topics)
+        offsets[view.name] = current_offsets if is_new else [0] * len(partitions)
+    return offsets
+
+
+def _open_records(settings: Settings) -> ControlTopic[Any]:
+    name = settings.kafka.topic(deployment_topic(settings.worker.group))
+    return ControlTopic(settings.kafka, name, lambda value: json.dumps(value).encode(), json.loads)
