@@ -262,6 +262,10 @@ class Operator(ABC):
         """Rely on its `Step.source` from now on, instead of a copy of that state. This may precede `restore`."""
         self.shares = source.name
 
+    def detach(self) -> None:
+        """Leave the operators with which it shares state. It must not be used afterwards, because they change that state."""
+        return
+
     def check_libraries(self, stored_digest: str) -> None:
         """Raise a `CheckpointError` if a stored fingerprint differs because another version of a library is installed."""
         return

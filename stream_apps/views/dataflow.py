@@ -38,6 +38,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Reduce,
     RunningWindow,
     Scan,
+    ViewScan,
 )
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import (
@@ -56,7 +57,7 @@ from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
 
-# Where the changes of the table arrive. Those of an exchange arrive under its number.
+# Where the changes of the table arrive. Those of an exchange or another view arrive under the number of their node.
 TABLE = -1
 # While a node is behind, a refresh runs the nodes again: at most so often, and until it has so much to publish.
 PASSES_PER_REFRESH = 8
@@ -96,6 +97,7 @@ class Dataflow:
     ) -> None:
         self._view = view
         self._place = place
+        self.partition = partition
         self._workspace = workspace
         own = {number: node for number, node in enumerate(view.nodes) if node.traits.place == place}
         self._maps = {
@@ -125,6 +127,11 @@ class Dataflow:
         self._recomputers = [runner for runner in self.stateful.values() if isinstance(runner, Recomputer)]
         # The oversized rows of nodes that do not notice when such a row is removed.
         self._untracked_oversized = 0
+
+    @property
+    def reads_table(self) -> bool:
+        """Whether a node needs the table's rows. Otherwise, the view only reads them through other views."""
+        return bool(self._scans)
 
     @property
     def is_dirty(self) -> bool:
@@ -281,12 +288,14 @@ class Dataflow:
                 continue
             if isinstance(node, Recompute):
                 changes = self._refresh_node(number, inputs, refreshed.failures, is_backlog=is_backlog)
-            elif isinstance(node, Exchange):
+            elif isinstance(node, Exchange | ViewScan):
                 changes = arrived.get(number)
             elif isinstance(node, Scan) and view.fold_of(node.table):
                 changes = arrived.get(TABLE)
             elif isinstance(node, Scan):
-                changes = _rename(arrived[TABLE], list(node.fields.values()), list(node.fields)) if arrived else None
+                changes = (
+                    _rename(arrived[TABLE], list(node.fields.values()), list(node.fields)) if TABLE in arrived else None
+                )
             elif isinstance(node, Map):
                 changes = self._maps[number].refresh(inputs[0], refreshed.failures)
             else:
@@ -328,6 +337,21 @@ class Dataflow:
         assert isinstance(joiner, Joiner)
         return None if joiner.is_dirty else joiner.read_output()
 
+    def read_output(self, node: Node, max_bytes: int) -> Iterator[pa.Table] | None:
+        """Return all rows that a node has passed on, in parts; None unless a store of at most this size has them."""
+        number = self._view.nodes.index(node)
+        if isinstance(node, Map):
+            parts = self.read_output(node.inputs[0], max_bytes)
+            queue = self._maps[number]
+            return None if parts is None or queue.waiting else queue.map_again(parts)
+        runner = self.stateful.get(number)
+        if not isinstance(runner, Recomputer | Summary) or isinstance(runner, Joiner):
+            return None
+        output = runner.stores[-1]
+        if output.size_bytes > max_bytes:
+            return None
+        return (rows.select([ID, SIGN, *node.columns]) for rows in output.scan())
+
     def state(self) -> State:
         """Return the state, for a checkpoint."""
         state: State = {
@@ -368,6 +392,12 @@ class Dataflow:
 def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:
     """Return changes of the last node with the columns of the view."""
     return _rename(last_changes, list(view.outputs), [column.name for column in view.columns])
+
+
+def serialize_for_scan(scan: ViewScan, last_changes: pa.Table) -> pa.Buffer:
+    """Return what a reader must `Dataflow.receive` for changes of a view. Its size follows from the rows alone."""
+    changes = name_results(scan.view, last_changes).select([ID, SIGN, *(scan.fields[one] for one in scan.columns)])
+    return serialize_rows(changes.combine_chunks().take(np.arange(len(changes))))
 
 
 def _measure_output(passes: list[Refreshed]) -> int:

@@ -55,8 +55,9 @@ def refresh_mark(
 
 
 def add_mark(marks: list[ProducerRecord], mark: ProducerRecord) -> None:
-    """Add a view's own mark to those for one partition. All views of a table share one record."""
-    if marks and EPOCH_HEADER in dict(marks[-1].headers):
+    """Add a view's own mark to those for one partition. Views share one record, except for an `AlertMark`."""
+    if marks and all(EPOCH_HEADER in dict(one.headers) for one in (marks[-1], mark)):
+        # A former version of a view follows the new one. It may need its own generation, and the new one accepts any.
         headers = dict(marks.pop().headers) | dict(mark.headers)
         mark = ProducerRecord(mark.key, None, tuple(headers.items()), mark.partition)
     marks.append(mark)
@@ -81,7 +82,7 @@ def read_memory_limit(records: RecordColumns, row: int) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class AlertMark:
-    """Lets the alerts of a view begin in a partition of its own topic.
+    """Lets the alerts of a view begin in a partition of its shuffle topic.
 
     Attributes:
         through: None: they do not begin yet. Before the first epoch, the changes up to this offset fire or resolve.
@@ -92,8 +93,10 @@ class AlertMark:
     inherited: Sequence[Sequence[Any]] = ()
 
     @classmethod
-    def read(cls, records: RecordColumns, row: int) -> Self | None:
-        """Return the mark in a record, if it is one."""
+    def read(cls, records: RecordColumns, row: int, view: str, generation: int) -> Self | None:
+        """Return the mark in a record, if it is one for this generation of a view."""
+        if header_value(records, row, REFRESH_HEADER + view) != b"%d" % generation:
+            return None
         value = header_value(records, row, ALERT_HEADER)
         return None if value is None else cls(**json.loads(value))
 

@@ -1,15 +1,26 @@
 """Turns the outcome of a refresh into what a worker publishes: rows, shuffled changes, dead letters and counts."""
 
+import numpy as np
 import pyarrow as pa
 
 from fluvial.diagnostics import metrics
-from fluvial.stream_apps.operators.protocol import OperatorContext, StageOutput
+from fluvial.formats.columnar.columns import longs, repeat_text
+from fluvial.formats.columnar.records import Column
+from fluvial.stream_apps.operators.protocol import OperatorContext, StageOutput, TopicColumns
 from fluvial.stream_apps.views.dataflow import name_results
-from fluvial.stream_apps.views.epochs.flow import EpochStep
+from fluvial.stream_apps.views.parts.part import PartOutcome, PartRefresh
 from fluvial.stream_apps.views.plan.nodes import SIGN, Exchange
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.views.results.records import ViewChanges
-from fluvial.stream_apps.views.shuffle import as_records, cut_pieces, list_barrier_pieces, list_purge_pieces
+from fluvial.stream_apps.views.shuffle import (
+    Piece,
+    as_columns,
+    cut_pieces,
+    list_barrier_pieces,
+    list_purge_pieces,
+    name_recipient,
+)
 from fluvial.stream_apps.views.storage.changes import Failure
 from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
 
@@ -25,12 +36,17 @@ class ViewOutputs:
         self._declared_table = step.view.tables.get(step.place)
         self._context = context
 
-    def add(self, output: StageOutput, step: EpochStep, offset: int, time_ms: int) -> None:
-        """Add the outcome of the refresh at a record."""
-        if step.refreshed.last_changes is not None:
-            self._add_rows(output, step.refreshed.last_changes, offset, time_ms)
-        self._add_shuffled(output, step, offset, time_ms)
-        output.failures.extend(self._as_dead_letter(one, offset, time_ms) for one in step.refreshed.failures)
+    def add(self, output: StageOutput, part: PlannedView, outcome: PartOutcome) -> None:
+        """Add what one of its parts has made of a batch."""
+        for refresh in outcome.refreshes.values():
+            refreshed = refresh.step.refreshed
+            if refreshed.last_changes is not None and part.name == self._view.name:
+                self._add_rows(output, refreshed.last_changes, refresh.offset, refresh.time_ms)
+            if not outcome.recipients:
+                outcome.shuffled += self._add_shuffled(output, part, refresh)
+            output.failures.extend(self._as_dead_letter(part, one, refresh) for one in refreshed.failures)
+        output.alerts.extend(outcome.alerts)
+        self._address_shuffled(part, outcome)
 
     def list_counters(self) -> list[tuple[metrics.MetricSpec, tuple[str, ...]]]:
         """Return the counters that its output can increase, with their labels."""
@@ -45,32 +61,47 @@ class ViewOutputs:
         rows = name_results(self._view, last_changes)
         output.changes.append(ViewChanges(self._view, rows, context.generation, context.partition, offset, time_ms))
 
-    def _add_shuffled(self, output: StageOutput, step: EpochStep, offset: int, time_ms: int) -> None:
-        context = self._context
+    def _add_shuffled(self, output: StageOutput, part: PlannedView, refresh: PartRefresh) -> list[dict[str, Column]]:
+        """Return the columns of the added records, which lack their recipients so far."""
+        step = refresh.step
         refreshed = step.refreshed
-        origin = {
-            "generation": context.generation,
-            "sender": context.partition,
-            "sender_offset": offset,
-            "event_time": time_ms,
-        }
+        topic = self._view.shuffle_topic
+        origin = {"sender": self._context.partition, "sender_offset": refresh.offset, "event_time": refresh.time_ms}
+        added = []
         for number in sorted({*refreshed.exchanged, *refreshed.purged, *step.barriers}):
-            exchange = self._view.nodes[number]
-            assert isinstance(exchange, Exchange)
-            partitions = context.partitions[self._view.shuffle_topic]
-            changes = refreshed.exchanged.get(number)
-            pieces = [] if changes is None else list(cut_pieces(exchange, changes, partitions))
+            partitions = self._context.partitions[topic]
+            pieces: list[Piece] = []
+            if number in refreshed.exchanged:
+                exchange = part.nodes[number]
+                assert isinstance(exchange, Exchange)
+                pieces += cut_pieces(exchange, refreshed.exchanged[number], partitions)
             if number in refreshed.purged:
                 pieces += list_purge_pieces(partitions)
             if number in step.barriers:
                 pieces += list_barrier_pieces(step.barriers[number], partitions)
-            output.plain.append(as_records(self._view.shuffle_topic, pieces, origin | {"node": number}))
+            columns = as_columns(pieces, origin | {"node": number})
+            targets = [piece.partition for piece in pieces]
+            output.plain.append(TopicColumns(topic, repeat_text(None, len(pieces)), columns, targets))
+            added.append(columns)
+        return added
 
-    def _as_dead_letter(self, failure: Failure, offset: int, time_ms: int) -> DeadLetter:
-        describe = self._view.describe_column
+    def _address_shuffled(self, part: PlannedView, outcome: PartOutcome) -> None:
+        """The views that share a part share its records too. So they can also share the part that reads these."""
+        generation = self._context.generation
+        outcome.recipients.append(name_recipient(self._view.name, generation))
+        for columns in outcome.shuffled:
+            count = len(columns["rows"])
+            if part.has_shared_shuffle:
+                columns["part"] = repeat_text(part.name, count)
+                columns["recipients"] = repeat_text(",".join(outcome.recipients), count)
+            else:
+                columns["generation"] = longs(np.full(count, generation))
+
+    def _as_dead_letter(self, part: PlannedView, failure: Failure, refresh: PartRefresh) -> DeadLetter:
+        describe = part.describe_column
         values = {describe(column): text for column, text in failure.values.items()}
-        offset = offset if failure.offset is None or failure.offset < 0 else failure.offset
-        record = (self._context.plan.topic, self._context.partition, offset, time_ms)
+        offset = refresh.offset if failure.offset is None or failure.offset < 0 else failure.offset
+        record = (self._context.plan.topic, self._context.partition, offset, refresh.time_ms)
         error_type = ROW_TOO_LARGE if failure.is_oversized else EXPRESSION_ERROR
         letter = report_left_out_row(self._view.name, error_type, describe(failure.message[:1000]), values, record)
         key = None if self._declared_table is None else values.get(self._declared_table.key or "")

@@ -25,14 +25,15 @@ class RefreshCause(Enum):
     MARK = auto()
     ERASURE = auto()
     BACKLOG = auto()
+    BARRIER = auto()
 
 
 @dataclass(slots=True, eq=False)
 class RefreshSchedule:
-    """The refreshes of one view in one partition. Its marks have the header ``mark_header`` with its generation."""
+    """The refreshes of one view in one partition. Its marks have the header ``mark_header`` with one of ``generations``."""
 
     mark_header: str
-    generation: int
+    generations: range
     unrefreshed_bytes: int = 0
 
     def advance(self, sizes: I64, stops: Mapping[int, RefreshCause]) -> Iterator[tuple[int, RefreshCause]]:
@@ -72,8 +73,11 @@ class BatchPart:
     refreshes: Mapping[RefreshSchedule, RefreshCause]
 
 
-def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule]) -> list[BatchPart]:
-    """Cut a batch after each erasure, and wherever one of some views refreshes. Their schedules move past the batch."""
+def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | None = None) -> list[BatchPart]:
+    """Cut a batch after each erasure, and wherever one of some views refreshes. Their schedules move past the batch.
+
+    With ``own_rows``, only the bytes of these events count.
+    """
     batch = flow.batch
     records = flow.records
     record_rows = np.arange(len(batch)) if len(batch) == len(records) else records.offset.searchsorted(batch.offset)
@@ -83,13 +87,17 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule]) -> list[BatchPar
         int(batch.offset.searchsorted(offset)): mark
         for offset, mark in read_erasure_marks(records, record_rows[mark_rows]).items()
     }
-    sizes = np.append(0, np.cumsum((records.value.length[record_rows] + RECORD_OVERHEAD_BYTES) * is_event))
+    is_counted = is_event if own_rows is None else np.bincount(own_rows, minlength=len(batch))
+    sizes = np.append(0, np.cumsum((records.value.length[record_rows] + RECORD_OVERHEAD_BYTES) * is_counted))
     refreshes = defaultdict[int, dict[RefreshSchedule, RefreshCause]](dict)
-    for schedule in schedules:
+    for schedule in dict.fromkeys(schedules):
         stops = dict.fromkeys(erasures, RefreshCause.ERASURE)
         if len(mark_rows):
             generations = null_value_longs(records, schedule.mark_header)
-            is_own = (generations.valid & (generations.values == schedule.generation))[record_rows[mark_rows]]
+            is_accepted = (generations.values >= schedule.generations.start) & (
+                generations.values < schedule.generations.stop
+            )
+            is_own = (generations.valid & is_accepted)[record_rows[mark_rows]]
             stops |= dict.fromkeys(mark_rows[is_own].tolist(), RefreshCause.MARK)
         for row, cause in schedule.advance(sizes, stops):
             refreshes[row][schedule] = cause

@@ -1,19 +1,21 @@
-"""Carries the changes of exchanges through a view's topic, exactly once.
+"""Carries the changes of exchanges through a shuffle topic, exactly once.
 
 What a sender publishes is a function of its log, and its publisher leaves no gaps. So after a crash, or beside a worker that has
 lost the partition, records are only ever repeated. A record is new if it follows the last one of its sender.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.formats.columnar.columns import longs, spans_from_strings
 from fluvial.formats.columnar.records import I64, Column, EventColumns
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
-from fluvial.stream_apps.operators.protocol import Arrays, TopicColumns
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
+from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.segments import serialize_rows
@@ -59,13 +61,13 @@ def list_barrier_pieces(epoch: int, partitions: int) -> list[Piece]:
     return [Piece(partition, epoch.to_bytes(_BARRIER_BYTES), is_last=True) for partition in range(partitions)]
 
 
-def as_records(topic: str, pieces: Sequence[Piece], origin: Mapping[str, int]) -> TopicColumns:
+def as_columns(pieces: Sequence[Piece], origin: Mapping[str, int]) -> dict[str, Column]:
     """Return the records of one refresh for one exchange. ``origin`` has the fields in which all of them agree."""
     columns: dict[str, Column] = {name: longs(np.full(len(pieces), value)) for name, value in origin.items()}
     columns["sequence"] = longs(np.arange(len(pieces)))
     columns["rows"] = spans_from_strings([piece.rows for piece in pieces])
     columns["is_last"] = longs(np.array([piece.is_last for piece in pieces], np.int64))
-    return TopicColumns(topic, repeat_text(None, len(pieces)), columns, [piece.partition for piece in pieces])
+    return columns
 
 
 def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterator[Piece]:
@@ -81,6 +83,23 @@ def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterat
             for begin in range(0, len(stream), PIECE_BYTES):
                 end = min(begin + PIECE_BYTES, len(stream))
                 yield Piece(partition, stream[begin:end].to_pybytes(), end == len(stream))
+
+
+def name_recipient(view: str, generation: int) -> str:
+    """Return how records of the shared topic name a view that reads them."""
+    return f"{view}@{generation}"
+
+
+def route_records(batch: StageBatch) -> dict[tuple[str, str], list[int]]:
+    """Return the rows of a batch of the shared topic, by recipient and part."""
+    routes = defaultdict[tuple[str, str], list[int]](list)
+    recipients = batch.events.spans("recipients")
+    parts = batch.events.spans("part")
+    for row in np.flatnonzero(batch.kind == EVENT).tolist():
+        part = (parts.bytes_at(row) or b"").decode()
+        for recipient in (recipients.bytes_at(row) or b"").decode().split(","):
+            routes[recipient, part].append(row)
+    return routes
 
 
 class Receiver:

@@ -1,7 +1,6 @@
 """Views equal their queries after crashes, zombies and lost disks, and the checks notice if they do not."""
 
 import random
-from dataclasses import replace
 
 import pytest
 
@@ -9,6 +8,7 @@ from fluvial import Declaration
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.epochs.flow import EpochFlow
 from fluvial.stream_apps.views.operator import ViewOperator
+from fluvial.stream_apps.views.parts.part import PartOutcome
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records, use_tiny_thresholds
 from support.random_views import draw_view
@@ -113,9 +113,11 @@ def plant_refresh_by_clock(monkeypatch):
             operator.last_flow = flow
         process(operator, flow)
 
-    def refresh_now(operator, output):
-        if operator.epochs.is_dirty and hasattr(operator, "last_flow"):
-            operator._refresh(replace(operator.last_flow, output=output), -1, is_backlog=False)
+    def refresh_now(operator, output, parts):
+        for part in parts if hasattr(operator, "last_flow") else ():
+            outcome = PartOutcome()
+            part._refresh(operator.last_flow, -1, outcome, is_backlog=False)
+            operator._outputs.add(output, part.view, outcome)
 
     monkeypatch.setattr(ViewOperator, "process", remember_batch)
     monkeypatch.setattr(ViewOperator, "_request_refresh", refresh_now)

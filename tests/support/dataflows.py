@@ -11,11 +11,11 @@ import pyarrow as pa
 
 from fluvial import Declaration
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
-from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, name_results
+from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, name_results, serialize_for_scan
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN
+from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN, ViewScan
 from fluvial.stream_apps.views.plan.planner import plan_view
 from fluvial.stream_apps.views.shuffle import cut_pieces
 from fluvial.stream_apps.views.tables.batches import erase_rows, open_table
@@ -95,7 +95,11 @@ def reference_database():
 
 
 def plan(select, **earlier):
-    return plan_view(View("v", select), list(TABLES.values()), [View(*item) for item in earlier.items()], "fluvial.v")
+    planned = []
+    for name, text in (earlier | {"v": select}).items():
+        declared = [view.declared for view in planned]
+        planned.append(plan_view(View(name, text), list(TABLES.values()), declared, f"fluvial.{name}", planned))
+    return planned[-1]
 
 
 def declare(select, **earlier):
@@ -139,13 +143,16 @@ def random_records(rng, count=60):
 
 
 class Partitions:
-    """All partitions of one view."""
+    """All partitions of one view. Each of its scans of another view gets a copy of that."""
 
     def __init__(self, view):
         self.view = view
         self.rows = {}
         self.failures = []
         self._offset = 0
+        self._scanned = {
+            number: Partitions(node.view) for number, node in enumerate(view.nodes) if isinstance(node, ViewScan)
+        }
         places = [(place, partition) for place in view.topics for partition in range(PARTITIONS)]
         self._tables = {
             (name, partition): open_table(view.tables[name], shared_workspace(), partition)
@@ -158,6 +165,8 @@ class Partitions:
         return Dataflow(self.view, *place, shared_workspace(), self._tables.get(place))
 
     def erase(self, column, value):
+        for scanned in self._scanned.values():
+            scanned.erase(column, value)
         for place, table in self._tables.items():
             if column in table.schema.names:
                 changes = erase_rows(table, ErasureMark.of(column, [value]))
@@ -165,6 +174,8 @@ class Partitions:
                     self.flows[place].receive(TABLE, stream)
 
     def send(self, name, records):
+        for scanned in self._scanned.values():
+            scanned.send(name, records)
         for partition in range(PARTITIONS) if name in self.view.tables else ():
             key = self.view.tables[name].key
             own = [record for record in records if crc32(str(record[key]).encode()) % PARTITIONS == partition]
@@ -175,6 +186,8 @@ class Partitions:
 
     def begin_with_tables(self):
         """Replace the view by a new one, which gets the stored rows."""
+        for scanned in self._scanned.values():
+            scanned.begin_with_tables()
         self.rows = {}
         self.flows = {place: self._new_flow(place) for place in self.flows}
         for place, table in self._tables.items():
@@ -185,13 +198,24 @@ class Partitions:
             self.flows[place] = self._new_flow(place)
             self.flows[place].restore(flow.state())
 
+    @property
+    def is_dirty(self):
+        return any(one.is_dirty for one in (*self.flows.values(), *self._scanned.values()))
+
     def settle(self):
-        while any(flow.is_dirty for flow in self.flows.values()):
+        while self.is_dirty:
             self.refresh(is_backlog=False)
 
     def refresh(self, *, is_backlog):
-        for flow in self.flows.values():
+        """Return the changes of the view, by place and partition."""
+        for number, scanned in self._scanned.items():
+            for place, changes in scanned.refresh(is_backlog=is_backlog).items():
+                self.flows[place].receive(number, serialize_for_scan(self.view.nodes[number], changes))
+        published = {}
+        for place, flow in self.flows.items():
             refreshed = flow.refresh(is_backlog=is_backlog)
+            if refreshed.last_changes is not None:
+                published[place] = refreshed.last_changes
             self.failures += refreshed.failures
             for number, changes in refreshed.exchanged.items():
                 stream = b""
@@ -210,6 +234,7 @@ class Partitions:
                     self.rows[row_id] = row
                 else:
                     assert_same_rows([self.rows.pop(row_id)], [row])
+        return published
 
 
 def rows_by_sql(view, records):

@@ -30,6 +30,7 @@ from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.operator import ViewOperator
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.rebuild import rewriting
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
@@ -79,6 +80,7 @@ class TableSeeding:
         self._catalog = catalog
         self._inputs = inputs
         self._report = report
+        self._running_views = _load_scanned_views(inputs, deployment)
         self._recipe = inputs.recipe
         self._former = inputs.former
         self._step = inputs.recipe.step
@@ -233,6 +235,11 @@ class TableSeeding:
     ) -> PartitionStage:
         stage = self._new_stage(partition, list(forks))
         [table_operator] = stage.operators_of(TableOperator)
+        running = {
+            name: component["arrays"]
+            for name, components in self._running_views.items()
+            if (component := components.get(stage.partition)) and component["next_offset"] == partition.next_offset
+        }
         for branch in stage.branches:
             if not isinstance(branch.head, ViewOperator):
                 continue
@@ -240,7 +247,7 @@ class TableSeeding:
                 branch.head.begin_with(self._former.open(fork))
                 branch.next_offset = fork.next_offset
             else:
-                branch.head.begin_with(partition.table)
+                branch.head.begin_with(partition.table, running)
                 branch.head.share(table_operator)
         return stage
 
@@ -261,3 +268,12 @@ class TableSeeding:
                 for branch in stage.branches:
                     offsets.setdefault(branch.head.name, []).append(branch.next_offset)
         return offsets
+
+
+def _load_scanned_views(inputs: TableInputs, deployment: DeploymentRecord) -> dict[str, dict[int, Mapping[str, Any]]]:
+    """Return the states of the unchanged views that the new ones scan, by name and partition."""
+    recipe = inputs.recipe
+    if recipe.is_rebuilt or recipe.log != "same":
+        return {}
+    scanned = {part for view in recipe.views for part in view.parts[:-1] if SHUFFLE not in part.topics}
+    return {view.name: inputs.former.load_view(view, deployment.generation(view.name)) for view in scanned}

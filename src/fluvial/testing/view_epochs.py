@@ -14,6 +14,7 @@ from fluvial.stream_apps.views.audit.reference import Row, ViewReference, compar
 from fluvial.stream_apps.views.marks import EPOCH_HEADER, REFRESH_HEADER
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import PARTITION, carrier_type
 from fluvial.stream_apps.views.results.rows import fields_to_cells, restore_rows
@@ -76,10 +77,11 @@ class PrefixQuery:
             texts = [column.name for column in view.columns if carrier_type(column.type) != column.type]
             return list_rows(reference.compute(view.name, texts))
 
-    def list_epochs(self, generation: int) -> dict[int, Prefix]:
-        """Return the prefix of each epoch whose barrier is in all partitions, the earliest first."""
+    def list_epochs(self, generation: int, partition: int | None = None) -> dict[int, Prefix]:
+        """Return the prefix of each epoch whose barrier is in all partitions, or in one. The earliest is first."""
         prefixes = defaultdict[int, dict[Place, int]](dict)
         logs = {place: log for place, log in self._logs.items() if place[0] in self._view.topics.values()}
+        logs = {place: log for place, log in logs.items() if partition in (None, place[1])}
         for place, log in logs.items():
             for mark in self._list_marks(place, generation):
                 if epoch := int(dict(mark.headers).get(EPOCH_HEADER) or 0):
@@ -95,8 +97,11 @@ class PrefixQuery:
         return [{place: end} for end in reversed(ends)] or [{}]
 
     def _list_marks(self, place: Place, generation: int) -> list[PlainRecord]:
-        header = (REFRESH_HEADER + self._view.name, b"%d" % generation)
-        return [record for record in self._logs[place] if header in record.headers]
+        header = REFRESH_HEADER + self._view.name
+        marks = [record for record in self._logs[place] if header in dict(record.headers)]
+        if self._view.has_shared_shuffle:
+            return marks
+        return [mark for mark in marks if (header, b"%d" % generation) in mark.headers]
 
 
 def check_epochs(
@@ -108,7 +113,8 @@ def check_epochs(
         if not view.has_barriers:
             remaining[generation, partition] = query.list_local_epochs(partition, offset)
         elif (generation, partition) not in remaining:
-            remaining[generation, partition] = list(query.list_epochs(generation).values())
+            epochs = query.list_epochs(generation, None if SHUFFLE in view.topics else partition)
+            remaining[generation, partition] = list(epochs.values())
         prefixes = remaining[generation, partition]
         while prefixes and not _can_have_rows(query, prefixes[0], rows):
             del prefixes[0]

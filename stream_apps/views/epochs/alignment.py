@@ -7,10 +7,12 @@ Each sender of each input has a *lane*. What precedes its first barrier goes to 
 
 Sender 1 has left out epoch 10, so nobody can finish it. The *goal* is 20: b goes to the nodes, and c and d wait for its end.
 Therefore a lost, repeated or overtaken barrier does no harm, and any worker may write the next one.
+
+The lane of a scanned view is *passive*. It also has the barriers of that view and its other readers, which start no epoch here.
 """
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 import numpy as np
@@ -23,6 +25,8 @@ from fluvial.stream_apps.views.workspace import Workspace
 
 # The channel of a `Dataflow`, and the sending partition.
 Lane = tuple[int, int]
+# A passive lane keeps so many barriers without changes between them.
+MAX_IDLE_BARRIERS = 64
 
 
 class Barrier(NamedTuple):
@@ -42,12 +46,15 @@ class Aligner:
     Attributes:
         goal: the epoch on which the nodes work, or else the last one.
         finished: the last epoch that it has finished or given up.
-        newest: the latest epoch of any barrier.
+        newest: the latest epoch of any barrier, except in passive lanes.
     """
 
-    def __init__(self, workspace: Workspace, senders: Mapping[int, int]) -> None:
+    def __init__(
+        self, workspace: Workspace, senders: Mapping[int, int], passive_channels: Set[int] = frozenset()
+    ) -> None:
         """``senders`` has the number of lanes of each channel."""
         self._workspace = workspace
+        self._passive_channels = passive_channels
         self._lanes: dict[Lane, deque[Entry]] = {}
         # The last epoch of each lane, by channel.
         self._reached = {channel: np.zeros(count, np.int64) for channel, count in senders.items()}
@@ -56,7 +63,10 @@ class Aligner:
         self.newest = 0
 
     def __bool__(self) -> bool:
-        return bool(self._lanes)
+        return any(
+            channel not in self._passive_channels or not _are_barriers(entries)
+            for (channel, _), entries in self._lanes.items()
+        )
 
     def is_blocked(self, lane: Lane) -> bool:
         """Return whether the next changes of a lane must wait."""
@@ -76,8 +86,12 @@ class Aligner:
         """End an epoch in a lane. Its epochs ascend."""
         channel, sender = lane
         self._reached[channel][sender] = barrier.epoch
-        self.newest = max(self.newest, barrier.epoch)
-        self._lanes.setdefault(lane, deque()).append(barrier)
+        entries = self._lanes.setdefault(lane, deque())
+        entries.append(barrier)
+        if channel not in self._passive_channels:
+            self.newest = max(self.newest, barrier.epoch)
+        elif len(entries) > MAX_IDLE_BARRIERS and self.newest <= self.finished and _are_barriers(entries):
+            entries.popleft()
 
     def find_reached(self, channels: Iterable[int]) -> int:
         """Return the epoch that all lanes of some channels have reached or passed."""
@@ -152,6 +166,10 @@ class Aligner:
             if f"changes.{number}" in arrays:
                 entry = Segment.of_state(self._workspace, arrays[f"changes.{number}"])
             self._lanes.setdefault((channel, sender), deque()).append(entry)
+
+
+def _are_barriers(entries: Iterable[Entry]) -> bool:
+    return all(isinstance(entry, Barrier) for entry in entries)
 
 
 def _find_epoch(entries: Iterable[Entry], earliest: int) -> int:

@@ -1,11 +1,11 @@
 """Runs the nodes of one partition epoch by epoch. Like them, it follows from the log alone, and knows nothing of Kafka.
 
 The rows of a view without exchanges depend on one partition each. Its epochs are local: each mark ends one, named by its time.
+That changes for good at the first barrier that names it, because a view that reads it needs the same cut in all partitions.
 """
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from itertools import islice
 
 import numpy as np
 import pyarrow as pa
@@ -16,13 +16,17 @@ from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, Refreshed
 from fluvial.stream_apps.views.epochs.alignment import Aligner, Barrier, Lane
 from fluvial.stream_apps.views.epochs.outbox import Outbox
 from fluvial.stream_apps.views.epochs.recent import RecentChanges
+from fluvial.stream_apps.views.marks import LOCAL_EPOCH
 from fluvial.stream_apps.views.nodes import portions
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Node
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Node, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
+from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
 
 _TABLE_LANE = (TABLE, 0)
+# An exchange with barriers only. It brings a view's own epochs to the shuffle topic, if all rows get there in other views.
+EPOCH_CHANNEL = -2
 # A refresh adds at most one batch to the lane of a table, so with this number it catches up.
 TABLE_BATCHES_PER_REFRESH = 2
 # Fewer changes stay in the table's own arrays, which all views share. Storing a batch has a fixed cost for each view.
@@ -37,11 +41,13 @@ class EpochStep:
         refreshed: what to publish.
         barriers: the epochs that end after these changes, by the number of the exchange.
         finished_before: if the partition has finished an epoch, the offset before which that has all records.
+        ends_purge: whether that epoch has had an erasure.
     """
 
     refreshed: Refreshed
     barriers: Mapping[int, int] = field(default_factory=dict)
     finished_before: int | None = None
+    ends_purge: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +63,7 @@ class EpochFlow:
 
     Attributes:
         has_epochs: False for a view of 0.3 before its first barrier, which must repeat what 0.3 has published.
+        is_local: whether its epochs are.
         left_out: the last epoch that this partition of a table could not cut out of its records.
         refreshes: how many it has had in this process.
     """
@@ -66,7 +73,8 @@ class EpochFlow:
     ) -> None:
         """``partitions`` has the number of partitions of the view's topics."""
         self._dataflow = dataflow
-        self._is_local = not view.has_barriers
+        self.is_local = not view.has_barriers
+        self._can_be_scanned = view.has_shared_shuffle
         self._is_shuffled = place == SHUFFLE
         senders = {TABLE: 1}
         self._table_channels = frozenset(senders)
@@ -74,10 +82,17 @@ class EpochFlow:
             sources = {number: node.inputs[0].traits.place for number, node in _list_exchanges(view).items()}
             senders = {number: partitions[view.topics[source]] for number, source in sources.items()}
             self._table_channels = frozenset(number for number, source in sources.items() if source != SHUFFLE)
+            if _needs_epoch_channel(view):
+                senders[EPOCH_CHANNEL] = 1
+                self._table_channels = frozenset([EPOCH_CHANNEL])
+        self.view_scans = _list_view_scans(view, place)
+        senders |= dict.fromkeys(self.view_scans, 1)
         self._channels = frozenset(senders)
         self._outlets = _find_outlets(view, place, self._table_channels)
-        self._aligner = Aligner(workspace, senders)
-        self._recent = RecentChanges(workspace, [] if self._is_shuffled else sorted(view.fields_of(place)))
+        if _needs_epoch_channel(view) and place == min(view.tables) and dataflow.partition == 0:
+            self._outlets[EPOCH_CHANNEL] = _Outlet(frozenset(), self._table_channels)
+        self._aligner = Aligner(workspace, senders, frozenset(self.view_scans))
+        self._recent = RecentChanges(workspace, sorted(view.fields_of(place)) if dataflow.reads_table else [])
         self._collected: list[pa.Table] = []
         self._outbox = Outbox(workspace, view.nodes[-1].columns, view.types)
         self._holds_output = view.has_transient_rows
@@ -88,6 +103,8 @@ class EpochFlow:
         self._ended: set[int] = set()
         # Whether the nodes have run since the last finished epoch.
         self._has_begun_epoch = False
+        #: Until the end of its epoch, unpublished rows and alerts may have an erased id.
+        self.has_purged = False
 
     @property
     def is_dirty(self) -> bool:
@@ -112,6 +129,19 @@ class EpochFlow:
         return max(self._aligner.newest, self.left_out)
 
     @property
+    def is_in_epoch(self) -> bool:
+        """Whether it has a barrier of an unfinished epoch."""
+        return self._aligner.newest > self._aligner.finished
+
+    @property
+    def failed_epoch(self) -> int:
+        """The last epoch that it cannot finish, because it or a scanned view has left that out."""
+        aligner = self._aligner
+        if self.view_scans and aligner.finished < aligner.newest < self._choose_goal():
+            return self.newest_epoch
+        return self.left_out
+
+    @property
     def finished_epoch(self) -> int:
         """The last epoch that it has finished or given up."""
         return self._aligner.finished
@@ -121,7 +151,18 @@ class EpochFlow:
         """The latest broker time of a change of its table."""
         return self._recent.newest_ms
 
+    def read_published(self, last_node: Node, max_bytes: int) -> Iterator[pa.Table] | None:
+        """Return the rows that it has published; see `Dataflow.read_output`."""
+        return None if self._outbox else self._dataflow.read_output(last_node, max_bytes)
+
     # --- input
+
+    def begin_with(self, table: StoredTable) -> None:
+        """See `Dataflow.begin_with`."""
+        if self._dataflow.reads_table:
+            self._dataflow.begin_with(table)
+        else:
+            self._has_begun_epoch = True
 
     def receive_rows(self, changes: pa.Table) -> None:
         """Take changes of the table, with the offsets and times of their records."""
@@ -136,7 +177,7 @@ class EpochFlow:
             return
         changes = pa.concat_tables(self._collected).combine_chunks()
         self._collected = []
-        if self.has_epochs and (not self._is_local or self._is_blocked(_TABLE_LANE) or self._recent):
+        if self.has_epochs and (not self.is_local or self._is_blocked(_TABLE_LANE) or self._recent):
             self._recent.append(changes)
         else:
             self._recent.note_taken(changes)
@@ -146,12 +187,16 @@ class EpochFlow:
         """Take the rows that were erased from the table."""
         self._store_collected()
         self._pass_rows(self._recent.take_all())
+        if not self._dataflow.reads_table:
+            self._has_begun_epoch = True
+            return
         for stream in self._dataflow.serialize_erasure(removals):
             self.receive(_TABLE_LANE, stream)
 
     def receive(self, lane: Lane, changes: pa.Buffer) -> None:
         """Take serialized changes. No bytes mean a purge."""
-        if self._is_blocked(lane):
+        # No refresh limits how much a scanned view passes on, so that is always admitted in portions.
+        if lane[0] in self.view_scans or self._is_blocked(lane):
             self._aligner.append(lane, changes)
         else:
             self._dataflow.receive(lane[0], changes)
@@ -172,7 +217,9 @@ class EpochFlow:
         self.has_epochs = True
         if self._is_shuffled:
             return
-        if self._is_local:
+        if self.is_local and self._can_be_scanned and epoch != LOCAL_EPOCH:
+            self._end_local_epochs()
+        if self.is_local:
             if not self.is_due:
                 self._end_table_epoch(max(time_ms, self.newest_epoch + 1), self._recent.take_all(), offset)
         elif epoch > self.newest_epoch:
@@ -181,13 +228,21 @@ class EpochFlow:
             else:
                 self._end_table_epoch(epoch, self._recent.take_through(epoch), offset)
 
+    def _end_local_epochs(self) -> None:
+        self.is_local = False
+        self._has_begun_epoch = True
+        self.left_out = self.newest_epoch
+        self._aligner.give_up()
+
     def _end_table_epoch(self, epoch: int, batches: Sequence[pa.Table], offset: int) -> None:
         self._pass_rows(batches)
         next_offset = self._recent.first_offset if self._recent else offset + 1
         self._aligner.add_barrier(_TABLE_LANE, Barrier(epoch, next_offset))
 
     def _pass_rows(self, batches: Sequence[pa.Table]) -> None:
-        if batches:
+        if batches and not self._dataflow.reads_table:
+            self._has_begun_epoch = True
+        elif batches:
             inputs = pa.concat_tables(map(self._dataflow.projection.project, batches))
             self.receive(_TABLE_LANE, serialize_rows(inputs))
 
@@ -199,7 +254,7 @@ class EpochFlow:
         self.refreshes += 1
         dataflow = self._dataflow
         if not self.has_epochs:
-            return EpochStep(dataflow.refresh(is_backlog=is_backlog))
+            return EpochStep(self._run_nodes(is_backlog=is_backlog))
         if not self._is_shuffled:
             self._advance_table(is_backlog=is_backlog)
         is_due = self.is_due
@@ -207,12 +262,12 @@ class EpochFlow:
         dataflow.is_table_ahead = bool(self._recent) or self._aligner.has_changes(_TABLE_LANE)
         refreshed = Refreshed()
         if dataflow.is_dirty:
-            self._has_begun_epoch = not self._is_local
-            refreshed = dataflow.refresh(is_backlog=is_backlog and not is_due)
+            self._has_begun_epoch = not self.is_local
+            refreshed = self._run_nodes(is_backlog=is_backlog and not is_due)
         aligned = self._aligner.list_aligned()
         barriers = self._end_exchanges(aligned) if is_due else {}
         is_aligned = is_due and aligned == self._channels
-        is_exact = (is_aligned or self._is_local) and not dataflow.is_dirty
+        is_exact = (is_aligned or self.is_local) and not dataflow.is_dirty
         if is_exact:
             refreshed.last_changes = self._outbox.release(refreshed.last_changes)
         elif self._holds_output:
@@ -221,7 +276,13 @@ class EpochFlow:
         if not is_aligned or not is_exact or self._outbox:
             return EpochStep(refreshed, barriers)
         self._has_begun_epoch = False
-        return EpochStep(refreshed, barriers, self._aligner.finish())
+        ends_purge = self.has_purged
+        self.has_purged = False
+        return EpochStep(refreshed, barriers, self._aligner.finish(), ends_purge)
+
+    def _run_nodes(self, *, is_backlog: bool) -> Refreshed:
+        self.has_purged |= bool(self._dataflow.purges.pending)
+        return self._dataflow.refresh(is_backlog=is_backlog)
 
     def _advance_table(self, *, is_backlog: bool) -> None:
         if self._dataflow.needs_table:
@@ -230,7 +291,7 @@ class EpochFlow:
             self._aligner.give_up()
             self._pass_rows(self._recent.take_all())
         elif is_backlog:
-            self._pass_rows(self._recent.take_all() if self._is_local else self._recent.take_settled())
+            self._pass_rows(self._recent.take_all() if self.is_local else self._recent.take_settled())
 
     def _choose_goal(self) -> int:
         aligner = self._aligner
@@ -246,12 +307,14 @@ class EpochFlow:
         if self._dataflow.backfill is not None:
             return
         admitted_bytes = 0
-        # The sizes of a table's batches depend on how its log was fetched.
-        max_batches = None if self._is_shuffled else TABLE_BATCHES_PER_REFRESH
-        for channel, segment in islice(aligner.take_admitted(), max_batches):
+        table_batches = 0
+        for channel, segment in aligner.take_admitted():
             self._dataflow.admit(channel, segment)
-            admitted_bytes += 0 if segment is None else segment.size_bytes
-            if self._is_shuffled and admitted_bytes >= portions.BYTES_PER_REFRESH:
+            if channel == TABLE:  # the sizes of its batches depend on how the log was fetched
+                table_batches += 1
+            elif segment is not None:
+                admitted_bytes += segment.size_bytes
+            if table_batches >= TABLE_BATCHES_PER_REFRESH or admitted_bytes >= portions.BYTES_PER_REFRESH:
                 break
 
     def _end_exchanges(self, aligned: Set[int]) -> dict[int, int]:
@@ -277,6 +340,7 @@ class EpochFlow:
             "progress": np.array(
                 [self.has_epochs, self._has_begun_epoch, self.left_out, *sorted(self._ended)], np.int64
             ),
+            "flags": np.array([self.is_local, self.has_purged], np.int64),
             **with_prefix("lanes", self._aligner.state()),
             **with_prefix("recent", self._recent.state()),
             **with_prefix("outbox", self._outbox.state()),
@@ -293,6 +357,8 @@ class EpochFlow:
         self.has_epochs = bool(has_epochs)
         self._has_begun_epoch = bool(has_begun_epoch)
         self._ended = set(ended)
+        if "flags" in arrays:
+            self.is_local, self.has_purged = map(bool, arrays["flags"])
         self._aligner.restore(part_of("lanes", arrays))
         self._recent.restore(part_of("recent", arrays))
         self._outbox.restore(part_of("outbox", arrays))
@@ -300,6 +366,16 @@ class EpochFlow:
 
 def _list_exchanges(view: PlannedView) -> dict[int, Exchange]:
     return {number: node for number, node in enumerate(view.nodes) if isinstance(node, Exchange)}
+
+
+def _list_view_scans(view: PlannedView, place: str) -> dict[int, ViewScan]:
+    nodes = enumerate(view.nodes)
+    return {number: node for number, node in nodes if isinstance(node, ViewScan) and node.traits.place == place}
+
+
+def _needs_epoch_channel(view: PlannedView) -> bool:
+    senders = {node.inputs[0].traits.place for node in _list_exchanges(view).values()}
+    return bool(_list_view_scans(view, SHUFFLE)) and senders <= {SHUFFLE}
 
 
 def _find_outlets(view: PlannedView, place: str, table_channels: frozenset[int]) -> dict[int, _Outlet]:
@@ -311,6 +387,9 @@ def _find_outlets(view: PlannedView, place: str, table_channels: frozenset[int])
         ancestors[node] = frozenset([number]).union(*(ancestors[one] for one in inputs))
     sources = {number: node.inputs[0] for number, node in exchanges.items() if node.inputs[0].traits.place == place}
     return {
-        number: _Outlet(ancestors[source], table_channels | ancestors[source].intersection(exchanges))
+        number: _Outlet(
+            ancestors[source],
+            table_channels | ancestors[source].intersection([*exchanges, *_list_view_scans(view, place)]),
+        )
         for number, source in sources.items()
     }

@@ -13,13 +13,14 @@ from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.epochs.progress import ViewProgress, list_progress
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 
 # A worker that was killed may have written a barrier into only some partitions. The pauses before further ones double.
 FIRST_RETRY_SECONDS = 4.0
 MAX_RETRY_SECONDS = 60.0
 # All workers finish an epoch at about the same time. All but one then wait this long, or each would write the next barrier.
 FOLLOWER_SECONDS = 1.0
+# The name of a view, and its generation. While a view is changed, two of them run.
+_Generation = tuple[str, int]
 
 
 @dataclass(slots=True)
@@ -33,6 +34,8 @@ class _Pace:
     # An epoch is not lost while its partitions keep refreshing.
     refreshes: int = 0
     advanced_at: float = -math.inf
+    # When the view was last seen to be more or less than a bystander.
+    involved_at: float = -math.inf
 
     def start(self, epoch: int, now: float) -> None:
         is_retry = self.finished_at is None and now >= self.advanced_at + self.retry_seconds
@@ -48,7 +51,7 @@ class EpochPacer:
     def __init__(self, plans: Mapping[str, TopicPlan], partitions: Mapping[str, int]) -> None:
         self._plans = plans
         self._partitions = partitions
-        self._paces = defaultdict[str, _Pace](_Pace)
+        self._paces = defaultdict[_Generation, _Pace](_Pace)
 
     def list_barriers(
         self, stages: Iterable[PartitionStage], request: Flush, earliest_ms: int = 0
@@ -60,23 +63,26 @@ class EpochPacer:
             request: other than at a timer, the stages have read their logs, so no earlier barrier is on its way.
             earliest_ms: a time that the brokers' clocks have passed. With it, an epoch includes a whole backlog.
         """
-        by_view = defaultdict[str, list[ViewProgress]](list)
+        by_view = defaultdict[_Generation, list[ViewProgress]](list)
         for progress in list_progress(stages):
-            by_view[progress.view.name].append(progress)
-        due = {name: own for name, own in by_view.items() if self._is_due(self._paces[name], own, request)}
+            by_view[progress.view.name, progress.generations[progress.view.name]].append(progress)
+        due = {view: own for view, own in by_view.items() if self._is_due(self._paces[view], own, request)}
         if not due:
             return []
-        newest_change_ms = max(progress.newest_change_ms for own in due.values() for progress in own)
-        epoch = max(earliest_ms, newest_change_ms, *(self._paces[name].epoch + 1 for name in due))
+        earliest_epoch = max(progress.earliest_next_epoch for own in due.values() for progress in own)
+        epoch = max(earliest_ms, earliest_epoch, *(self._paces[view].epoch + 1 for view in due))
         generations = defaultdict[str, dict[str, int]](dict)
-        for name, (progress, *_) in due.items():
-            self._paces[name].start(epoch, request.now)
-            for topic in progress.view.table_topics.values():
-                generations[topic][name] = progress.generation
+        for view, (progress, *_) in due.items():
+            self._paces[view].start(epoch, request.now)
+            for part in progress.view.parts:
+                for topic in part.table_topics.values():
+                    # A former version may need its own generation, and a new one accepts any.
+                    generation = progress.generations[part.name]
+                    generations[topic][part.name] = min(generation, generations[topic].get(part.name, generation))
         return [self._encode(topic, views, epoch) for topic, views in generations.items()]
 
     def _is_due(self, pace: _Pace, own: Sequence[ViewProgress], request: Flush) -> bool:
-        if not own[0].view.has_barriers:
+        if not any(progress.has_barriers for progress in own):
             return False
         now = request.now
         if (newest := max(progress.newest_epoch for progress in own)) > pace.epoch:
@@ -88,13 +94,20 @@ class EpochPacer:
         has_failed = any(progress.left_out_epoch >= pace.epoch for progress in own)
         if pace.finished_at is None and (is_finished or has_failed):
             pace.finished_at = now
-        if any(progress.needs_mark for progress in own) or not any(progress.is_dirty for progress in own):
+        dirty = [progress for progress in own if progress.is_dirty]
+        is_bystander = bool(dirty) and all(progress.is_bystander for progress in dirty)
+        if not is_bystander:
+            pace.involved_at = now
+        if not dirty or any(progress.needs_mark and progress.has_barriers for progress in own):
             return False
         if request.reason is not FlushReason.TIMER:
             return True
         if pace.finished_at is None:
             return now >= min(pace.advanced_at + pace.retry_seconds, pace.started_at + MAX_RETRY_SECONDS)
-        is_leader = any(progress.place == SHUFFLE and progress.partition == 0 for progress in own)
+        if is_bystander:  # or two readers of a view would give each other epochs for ever
+            return now >= max(pace.involved_at, pace.advanced_at) + FIRST_RETRY_SECONDS
+        last_place = own[0].view.nodes[-1].traits.place
+        is_leader = any(progress.place == last_place and progress.partition == 0 for progress in own)
         rest_seconds = 0.0 if request.is_simulated else max(progress.rest_seconds for progress in own)
         return now >= max(pace.started_at + rest_seconds, pace.finished_at) + (0 if is_leader else FOLLOWER_SECONDS)
 

@@ -1,10 +1,11 @@
 """How far a view is in one partition. Its operator replaces this after each batch, so other threads can read it at any time."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
 from fluvial.stream_apps.views.freshness.positions import ViewPosition
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import ViewStep
 
@@ -18,20 +19,26 @@ class ViewProgress:
     """See `EpochFlow` for the epochs.
 
     Attributes:
+        generations: what its barriers say for itself and for the views that it reads, by name.
+        has_barriers: also true of a view that has them for its readers.
         is_dirty: whether rows or barriers are not published yet.
+        is_bystander: whether it is only dirty because a view that it reads has an epoch for others.
         needs_mark: whether it can continue with a mark of its own, and so does not wait for a barrier.
         rest_seconds: how far apart its refreshes should be, by the cost of the last.
+        earliest_next_epoch: one with all its changes, which none of the views that it reads has passed.
         published_before: while it is dirty, the offset before which it is not.
     """
 
     view: PlannedView
     place: str
     partition: int
-    generation: int
+    generations: Mapping[str, int]
+    has_barriers: bool
     is_dirty: bool
+    is_bystander: bool
     needs_mark: bool
     rest_seconds: float
-    newest_change_ms: int
+    earliest_next_epoch: int
     newest_epoch: int
     finished_epoch: int
     left_out_epoch: int
@@ -40,8 +47,8 @@ class ViewProgress:
 
     def find_position(self, next_offset: int) -> ViewPosition:
         """Return what it has published, of the records before an offset."""
-        # Without barriers, nothing makes up for an epoch that was given up.
-        is_given_up = not self.view.has_barriers and self.finished_epoch == self.left_out_epoch
+        # Without a repartition, no later step makes up for an epoch that was given up.
+        is_given_up = SHUFFLE not in self.view.topics and self.finished_epoch <= self.left_out_epoch
         # Even an empty partition can have rows to publish.
         published_before = (self.published_before or -1) if self.is_dirty else next_offset
         return ViewPosition(published_before, 0 if is_given_up else self.finished_epoch)

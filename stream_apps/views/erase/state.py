@@ -23,8 +23,6 @@ class Purges:
         self._nodes = view.nodes
         self._place = place
         self.pending: set[int] = set()
-        #: In how many refreshes of this process any was pending.
-        self.refreshes = 0
 
     def begin_at_table(self) -> None:
         """Start one. Do so even if no row was erased: an earlier version of a row may have had the id."""
@@ -36,7 +34,6 @@ class Purges:
         """Compact what a refresh has left clean, and return the exchanges through which purges continue."""
         purged: set[Node] = set()
         exchanges = []
-        self.refreshes += bool(self.pending)
         for number, node in enumerate(self._nodes if self.pending else ()):
             if not purged.isdisjoint(node.inputs):
                 if isinstance(node, Exchange):

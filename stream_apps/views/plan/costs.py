@@ -25,6 +25,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     RunningWindow,
     Scan,
     Total,
+    ViewScan,
     is_time,
 )
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -58,6 +59,8 @@ def describe_node(view: PlannedView, node: Node) -> str:
             return f"read {table.name}, the newest version of each {', '.join(table.primary_key)}"
         identity = ", ".join(part if isinstance(part, str) else " or ".join(part) for part in table.identity)
         return f"read {table.name}, " + (f"each {identity} once" if identity else "with repeated events")
+    if isinstance(node, ViewScan):
+        return f"take the changes of view {node.view_name}"
     if isinstance(node, Map):
         actions = {"filter": node.where, "expand": node.multiplies, "compute": node.computed and not node.multiplies}
         return " and ".join(action for action, applies in actions.items() if applies) or "select"

@@ -34,6 +34,7 @@ STORED_CLASSES: Mapping[type, str] = {
     nodes.Scan: "Scan",
     nodes.Total: "Total",
     nodes.Union: "Union",
+    nodes.ViewScan: "ViewScan",
     SqlColumn: "SqlColumn",
     ViewAlert: "ViewAlert",
 }

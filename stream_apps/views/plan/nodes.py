@@ -8,9 +8,12 @@ its inputs as ``__input0``, ``__input1`` and so on. Fields are part of the store
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from fluvial.stream_apps.views.plan.obstacles import Fallback
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.views.plan.planned import PlannedView
 
 # Columns that workers add. All are BIGINT, but for the sign.
 ID = "__id"  # identifies a row among those of its node
@@ -21,7 +24,7 @@ POSITION = "__position"  # orders the rows of a scope
 IDENTITY = "__identity"  # the prefix of those that tell the rows of one scope and position apart
 IS_STALE = "__is_stale"  # see `Total`
 
-# The place of the nodes that run on the view's own topic, and not on that of a table.
+# The place of the nodes that run on the shuffle topic, and not on that of a table.
 SHUFFLE = ""
 # A distance beyond all positions.
 UNLIMITED = 1 << 62
@@ -151,6 +154,16 @@ class Scan(Node):
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
+class ViewScan(Node):
+    """The rows of another view, in the partitions that compute them. ``fields`` has that view's name of each column."""
+
+    view: "PlannedView" = field(repr=False)
+    view_name: str
+    view_digest: str
+    fields: Mapping[str, str]
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
 class Map(Node):
     """Filters, extends or multiplies each row on its own, so it has no state. Other columns than ``computed`` pass through."""
 
@@ -162,7 +175,7 @@ class Map(Node):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Exchange(Node):
-    """Sends each row through the view's topic, to the partition that ``key`` decides."""
+    """Sends each row through the shuffle topic, to the partition that ``key`` decides."""
 
     key: tuple[str, ...]
 

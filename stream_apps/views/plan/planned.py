@@ -4,13 +4,13 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Literal
+from typing import Any, Literal
 
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.digests import digest_plan
 from fluvial.stream_apps.views.plan.duckdb_version import add_duckdb_version
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Fold, Map, Node, Recompute, Scan
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Fold, Map, Node, Recompute, Scan, ViewScan
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns
 from fluvial.stream_apps.views.results.layout import RESERVED_PREFIX, ViewLayout
 
@@ -22,7 +22,7 @@ MAX_KEY_COLUMNS = 60
 _HOURS_OR_LONGER = re.compile(r"(date_trunc|time_bucket)\([^,]*(hour|day|week|month|quarter|year)", re.IGNORECASE)
 SHUFFLE_SUFFIX = ".shuffle"
 # A record of that topic has changed rows for one `Exchange`. Its sender, offset and sequence tell a repeated record.
-SHUFFLE_SCHEMA = {
+SHUFFLE_SCHEMA: dict[str, Any] = {
     "type": "record",
     "name": "ShuffledRows",
     "namespace": "fluvial",
@@ -41,11 +41,22 @@ SHUFFLE_SCHEMA = {
         {"name": "is_last", "type": "boolean", "doc": "Whether this piece completes the stream."},
     ],
 }
+# From this version of the planner on, all views use one shuffle topic, and share the work of the views that they read.
+SHARING_VERSION = 3
+SHARED_SHUFFLE_TOPIC = "fluvial.all-views.shuffle"
+SHARED_SHUFFLE_SCHEMA = SHUFFLE_SCHEMA | {
+    "name": "SharedShuffledRows",
+    "fields": [
+        *(one for one in SHUFFLE_SCHEMA["fields"] if one["name"] != "generation"),
+        {"name": "part", "type": "string", "doc": "The view whose plan has the exchange."},
+        {"name": "recipients", "type": "string", "doc": "The views that read it, as in hours@0,days@2."},
+    ],
+}
 
 
 @dataclass(frozen=True, eq=False)
 class PlannedView:
-    """A view and its plan. The views that it reads are part of that plan, so it depends on tables only.
+    """A view and its plan. It runs the plans of the views that it reads too, so it depends on tables only.
 
     Attributes:
         declared: what the user has written.
@@ -114,31 +125,44 @@ class PlannedView:
         """How its table and result topic store its rows."""
         return derive_layout(self.original)
 
+    @cached_property
+    def parts(self) -> "tuple[PlannedView, ...]":
+        """The views whose nodes it runs, each after those that it scans. The last is itself."""
+        scanned = (node.view for node in self.nodes if isinstance(node, ViewScan))
+        return (*{part.name: part for view in scanned for part in view.parts}.values(), self)
+
+    @property
+    def has_shared_shuffle(self) -> bool:
+        """Whether its version is at least `SHARING_VERSION`."""
+        return len(self.earlier_plans) + 1 >= SHARING_VERSION
+
     @property
     def shuffle_topic(self) -> str:
         """The topic through which all of its exchanges go. It exists only if it is among `topics`."""
+        if self.has_shared_shuffle:
+            return self.result_topic.removesuffix(f"fluvial.{self.name}") + SHARED_SHUFFLE_TOPIC
         return self.result_topic + SHUFFLE_SUFFIX
 
     @cached_property
     def topics(self) -> dict[str, str]:
         """The topics in whose partitions its nodes run, by place."""
-        places = dict.fromkeys(node.traits.place for node in self.nodes)
+        places = dict.fromkeys(node.traits.place for part in self.parts for node in part.nodes)
         return {place: self.shuffle_topic if place == SHUFFLE else self.tables[place].topic for place in places}
 
     @property
     def table_topics(self) -> dict[str, str]:
-        """`topics` without its own."""
+        """`topics` without the shuffle topic."""
         return {place: topic for place, topic in self.topics.items() if place != SHUFFLE}
 
     @property
     def has_barriers(self) -> bool:
         """Whether its epochs span several partitions of tables."""
-        return SHUFFLE in self.topics and len(self.topics) > 1
+        return len(self.parts) > 1 or (SHUFFLE in self.topics and len(self.topics) > 1)
 
     @property
     def has_transient_rows(self) -> bool:
         """Whether its nodes can have rows in the middle of an epoch that follow from no prefix of the input."""
-        return self.nodes[-1].traits.is_changing and any(isinstance(node, Recompute) for node in self.nodes)
+        return self.nodes[-1].traits.is_changing and any(isinstance(node, Recompute | ViewScan) for node in self.nodes)
 
     @property
     def begins_with_epochs(self) -> bool:
@@ -147,10 +171,11 @@ class PlannedView:
 
     @property
     def route(self) -> list[str]:
-        """The topics in the order in which changes pass them. Its own is repeated for each exchange of the longest way."""
+        """The topics in the order in which changes pass them. The shuffle topic recurs for each exchange of the longest way."""
         exchanges: dict[Node, int] = {}
-        for node in (node for version in self.versions for node in version.nodes):
-            exchanges[node] = isinstance(node, Exchange) + max((exchanges[one] for one in node.inputs), default=0)
+        for node in (node for view in (*self.parts, *self.versions) for node in view.nodes):
+            inputs = node.view.nodes[-1:] if isinstance(node, ViewScan) else node.inputs
+            exchanges[node] = isinstance(node, Exchange) + max((exchanges[one] for one in inputs), default=0)
         return [*self.table_topics.values(), *[self.shuffle_topic] * max(exchanges.values())]
 
     def needs_keys_together(self, table_name: str) -> bool:
@@ -166,7 +191,7 @@ class PlannedView:
         """Return the columns of a table that it reads, or needs in order to tell rows apart and to erase them."""
         table = self.tables[table_name]
         names = {table.key, table.deleted, *table.identity_columns, *table.primary_key, *table.version}
-        for node in self.nodes:
+        for node in (node for part in self.parts for node in part.nodes):
             if isinstance(node, Scan) and node.table == table_name:
                 names.update(node.fields.values())
         return [column.name for column in table.columns if column.name in names]
@@ -181,7 +206,12 @@ class PlannedView:
 
     @cached_property
     def digest(self) -> str:
-        """A digest of the plan and of DuckDB's version. Formatting, comments and unread columns of tables have no influence."""
+        """The `plan_digest`, and DuckDB's version."""
+        return add_duckdb_version(self.plan_digest)
+
+    @cached_property
+    def plan_digest(self) -> str:
+        """A digest of the plan. Formatting, comments and unread columns of tables have no influence."""
         tables = [
             (t.name, t.key, t.time, t.identity, t.primary_key, t.version or origin_columns(t), t.deleted)
             for t in self.tables.values()
@@ -196,7 +226,8 @@ class PlannedView:
         plan = (self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored)
         parts: list[object] = [plan, self.declared.alert] if self.declared.alert else [plan]
         parts += ["epochs"] if self.begins_with_epochs else []
-        return add_duckdb_version(digest_plan(parts, self.types))
+        parts += ["sharing"] if self.has_shared_shuffle else []
+        return digest_plan(parts, self.types)
 
 
 def derive_layout(view: PlannedView) -> ViewLayout:

@@ -1,6 +1,6 @@
 """Plans a valid view: divides its query into nodes, prunes and rewrites them, and derives the key of its table."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -21,29 +21,37 @@ from fluvial.stream_apps.views.plan.syntax import (
     print_query,
 )
 from fluvial.stream_apps.views.plan.traversal import count_tree_nodes, list_nodes
-from fluvial.stream_apps.views.plan.versions import apply_rules
+from fluvial.stream_apps.views.plan.versions import apply_newest_rules, apply_rules
+from fluvial.stream_apps.views.plan.view_scans import is_worth_scanning, rename_outputs, scan_view
 from fluvial.stream_apps.views.plan.windows import plan_windows
 
 MAX_STEPS = 10_000
 
 
-def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], result_topic: str) -> PlannedView:
-    """Return the plan of a view that can read some tables, and the ``earlier`` views."""
+def plan_view(
+    view: View,
+    tables: Sequence[SqlTable],
+    earlier: Sequence[View],
+    result_topic: str,
+    materialized: Sequence[PlannedView] = (),
+) -> PlannedView:
+    """Return the plan of a view that can read some tables, and the ``earlier`` views. Of these, some are ``materialized``."""
     builder = Builder()
     readables = {
         table.name.lower(): Readable(partial(_describe_table, table), partial(_read_table, builder, table))
         for table in tables
     }
-    planner = QueryPlanner(builder, readables)
+    table_planner = QueryPlanner(builder, readables)
     upstream = _find_upstream(view, earlier)
-    for other in upstream:
-        planner = planner.with_query(other.name, parse_query(other.select))
+    scanned = {other.name: other for other in materialized if is_worth_scanning(other)}
+    planner = _add_views(table_planner, upstream, {})
     query = parse_query(view.select)
     if has_collation([parse_query(other.select) for other in upstream]):
         # The types of nodes have no collations, so all that reads such a column must be in one statement.
         definitions = (f"{quote_name(other.name)} AS ({print_query(parse_query(other.select))})" for other in upstream)
         query = parse_query(f"WITH {', '.join(definitions)} FROM ({print_query(query)})")
-        planner = QueryPlanner(builder, readables)
+        planner = table_planner
+        scanned = {}
     result = planner.plan_query(query)
     traits = result.node.traits
     names = {one.column: one.name for one in reversed(result.fields)}
@@ -55,7 +63,7 @@ def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], r
     last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
     if count_tree_nodes(last) > MAX_STEPS:
         raise PlanTooLargeError(f"its plan has more than {MAX_STEPS:,} steps")
-    nodes, *later_plans = map(list_nodes, apply_rules(builder, last, {*result.columns, *alert_columns}, by_name))
+    nodes, second_plan = map(list_nodes, apply_rules(builder, last, {*result.columns, *alert_columns}, by_name))
     planned = PlannedView(
         declared=view,
         upstream=upstream,
@@ -72,10 +80,34 @@ def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], r
         labels=builder.labels,
         alert_columns=tuple(alert_columns),
     )
-    return replace(planned, nodes=later_plans[-1], earlier_plans=(nodes, *later_plans[:-1]))
+    planned = replace(planned, nodes=second_plan, earlier_plans=(nodes, second_plan))
+    return _plan_with_scans(_add_views(table_planner, upstream, scanned), planned) if scanned else planned
 
 
-def _describe_table(table: SqlTable) -> list[tuple[str, str]]:
+def _add_views(planner: QueryPlanner, views: Sequence[View], scanned: Mapping[str, PlannedView]) -> QueryPlanner:
+    for view in views:
+        if (planned := scanned.get(view.name)) is None:
+            planner = planner.with_query(view.name, parse_query(view.select))
+        else:
+            readable = Readable(partial(_describe_table, planned), partial(scan_view, planner.builder, planned))
+            planner = replace(planner, readables={**planner.readables, view.name.lower(): readable})
+    return planner
+
+
+def _plan_with_scans(planner: QueryPlanner, view: PlannedView) -> PlannedView:
+    """Return a view with the same outputs, whose nodes scan other views."""
+    builder = planner.builder
+    builder.planned_queries = 0
+    result = planner.plan_query(parse_query(view.declared.select))
+    alert = view.declared.alert
+    last, alert_columns = plan_alert(builder, result, alert, view.key, view.time) if alert else (result.node, [])
+    sources = dict(zip((*view.outputs, *view.alert_columns), (*result.columns, *alert_columns), strict=True))
+    last = apply_newest_rules(builder, last, set(sources.values()), view.tables)
+    scanning = replace(view, nodes=list_nodes(rename_outputs(last, sources)))
+    return scanning if scanning.topics == view.topics else view
+
+
+def _describe_table(table: SqlTable | PlannedView) -> list[tuple[str, str]]:
     return [(column.name, column.type) for column in table.columns]
 
 

@@ -7,7 +7,17 @@ from collections import defaultdict
 from collections.abc import Set
 from dataclasses import replace
 
-from fluvial.stream_apps.views.plan.nodes import Accumulate, Exchange, Map, Node, Recompute, Scan, Total, columns_in
+from fluvial.stream_apps.views.plan.nodes import (
+    Accumulate,
+    Exchange,
+    Map,
+    Node,
+    Recompute,
+    Scan,
+    Total,
+    ViewScan,
+    columns_in,
+)
 from fluvial.stream_apps.views.plan.traversal import list_nodes
 
 
@@ -30,7 +40,7 @@ def _prune_node(node: Node, needed: Set[str]) -> tuple[Node, set[str]]:
     columns = tuple(column for column in node.columns if column in needed)
     reads = set(columns)
     match node:
-        case Scan():
+        case Scan() | ViewScan():
             node = replace(node, fields={column: node.fields[column] for column in columns})
         case Map():
             # An unnest decides the number of rows even if nothing reads its items.

@@ -3,27 +3,35 @@
 from collections.abc import Iterator
 
 from fluvial.stream_apps.views.plan.costs import describe_node, estimate_costs
-from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Distinct, Node, Recompute, Scan, is_time
+from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Distinct, Node, Recompute, Scan, ViewScan, is_time
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
 def describe_rereads(view: PlannedView) -> Iterator[str]:
     """Yield what each step reads for an ordinary event, if that grows with the history. Inner joins read only their result."""
-    # The nodes whose rows accumulate over time, and those that a new event usually changes.
-    growing: set[Node] = set()
-    busy: set[Node] = set()
+    growing, busy = _classify_nodes(view)
     for number, node in enumerate(view.nodes, 1):
-        has_events = isinstance(node, Scan) and not node.traits.is_changing
-        if has_events or (not growing.isdisjoint(node.inputs) and not _has_timeless_groups(view, node)):
-            growing.add(node)
-        if has_events or (not busy.isdisjoint(node.inputs) and not isinstance(node, Distinct)):
-            busy.add(node)
         if not isinstance(node, Recompute) or isinstance(node, DeltaJoin) or node.fallback:
             continue
         for cost in estimate_costs(view, node):
             is_frequent = not cost.is_rare and not busy.isdisjoint(cost.changed_inputs or node.inputs)
             if cost.grows_with_history and is_frequent and not growing.isdisjoint(cost.read_inputs or node.inputs):
                 yield f"in step {number} ({describe_node(view, node)}), {cost.work}"
+
+
+def _classify_nodes(view: PlannedView) -> tuple[set[Node], set[Node]]:
+    """Return the nodes whose rows accumulate over time, and those that a new event usually changes."""
+    growing: set[Node] = set()
+    busy: set[Node] = set()
+    for part in view.parts:
+        for node in part.nodes:
+            inputs = node.view.nodes[-1:] if isinstance(node, ViewScan) else node.inputs
+            has_events = isinstance(node, Scan) and not node.traits.is_changing
+            if has_events or (not growing.isdisjoint(inputs) and not _has_timeless_groups(part, node)):
+                growing.add(node)
+            if has_events or (not busy.isdisjoint(inputs) and not isinstance(node, Distinct)):
+                busy.add(node)
+    return growing, busy
 
 
 def _has_timeless_groups(view: PlannedView, node: Node) -> bool:

@@ -1,7 +1,7 @@
 """The versions of the planner, which differ in their rules.
 
 Another plan has another state and other ids of rows. So a view keeps the version with which it began, until it is rebuilt, and a
-released version never changes. All plans of a view use the same topics and the same table.
+released version never changes. All plans of a view have the same result topic and the same table.
 """
 
 from collections.abc import Callable, Mapping, Set
@@ -26,9 +26,14 @@ from fluvial.stream_apps.views.plan.traversal import as_tree, rewrite_nodes
 
 
 def apply_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> list[Node]:
-    """Return the last node of the plan in each version, from version 1 on."""
+    """Return the last node of the plan in versions 1 and 2."""
     tree = as_tree(root)
     return [plan(builder, tree, outputs, tables) for plan in (_plan_version_1, _plan_version_2)]
+
+
+def apply_newest_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
+    """Return the last node in version 3. Its rules are those of version 2, but its nodes may scan other views."""
+    return _plan_version_2(builder, as_tree(root), outputs, tables)
 
 
 def _plan_version_1(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:

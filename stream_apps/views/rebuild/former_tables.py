@@ -24,6 +24,8 @@ from fluvial.stream_apps.checkpoints.reading import (
 )
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
+from fluvial.stream_apps.shared_state import SHARES
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.tables.batches import open_table
 from fluvial.stream_apps.views.tables.first_state import TableSources, begin_table
@@ -180,6 +182,16 @@ class FormerTable:
             if 0 < sources.log_start <= fork.next_offset:
                 forks.append(fork)
         return forks
+
+    def load_view(self, view: PlannedView, generation: int) -> dict[int, Mapping[str, Any]]:
+        """Return the states of a view that have this plan and generation, and share the table's rows, by partition."""
+        snapshots = self._checkpoints.load_component(self._plan.topic, view.name)
+        components = {number: snapshot["components"][view.name] for number, snapshot in snapshots.items()}
+        return {
+            number: component
+            for number, component in components.items()
+            if SHARES in component and (component["fingerprint"], component["generation"]) == (view.digest, generation)
+        }
 
     def find_read_offset(self, number: int) -> int:
         """Return how far any view or pipeline has read a partition. The dead letters before that are published."""

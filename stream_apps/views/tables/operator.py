@@ -7,15 +7,16 @@ from fluvial.plan.digests import Fingerprint
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext
 from fluvial.stream_apps.views.lost_files import naming_lost_files
+from fluvial.stream_apps.views.parts.part import ViewPart
 from fluvial.stream_apps.views.plan.step import TableStep
-from fluvial.stream_apps.views.schedule import RefreshSchedule, cut_batch
+from fluvial.stream_apps.views.schedule import cut_batch
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.tables.batches import apply_parts, open_table
 from fluvial.stream_apps.views.workspace import open_workspace
 
 
 class TableOperator(Operator):
-    """It publishes nothing. ``schedules`` are those of the views that share it."""
+    """It publishes nothing. ``readers`` has the parts of each view that shares it."""
 
     @classmethod
     def from_step(cls, step: TableStep, context: OperatorContext) -> Self:
@@ -28,7 +29,7 @@ class TableOperator(Operator):
         self.fingerprint = Fingerprint(step.digest)
         self.generation = context.generation
         self.table = open_table(step.table, workspace, context.partition)
-        self.schedules: list[RefreshSchedule] = []
+        self.readers: dict[str, list[ViewPart]] = {}
 
     def process(self, flow: Flow) -> None:
         """Store a batch, and leave a `TableUpdate` for each of its parts in ``flow.shared``.
@@ -36,10 +37,11 @@ class TableOperator(Operator):
         Raises:
             ViewResourceError: the disk cannot be used.
         """
+        schedules = [part.schedule for parts in self.readers.values() for part in parts]
         updates = flow.shared[self.name] = []
         try:
             with naming_lost_files(self.name, self.table.declared.topic, self.table.partition):
-                for update in apply_parts(self.table, flow, cut_batch(flow, self.schedules)):
+                for update in apply_parts(self.table, flow, cut_batch(flow, schedules)):
                     updates.append(update)
                     self.erasures += update.erased is not None
                     flow.report_progress()

@@ -65,7 +65,7 @@ class Tour:
         self.deployment = self.worker.deployment
         self.lines = []
         for stage in self.worker.stages.values():
-            for number, runner in stage.branches[-1].head.dataflow.stateful.items():
+            for number, runner in stage.branches[-1].head.parts[-1].dataflow.stateful.items():
                 runner.refresh = self._trace_node(number, runner.refresh)
 
     def describe_plan(self):

@@ -5,10 +5,11 @@ Output: graph.views["hours"], and graph.tables["iot_readings"] for the topic tha
 """
 
 from dataclasses import replace
+from functools import cache
 
 from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.views.plan.nodes import Recompute
-from fluvial.stream_apps.views.plan.planned import SHUFFLE_SCHEMA
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_SCHEMA, SHUFFLE_SCHEMA, PlannedView
 from fluvial.stream_apps.views.plan.rereads import describe_rereads
 
 
@@ -27,11 +28,18 @@ def plan_views(graph: GraphDraft) -> None:
         with refusing_oversized(view):
             checker.check(view)
     resolver = ViewResolver(graph, views)
+    by_name = {view.name: view for view in views}
+
+    @cache
+    def plan(name: str) -> PlannedView:
+        result_topic = graph.kafka.topic(f"fluvial.{name}")
+        with refusing_oversized(by_name[name]):
+            resolved = resolver.resolve(by_name[name])
+            materialized = [plan(other.name) for other in resolved.upstream if other.name in by_name]
+            return plan_view(resolved.view, resolved.tables, resolved.upstream, result_topic, materialized)
+
     for view in views:
-        result_topic = graph.kafka.topic(f"fluvial.{view.name}")
-        with refusing_oversized(view):
-            resolved = resolver.resolve(view)
-            planned = plan_view(resolved.view, resolved.tables, resolved.upstream, result_topic)
+        planned = plan(view.name)
         graph.notices += [
             f"{view.location}: view {view.name} recomputes a {node.description}; each change reads all rows of that query, "
             f"in one partition (see `fluvial explain {view.name}`)"
@@ -47,4 +55,5 @@ def plan_views(graph: GraphDraft) -> None:
             planned,
             event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},
         )
-        graph.schemas[planned.shuffle_topic] = SHUFFLE_SCHEMA
+        graph.schemas[planned.original.shuffle_topic] = SHUFFLE_SCHEMA
+        graph.schemas[planned.shuffle_topic] = SHARED_SHUFFLE_SCHEMA

@@ -1,31 +1,25 @@
 """At the end of each epoch, a view has exactly the rows of its query for that prefix, however its partitions take turns."""
 
 import random
-from collections import defaultdict
 from contextlib import closing
 
 import pytest
 
 from fluvial import Declaration
-from fluvial.plan.graph import Catalog
 from fluvial.settings.services import WorkerSettings
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.views.audit.reference import compare_rows
 from fluvial.stream_apps.views.epochs import pacing
-from fluvial.stream_apps.views.epochs.pacing import EpochPacer
-from fluvial.stream_apps.views.epochs.progress import list_progress
-from fluvial.stream_apps.views.marks import REFRESH_HEADER, refresh_mark
+from fluvial.stream_apps.views.marks import REFRESH_HEADER
 from fluvial.stream_apps.views.operator import ViewOperator
-from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN
-from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
+from fluvial.testing.memory import PARTITIONS
 from fluvial.testing.view_epochs import PrefixQuery
-from fluvial.transport.messages import PlainRecord, columns_of
 from support.dataflows import START, declare, plan, random_records, use_tiny_thresholds
+from support.epoch_cluster import Cluster
 from support.random_views import draw_view
 from support.seeds import split_seeds
 
-BROKER_TIME_MS = 1_900_000_000_000
 BOOKS = """
 CREATE TABLE payments (id BIGINT PRIMARY KEY);
 CREATE TABLE orders (id BIGINT NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'id', time = 't');
@@ -40,75 +34,18 @@ WITH totals AS (SELECT meter, sum(amount) AS total, count(*) AS orders FROM orde
 SELECT meter, total, orders - (SELECT sum(orders) FROM totals) + (SELECT count(*) FROM readings) AS rest FROM totals
 """
 RANKS = "SELECT t, site, rank() OVER (PARTITION BY site ORDER BY t DESC) AS place FROM readings"
-FIXED_VIEWS = {0: (SHARES, {}), 1: (RANKS, {})}
+METERS = {"meters": "SELECT meter, count(*) AS readings, max(t) AS seen FROM readings GROUP BY meter"}
+SITES = {"sites": "SELECT site, count(*) AS readings FROM readings GROUP BY site"}
+FIXED_VIEWS = {
+    0: (SHARES, {}),
+    1: (RANKS, {}),
+    6: ("SELECT (SELECT sum(readings) FROM meters) - (SELECT sum(readings) FROM sites) AS zero", METERS | SITES),
+    7: ("SELECT site, rank() OVER (ORDER BY readings) AS place FROM sites", SITES),
+    8: ("SELECT meter, readings, power FROM meters JOIN readings USING (meter) WHERE t = seen", METERS),
+}
 
 
-class Cluster(MemoryWorker):
-    """Each record has a later broker time. ``finished`` has the rows of view v at the end of each epoch, by partition."""
-
-    def __init__(self, declaration):
-        self.deployment = Deployment(Catalog([declaration]))
-        super().__init__(self.deployment)
-        self.now_ms = BROKER_TIME_MS
-        self.pacer = EpochPacer(self.deployment.plans, dict.fromkeys(self.deployment.plans, PARTITIONS))
-        self.changed_views = set()
-        self.finished = defaultdict(dict)
-        self._rows = defaultdict(dict)
-
-    def _append(self, place, key, value, headers=()):
-        self.now_ms += 1
-        self._logs[place].append(PlainRecord(len(self._logs[place]), self.now_ms, key, value, headers))
-
-    def list_unread(self):
-        return [place for place, log in self._logs.items() if len(log) > self._stages[place].next_offset]
-
-    def _process(self, place):
-        """Process one record of the view's topic, or all of a table."""
-        stage = self._stages[place]
-        records = self._logs[place][stage.next_offset :][: None if stage.plan.tables else 1]
-        output = stage.process(columns_of(*place, records, records[-1].offset + 1))
-        self._write_rows(output)
-        self._write_alerts(output)
-        self._append_output(stage, output)
-        rows = self._rows[place]
-        for changes in output.changes:
-            self.changed_views.add(changes.view.name)
-            for row in changes.rows.to_pylist() if changes.view.name == "v" else ():
-                row_id = row.pop(ID)
-                if row.pop(SIGN) > 0:
-                    rows[row_id] = tuple(row.values())
-                else:
-                    del rows[row_id]
-        for progress in list_progress([stage]):
-            if progress.view.name == "v" and progress.place == SHUFFLE and progress.finished_epoch:
-                self.finished[progress.finished_epoch].setdefault(stage.partition, list(rows.values()))
-
-    def read_logs(self):
-        while places := self.list_unread():
-            self._process(places[0])
-
-    def restart(self, place):
-        snapshot = self._stages[place].state()
-        self._stages[place] = self._new_stage(*place)
-        self._stages[place].restore(snapshot)
-
-    def write_own_marks(self):
-        for stage in self._stages.values():
-            self._append_output(stage, stage.flush(Flush(FlushReason.END_OF_RUN)))
-
-    def prepare_barrier(self, name):
-        """Return the records of an epoch that ends now, each with its topic."""
-        [view] = self.deployment.catalog.select_views(name)
-        plans = [self.deployment.plans[topic] for topic in view.table_topics.values()]
-        marks = ((plan, partition) for plan in plans for partition in range(PARTITIONS))
-        return [
-            EncodedRecords(plan.topic, [refresh_mark(plan, number, {name: 0}, self.now_ms)]) for plan, number in marks
-        ]
-
-    def ask_pacer(self, now, partitions=range(PARTITIONS)):
-        stages = [stage for stage in self._stages.values() if stage.partition in partitions]
-        return self.pacer.list_barriers(stages, Flush(FlushReason.TIMER, now, is_simulated=True))
-
+class Books(Cluster):
     def order(self, number):
         self.publish_events("payments", [{"id": number}])
         self.publish_events("orders", [{"id": number, "t": START}])
@@ -119,7 +56,7 @@ def draw_view_with_barriers(seed):
     return next(one for one in views if (view := plan(one[0], **one[1])).has_barriers and view.has_transient_rows)
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(6), default=2, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(9), default=2, unit=0))
 def test_each_finished_epoch_equals_sql(seed, monkeypatch):
     """Barriers are late, lost and repeated, and overtake each other."""
     if seed % 3:
@@ -136,6 +73,8 @@ def test_each_finished_epoch_equals_sql(seed, monkeypatch):
         if number % 25 == 5 or rng.random() < 0.05:
             barrier = cluster.prepare_barrier("v")
             on_their_way += barrier if number % 25 == 5 else rng.choices(barrier, k=8)
+        if earlier and rng.random() < 0.03:
+            on_their_way += cluster.prepare_barrier(rng.choice(list(earlier)))
         rng.shuffle(on_their_way)
         cluster._append_copies(on_their_way[:2])
         del on_their_way[:2]
@@ -151,6 +90,8 @@ def test_each_finished_epoch_equals_sql(seed, monkeypatch):
     with closing(PrefixQuery(view, cluster._logs, cluster._new_stage)) as query:
         prefixes = query.list_epochs(0)
         for epoch, partitions in cluster.finished.items():
+            if SHUFFLE not in view.topics and len(partitions) < PARTITIONS:
+                continue  # its barrier may be missing in the others
             rows = [row for own in partitions.values() for row in own]
             difference = compare_rows(query.compute(prefixes[epoch]), rows)
             assert not (difference if len(partitions) == PARTITIONS else difference.unexpected), (select, epoch)
@@ -161,7 +102,7 @@ def test_each_finished_epoch_equals_sql(seed, monkeypatch):
 
 @pytest.fixture
 def books():
-    cluster = Cluster(Declaration.from_sql(BOOKS))
+    cluster = Books(Declaration.from_sql(BOOKS))
     cluster.order(1)
     cluster.read_logs()
     return cluster
@@ -218,8 +159,8 @@ def test_view_that_waits_for_a_stalled_table_holds_back_no_other(books):
 
 def test_memory_limit_reaches_partitions_that_otherwise_only_read_barriers(monkeypatch):
     monkeypatch.setattr("fluvial.stream_apps.stage.WorkerSettings", lambda: WorkerSettings(view_memory_mb=256))
-    cluster = Cluster(Declaration.from_sql(BOOKS))
+    cluster = Books(Declaration.from_sql(BOOKS))
     cluster.order(1)
     cluster.run()
     operators = [one for stage in cluster._stages.values() for one in stage.operators_of(ViewOperator)]
-    assert {one.dataflow.memory_mb for one in operators if one.name == "total"} == {256}
+    assert {one.parts[-1].dataflow.memory_mb for one in operators if one.name == "total"} == {256}

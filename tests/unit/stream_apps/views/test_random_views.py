@@ -26,4 +26,4 @@ def test_random_incremental_view_equals_sql(seed, monkeypatch):
     print(earlier, select)
     view = plan(select, **earlier)
     check_view(view, seed)
-    assert view.topics == view.original.topics
+    assert view.topics.keys() == view.original.topics.keys()

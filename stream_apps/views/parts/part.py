@@ -1,0 +1,291 @@
+"""One part of a view in one partition: takes its input record by record, and refreshes where the log says so."""
+
+import hashlib
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.columnar.records import I64, Column
+from fluvial.storage.log.versions import MAX_OFFSET
+from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
+from fluvial.stream_apps.operators.batch import EVENT
+from fluvial.stream_apps.operators.protocol import Arrays, Flow, OperatorContext
+from fluvial.stream_apps.views.alerts import ViewAlerts
+from fluvial.stream_apps.views.dataflow import Dataflow, serialize_for_scan
+from fluvial.stream_apps.views.epochs.flow import EpochFlow, EpochStep
+from fluvial.stream_apps.views.marks import REFRESH_HEADER, AlertMark, read_epoch, read_memory_limit
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.schedule import RefreshCause, RefreshSchedule, cut_batch
+from fluvial.stream_apps.views.shuffle import Receiver, Stream
+from fluvial.stream_apps.views.storage.hashing import mix
+from fluvial.stream_apps.views.tables.batches import TableUpdate
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.views.workspace import Workspace
+
+# The shares of its time that a partition spends on the statements of one part: while records keep arriving, and afterwards.
+# So an expensive view is refreshed less often, and leaves the threads to the others.
+BUSY_SHARE = 0.1
+IDLE_SHARE = 0.5
+_MAX_GENERATION = 1 << 62
+# What a record is to a part, for its lineage.
+_INPUT = 1
+_REFRESH = 2
+
+
+@dataclass(frozen=True, slots=True)
+class PartRefresh:
+    """A refresh at a record. ``ended_epoch`` is the one that it has finished for the readers of the part, or 0."""
+
+    step: EpochStep
+    offset: int
+    time_ms: int
+    ended_epoch: int
+
+
+@dataclass(slots=True, eq=False)
+class PartOutcome:
+    """What a part has made of a batch.
+
+    Attributes:
+        refreshes: by the row of their record. Its offset is the version of the output, so a record causes at most one.
+        repeated_records: how many shuffled records it had read before.
+        erasures: see `Operator.erasures`.
+        shuffled: its records for the shared topic, once a view has added them to the output for ``recipients``.
+    """
+
+    refreshes: dict[int, PartRefresh] = field(default_factory=dict)
+    alerts: list[Mapping[str, Column]] = field(default_factory=list)
+    repeated_records: int = 0
+    erasures: int = 0
+    shuffled: list[dict[str, Column]] = field(default_factory=list)
+    recipients: list[str] = field(default_factory=list)
+
+
+class ViewPart:
+    """Unless it has alerts, its state does not depend on which view runs it.
+
+    Attributes:
+        lineage: a checksum of its first rows, and of the offsets of its input and its refreshes.
+        holders: the recipients that run it.
+        published_before: while it is dirty, all that follows from the records before this offset is published.
+        awaits_mark: whether this process has written a mark for it, at the time ``marked_at``, and has not read it yet.
+    """
+
+    def __init__(
+        self, view: PlannedView, place: str, context: OperatorContext, workspace: Workspace, table: StoredTable | None
+    ) -> None:
+        self.view = view
+        self._place = place
+        self._context = context
+        self._workspace = workspace
+        self.dataflow = Dataflow(view, place, context.partition, workspace, table)
+        self.epochs = EpochFlow(view, place, self.dataflow, workspace, context.partitions)
+        self._receiver = Receiver()
+        self.alerts = None
+        if view.declared.alert and place == SHUFFLE:
+            self.alerts = ViewAlerts(view, context.generation, context.partition)
+        generations = range(context.generation, context.generation + 1)
+        if view.has_shared_shuffle:
+            generations = range(context.deployment.worker_generation, _MAX_GENERATION)
+        self.schedule = RefreshSchedule(REFRESH_HEADER + view.name, generations)
+        self.lineage = 0
+        # The rest is in no checkpoint.
+        self.holders: set[str] = set()
+        self.published_before = 0
+        self.dirty_since_ms: int | None = None
+        self.awaits_mark = False
+        self.marked_at = -math.inf
+        self._statement_seconds = 0.0
+
+    def copy(self) -> "ViewPart":
+        """Return a part with the same state and files, which has no holder yet."""
+        part = ViewPart(self.view, self._place, self._context, self._workspace, self.dataflow.table)
+        part.restore(arrays_of(self.state()))
+        part.published_before = self.published_before
+        part.dirty_since_ms = self.dirty_since_ms
+        return part
+
+    def begin_with(self, table: StoredTable, scanned_rows: Mapping[str, Sequence[pa.Table]]) -> None:
+        """Begin with the rows of the table, and with those that some of the scanned views have published before."""
+        self.epochs.begin_with(table)
+        digest = hashlib.blake2b(repr(table.history.to_json()).encode(), digest_size=7)
+        for page in (page for run in table.store.runs for page in run.pages):
+            digest.update(page.statistics)
+        for number, scan in self.epochs.view_scans.items():
+            for rows in scanned_rows.get(scan.view_name, ()):
+                stream = serialize_for_scan(scan, rows)
+                digest.update(stream)
+                self.epochs.receive((number, 0), stream)
+        self.lineage = int.from_bytes(digest.digest())
+
+    # --- batches
+
+    def process_updates(
+        self, flow: Flow, updates: Sequence[TableUpdate], scanned: Mapping[str, PartOutcome]
+    ) -> PartOutcome:
+        """Process a batch of a table. ``scanned`` has what the views that it scans have made of the same batch."""
+        outcome = PartOutcome()
+        for update in updates:
+            self.dataflow.table = update.table
+            if update.changes is not None:
+                self._extend_lineage(flow.batch.offset[update.part.event_rows], _INPUT)
+                self.epochs.receive_rows(update.changes)
+            if update.erased is not None:
+                self.epochs.receive_erasure(update.erased)
+            record_row = update.part.last_record
+            trigger = RefreshCause.BARRIER if self._receive_scanned(scanned, record_row) else None
+            self._note_dirty(flow, update.part.first_record)
+            self._follow_cause(flow, record_row, update.part.refreshes.get(self.schedule, trigger), outcome)
+        return outcome
+
+    def process_shuffled(self, flow: Flow, rows: I64, scanned: Mapping[str, PartOutcome]) -> PartOutcome:
+        """Like `process_updates`, for a batch of a shuffle topic in which some rows are its own."""
+        batch = flow.batch
+        outcome = PartOutcome()
+        causes = {}
+        streams = {}
+        if len(rows) or not self.view.has_shared_shuffle or (batch.kind != EVENT).any():
+            cuts = cut_batch(flow, [self.schedule], rows if self.view.has_shared_shuffle else None)
+            causes = {cut.last_record: cause for cut in cuts for cause in cut.refreshes.values()}
+            received, outcome.repeated_records = self._receiver.receive(batch.events, rows)
+            offsets = batch.offset[[stream.row for stream in received]]
+            streams = dict(zip(flow.records.offset.searchsorted(offsets).tolist(), received, strict=True))
+            self._extend_lineage(batch.offset[rows], _INPUT)
+        scanned_rows = (row for scan in self.epochs.view_scans.values() for row in scanned[scan.view_name].refreshes)
+        for record_row in sorted({*causes, *streams, *scanned_rows}):
+            is_triggered = self._receive_scanned(scanned, record_row)
+            if record_row in streams:
+                is_triggered |= self._receive_stream(streams[record_row], int(flow.records.offset[record_row]))
+            self._note_dirty(flow, record_row)
+            trigger = RefreshCause.BARRIER if is_triggered else None
+            self._follow_cause(flow, record_row, causes.get(record_row, trigger), outcome)
+        return outcome
+
+    def _receive_stream(self, stream: Stream, offset: int) -> bool:
+        """Return whether it is a barrier that makes a refresh due."""
+        lane = (stream.exchange, stream.sender)
+        if stream.epoch is not None:
+            return self.epochs.receive_barrier(lane, stream.epoch, offset)
+        self.epochs.receive(lane, stream.content)
+        return False
+
+    def _receive_scanned(self, scanned: Mapping[str, PartOutcome], record_row: int) -> bool:
+        """Take what the scanned views have published at a record. Return whether that makes a refresh due."""
+        is_triggered = False
+        for number, scan in self.epochs.view_scans.items():
+            if (refresh := scanned[scan.view_name].refreshes.get(record_row)) is None:
+                continue
+            lane = (number, 0)
+            step = refresh.step
+            if step.refreshed.last_changes is not None:
+                self.epochs.receive(lane, serialize_for_scan(scan, step.refreshed.last_changes))
+            if step.ends_purge:
+                self.epochs.receive(lane, pa.py_buffer(b""))
+            if refresh.ended_epoch and step.finished_before is not None:
+                is_triggered |= self.epochs.receive_barrier(lane, refresh.ended_epoch, step.finished_before - 1)
+        return is_triggered
+
+    def _extend_lineage(self, offsets: I64, role: int) -> None:
+        # A sum, because it must not depend on how the log was fetched.
+        self.lineage = (self.lineage + int(mix(offsets, role).sum())) % (1 << 63)
+
+    def _note_dirty(self, flow: Flow, record_row: int) -> None:
+        if self.dirty_since_ms is None and self.epochs.is_dirty:
+            self.dirty_since_ms = int(flow.records.timestamp[record_row])
+
+    def _follow_cause(self, flow: Flow, record_row: int, cause: RefreshCause | None, outcome: PartOutcome) -> None:
+        if cause is RefreshCause.MARK:
+            self._follow_mark(flow, record_row, outcome)
+        elif cause is not None:
+            self._refresh(flow, record_row, outcome, is_backlog=cause is RefreshCause.BACKLOG)
+        flow.report_progress()
+
+    def _follow_mark(self, flow: Flow, record_row: int, outcome: PartOutcome) -> None:
+        records = flow.records
+        if (epoch := read_epoch(records, record_row)) is not None:
+            self.epochs.receive_mark(epoch, int(records.offset[record_row]), int(records.timestamp[record_row]))
+        if not epoch:
+            self.awaits_mark = False
+        if memory_mb := read_memory_limit(records, record_row):
+            self.dataflow.set_memory(memory_mb)
+        self._refresh(flow, record_row, outcome, is_backlog=False)
+        if self.alerts is None:
+            return
+        if (mark := AlertMark.read(records, record_row, self.view.name, self._context.generation)) is not None:
+            self.alerts.apply_mark(mark)
+            if mark.through is not None and not (self.epochs.has_epochs and self.epochs.is_dirty):
+                self._update_alerts(outcome.refreshes[record_row], mark.through, outcome)
+
+    def _update_alerts(self, refresh: PartRefresh, through: int, outcome: PartOutcome) -> None:
+        if self.alerts is None or not self.alerts.has_begun:
+            return
+        if alerts := self.alerts.update(through, refresh.offset, refresh.time_ms):
+            outcome.alerts.append(alerts)
+
+    def _refresh(self, flow: Flow, record_row: int, outcome: PartOutcome, *, is_backlog: bool) -> None:
+        epochs = self.epochs
+        offset = int(flow.records.offset[record_row])
+        time_ms = int(flow.records.timestamp[record_row])
+        self._extend_lineage(np.array([offset], np.int64), _REFRESH)
+        started = self._workspace.cpu_seconds
+        step = epochs.refresh(is_backlog=is_backlog)
+        self._statement_seconds = self._workspace.cpu_seconds - started
+        ended_epoch = 0 if step.finished_before is None or epochs.is_local else epochs.finished_epoch
+        refresh = outcome.refreshes[record_row] = PartRefresh(step, offset, time_ms, ended_epoch)
+        outcome.erasures += epochs.has_purged or step.ends_purge
+        if self.alerts is not None and step.refreshed.last_changes is not None:
+            self.alerts.observe(step.refreshed.last_changes, offset)
+        if step.finished_before is not None:
+            self._update_alerts(refresh, MAX_OFFSET, outcome)
+            self.dirty_since_ms = time_ms
+            self.published_before = step.finished_before
+        if not epochs.is_dirty:
+            self.dirty_since_ms = None
+            if not epochs.view_scans:  # these may still pass on what follows from earlier records
+                self.published_before = offset + 1
+
+    # --- marks
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether a refresh gets it further, without a new epoch."""
+        return self.epochs.is_due or self.dataflow.is_behind or self.dataflow.needs_table
+
+    @property
+    def needs_memory_mark(self) -> bool:
+        """Whether this worker's memory limit cannot wait for its next mark. Barriers may be those of other workers."""
+        memory_mb = self._context.settings.view_memory_mb
+        if not self.epochs.is_local:
+            return memory_mb != self.dataflow.memory_mb
+        return memory_mb > self.dataflow.memory_mb and self.dataflow.needs_memory
+
+    @property
+    def rest_seconds(self) -> float:
+        """How far apart its refreshes should be, by the cost of the last."""
+        is_busy = self.schedule.unrefreshed_bytes and self.epochs.is_dirty and not self.epochs.is_due
+        return self._statement_seconds / (BUSY_SHARE if is_busy else IDLE_SHARE)
+
+    # --- checkpoints
+
+    def state(self) -> State:
+        """Return the state. Its segments never change, so they are not copied."""
+        return {
+            "part": np.array([self.schedule.unrefreshed_bytes, self.lineage], np.int64),
+            **(self.alerts.state() if self.alerts else {}),
+            **self.epochs.state(),
+            **(with_prefix("input", self._receiver.state()) if self._place == SHUFFLE else {}),
+        }
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        if "part" in arrays:  # checkpoints of 0.3 lack it
+            self.schedule.unrefreshed_bytes, self.lineage = arrays["part"].tolist()
+        if self.alerts is not None:
+            self.alerts.restore(arrays)
+        self.epochs.restore(arrays)
+        if self._place == SHUFFLE:
+            self._receiver.restore(part_of("input", arrays))
