@@ -14,13 +14,12 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.first_offsets import FirstOffsets
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.transport.admin import KafkaAdmin, TopicShape
 from fluvial.transport.control import ControlTopic
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic
 from fluvial.transport.groups import GroupProgress
 
-SHARED_SHUFFLE_TOPIC = "fluvial.all-views.shuffle"
 _PREFIX = "shuffle-start|"
 
 

@@ -4,6 +4,7 @@ import json
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -11,10 +12,11 @@ import duckdb
 import pytest
 
 from fluvial.diagnostics import failpoints
+from fluvial.operations.monitoring.pipeline import PipelineObserver
+from fluvial.operations.provision.deployment import provision
+from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
-from fluvial.stream_apps.views.plan import versions
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.admin import KafkaAdmin, existing_topics
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -28,6 +30,7 @@ WITH (key = 'buyer', time = 'event_time', identity = 'buyer, event_time');
 """
 BUYERS = "CREATE TABLE buyers (buyer VARCHAR PRIMARY KEY, city VARCHAR);"
 ITEMS = "SELECT item, sum(pieces) AS total FROM sales GROUP BY ALL"
+LATEST = "SELECT item, arg_max(buyer, event_time) AS buyer FROM sales GROUP BY ALL"
 DAYS = "SELECT buyer AS who, event_time::DATE AS day, count(*) AS sales FROM sales GROUP BY ALL"
 SALES = [("adelheid", "tea", 1), ("adelheid", "rum", 2), ("b", "tea", 4), ("d", None, 8)]
 
@@ -115,31 +118,89 @@ def test_a_view_with_an_unknown_plan_is_rebuilt(cluster_settings, tmp_path, monk
 
 
 @pytest.mark.extended
-def test_a_view_keeps_its_earlier_plan_until_it_is_rebuilt(cluster_settings, tmp_path, monkeypatch):
-    latest = "SELECT item, arg_max(buyer, event_time) AS buyer FROM sales GROUP BY ALL"
-    with deployed_views(cluster_settings, tmp_path, sql_of(items=latest)) as views:
-        [view] = views.catalog.views
+def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(cluster_settings, tmp_path, monkeypatch):
+    with deployed_views(cluster_settings, tmp_path, sql_of(items=LATEST, totals=ITEMS)) as views:
+        view, _ = views.catalog.views
+        own_topic = view.original.shuffle_topic
+        settings = views.settings
         shop = Shop(views)
 
         def read_digests():
-            return {state.fingerprint for state in read_deployed(views.settings, ()).current("items", "items")}
+            return {state.fingerprint for state in read_deployed(settings, ()).stored("items")}
 
+        assert own_topic not in existing_topics(settings.kafka)
+        earlier_catalog = views.catalog.with_versions({"items": view.original.digest})
+        provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, earlier_catalog)
         shop.sell(SALES)
-        with monkeypatch.context() as earlier_version:
-            earlier_version.setattr(versions, "_plan_version_2", versions._plan_version_1)
-            earlier_version.setattr(PlannedView, "begins_with_epochs", False)
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr("fluvial.run.worker.settle_versions", lambda *arguments: earlier_catalog)
             views.catch_up()
         assert shop.plan() == {}
-        for topics_without_checkpoints in ([], list(view.topics.values())):
-            delete_checkpoints(views.settings, topics_without_checkpoints)
+        for topics_without_checkpoints in ([], list(view.original.topics.values())):
+            delete_checkpoints(settings, topics_without_checkpoints)
             shop.sell(SALES[: 2 + len(topics_without_checkpoints)])
             views.catch_up()
             assert (read_digests(), views.differences()) == ({view.original.digest}, {})
-        shop.expire("sales")
-        assert "3 rows of views are equal" in shop.run("audit", "--recompute")
-        shop.run("apply", "--rebuild", "items", "--yes")
-        assert (read_digests(), views.differences()) == ({view.digest}, {})
-        assert view.digest != view.original.digest
+        views.expire([shop.topic("sales"), own_topic, view.shuffle_topic])
+        assert "6 rows of views are equal" in shop.run("audit", "--recompute")
+        assert own_topic in shop.run("erase", "--key", "buyer=d", "--yes")
+        with closing(PipelineObserver(settings, views.catalog)) as observer:
+
+            def is_fresh_with(topic):
+                status = observer.observe()
+                has_ledger = (topic, "items") in {(line.topic, line.pipeline) for line in status.ledger}
+                return has_ledger and not any(one.waiting_for for one in status.freshness)
+
+            until(lambda: is_fresh_with(own_topic), 60)
+            shop.run("apply", "--rebuild", "items", "--yes")
+            until(lambda: is_fresh_with(view.shuffle_topic), 60)
+        assert (read_digests(), shop.rows("items")) == ({view.digest}, [("rum", "adelheid"), ("tea", "b")])
+        assert own_topic not in existing_topics(settings.kafka)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("shop", [sql_of(items=ITEMS, latest=LATEST)], indirect=True, ids=["two views"])
+def test_the_shuffle_topic_outlasts_a_view_and_its_views_outlast_the_topic(shop):
+    views = shop.views
+    topic = shop.topic("fluvial.all-views.shuffle")
+    admin = KafkaAdmin.connect(views.settings.kafka)
+    shapes = admin.topic_shapes([topic])
+
+    def apply(*options):
+        shop.sell(SALES)
+        shop.run("apply", "--yes", *options)
+        assert (views.differences("items"), shop.plan()) == ({}, {})
+        assert shop.rows("totals") == shop.rows("items")
+
+    shop.expire("sales")
+    shop.declare(items=ITEMS, totals=ITEMS)
+    assert shop.plan().keys() == {"latest", "totals"}
+    apply("--drop-removed")
+    assert admin.topic_shapes([topic]) == shapes
+    shop.run("audit")
+    views.add_partition([topic])
+    apply()
+    delete_topics(admin.client, [topic])
+    apply()
+
+
+@pytest.mark.extended
+def test_a_second_worker_group_begins_in_a_shortened_shuffle_topic(cluster_settings, tmp_path):
+    with deployed_views(cluster_settings, tmp_path, sql_of(items=ITEMS, latest=LATEST)) as views:
+        shop = Shop(views)
+        second_group = {
+            "FLUVIAL_WORKER__GROUP": f"{views.settings.worker.group}-2",
+            "FLUVIAL_WORKER__PIPELINES": "latest",
+        }
+        shop.sell(SALES)
+        views.catch_up("--pipelines", "items")
+        shop.expire("fluvial.all-views.shuffle")
+        shop.sell(SALES[:2])
+        shop.run("init", **second_group)
+        shop.run("run", "--until-caught-up", **second_group)
+        views.catch_up("--pipelines", "items")
+        assert views.differences() == {}
+        shop.run("audit", **second_group)
 
 
 @pytest.mark.extended
@@ -261,7 +322,7 @@ def test_erased_rows_never_come_back(shop):
     erase = ("erase", "--key", "buyer=adelheid", "--archive", "archive")
     output = shop.run(*erase, "--yes")
     assert "archived records" in output
-    assert "fluvial.cities.shuffle" in output
+    assert "fluvial.all-views.shuffle" in output
     shop.run("archive", "--results", "days", "--to", "archive")
     assert "STORED" not in shop.run(*erase, "--dry-run")
 
@@ -292,7 +353,7 @@ def test_a_removed_view_leaves_no_checkpoints_and_its_table_can_be_erased(shop):
     shop.run("apply", "--drop-removed", "--yes")
     assert shop.plan("--drop-removed") == {}
     [items] = shop.views.catalog.select_views("items")
-    assert KafkaAdmin.connect(shop.views.settings.kafka).topic_shapes([items.result_topic, items.shuffle_topic]) == {}
+    assert KafkaAdmin.connect(shop.views.settings.kafka).topic_shapes([items.result_topic]) == {}
 
     shop.declare(days=DAYS, items=ITEMS)
     shop.run("apply")

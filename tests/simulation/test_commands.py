@@ -9,7 +9,7 @@ from fluvial.transport.gaps import GapPolicy
 from support.seeds import split_seeds
 from support.simulated import blocking
 from support.simulated.operations import OperatedDeployment
-from support.simulated.view_operations import STEPS, OperatedViews, draw_steps
+from support.simulated.view_operations import STEPS, OperatedViews, UpgradedViews, draw_steps
 
 SCENARIOS = (
     ("apply", "replay", "erase"),
@@ -62,6 +62,18 @@ def run_views(seed: int, steps: list[str]) -> list[str]:
 
 def test_views_equal_sql_after_each_step(view_seed: int) -> None:
     assert run_views(view_seed, draw_steps(view_seed)) == []
+
+
+@pytest.mark.extended
+def test_views_with_topics_of_their_own_move_to_the_shared_one() -> None:
+    deployment = UpgradedViews(3, ["expire", "erase", "rebuild one"])
+
+    deployment.run()
+
+    print(deployment.plan, *deployment.trace.lines, sep="\n")
+    assert deployment.find_violations() == []
+    shuffle_topics = {topic for topic in deployment.brokers.topic_ids if topic.endswith(".shuffle")}
+    assert shuffle_topics == {"fluvial.all-views.shuffle", "fluvial.largest.shuffle"}
 
 
 def test_fixed_seeds_take_each_step_after_kafka_has_deleted_records() -> None:

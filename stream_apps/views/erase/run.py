@@ -47,9 +47,8 @@ from fluvial.stream_apps.views.erase.stored_rows import StoredRows, remove_forme
 from fluvial.stream_apps.views.erase.tables import SubjectView
 from fluvial.stream_apps.views.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
-from fluvial.stream_apps.views.shuffle_starts import SHARED_SHUFFLE_TOPIC
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import MarkedViews
 from fluvial.transport.groups import GroupProgress

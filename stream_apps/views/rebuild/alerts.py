@@ -33,7 +33,7 @@ def read_active_alerts(rows: StoredRows, view: str) -> list[Alert]:
 async def hand_over_alerts(
     kafka: KafkaSettings, plan: TopicPlan, view: str, generation: int, alerts: Sequence[Alert]
 ) -> None:
-    """Publish the marks into the view's own topic, which has this plan. It does no harm to repeat this.
+    """Publish the marks into the view's shuffle topic, which has this plan. It does no harm to repeat this.
 
     Raises:
         PublishError, TransportError: Kafka does not answer.

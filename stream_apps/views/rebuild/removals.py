@@ -11,8 +11,9 @@ from fluvial.plan.digests import SELECT_OF
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
-from fluvial.stream_apps.views.shuffle_starts import SHARED_SHUFFLE_TOPIC
 
 # Only a view with a fork of its own has the first of these arrays. In a table's topic, the others are a copy of 0.3.
 _OWN_ROWS = ("differs_from", "input.0.0", ":segments")
@@ -60,10 +61,18 @@ def find_abandoned_topics(catalog: Catalog, deployed: Deployed, changed: Collect
     ]
     topics = {state.topic for name in names for state in deployed.stored(name)}
     topics -= {view.original.shuffle_topic for view in catalog.views}  # `delete_own_shuffles` waits for their rebuilds
+    read_topics = set(catalog.plans())
+    shuffle_topic = catalog.kafka.topic(SHARED_SHUFFLE_TOPIC)
+    if not any(_uses_shared_shuffle(view, deployed, changed) for view in catalog.views):
+        read_topics.discard(shuffle_topic)
     remaining_tables = [name for name in list_undeclared_tables(catalog, deployed) if name not in changed]
-    return (
-        topics - catalog.plans().keys() - {state.topic for name in remaining_tables for state in deployed.stored(name)}
-    )
+    return topics - read_topics - {state.topic for name in remaining_tables for state in deployed.stored(name)}
+
+
+def _uses_shared_shuffle(view: PlannedView, deployed: Deployed, changed: Collection[str]) -> bool:
+    """A view that repartitions may have a topic of its own instead, or belong to another worker group."""
+    has_state = any(state.topic == view.shuffle_topic for state in deployed.stored(view.name))
+    return SHUFFLE in view.topics and (has_state or view.name in changed or view.name in deployed.shuffle_starts)
 
 
 def _has_own_rows(name: str, topic: str, deployed: Deployed) -> bool:

@@ -17,14 +17,17 @@ from fluvial import Declaration
 from fluvial.diagnostics.progress import no_report
 from fluvial.errors import FluvialError
 from fluvial.operations.erase import Erasure
+from fluvial.operations.provision.topics import ensure_topics, topic_specs
 from fluvial.operations.rebuild.changes import PlanOptions
 from fluvial.plan.graph import Catalog
 from fluvial.run.erasing import wait_for_views
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.views.audit.reference import compare_rows
+from fluvial.stream_apps.views.deployed import record_digests
 from fluvial.testing.cassandra import python_value
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.gaps import MissingOffsetsError
 from support.deployment import configured
 from support.simulated.operations import draw_long_plan
@@ -331,3 +334,22 @@ class OperatedViews(SqlDeployment):
     def find_violations(self) -> list[str]:
         """Return what is wrong after the run."""
         return self._list_failures() or list(self._find_differences(self._compute_views()))
+
+
+class UpgradedViews(OperatedViews):
+    """Its views begin with the plans of 0.3. A further step is "rebuild one"."""
+
+    def __init__(self, seed: int, steps: Sequence[str]) -> None:
+        super().__init__(seed, steps)
+        settings = self.settings
+        with self._simulated_clients():
+            ensure_topics(
+                KafkaAdmin.connect(settings.kafka).client,
+                topic_specs(self.catalog.original, settings.kafka, settings.worker.group),
+            )
+            for topic in self.catalog.original.topics:
+                self.registry.register(topic.subject, dict(topic.schema))
+            record_digests(settings, self.catalog.original.views)
+
+    async def _rebuild_one(self) -> None:
+        await self._apply(self._file, PlanOptions(rebuild=("by_region",)))

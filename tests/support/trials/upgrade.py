@@ -241,7 +241,10 @@ class UpgradeTrial(ConvergenceTrial):
     def _delete_processed_rides(self, settings: Settings) -> None:
         """Do what retention does to tables and shuffles, so that only the old version's checkpoints have the history."""
         tables = [settings.kafka.topic(name) for name in (rides.RIDES, rides.TOLLS, rides.RIDERS)]
-        topics = [*tables, *(view.shuffle_topic for view in load_catalog(settings).views if SHUFFLE in view.topics)]
+        topics = [
+            *tables,
+            *(view.shuffle_topic for view in load_catalog(settings).original.views if SHUFFLE in view.topics),
+        ]
 
         def list_checkpointed() -> list[TopicPartition]:
             return [

@@ -13,7 +13,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.views.deployed import read_deployed_catalog
-from fluvial.stream_apps.views.shuffle_starts import SHARED_SHUFFLE_TOPIC
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.groups import GroupProgress
 

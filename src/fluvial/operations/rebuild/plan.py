@@ -35,7 +35,7 @@ from fluvial.stream_apps.pipelines.rebuild.steps import Step, with_dependents
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.rebuilds import operator_owners
 from fluvial.stream_apps.views.deployed import read_deployed_catalog
-from fluvial.stream_apps.views.plan.planned import SHUFFLE_SUFFIX, PlannedView
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, SHUFFLE_SUFFIX, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.plan import Damage, ViewPlanner, find_altered_tables, plan_retentions
 from fluvial.stream_apps.views.rebuild.removals import (
@@ -44,7 +44,6 @@ from fluvial.stream_apps.views.rebuild.removals import (
     list_undeclared_tables,
     refuse_to_discard_rows,
 )
-from fluvial.stream_apps.views.shuffle_starts import SHARED_SHUFFLE_TOPIC
 from fluvial.transport.deployment import Horizon, Rebuild, Status
 
 if TYPE_CHECKING:

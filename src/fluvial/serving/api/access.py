@@ -231,7 +231,7 @@ def _api_key(header: str | None) -> str | None:
 def _is_by_id(view: PlannedView, topics_with_ids: Collection[str]) -> bool:
     """Return whether a view's key begins with the record key of its table, and no row depends on records of another id.
 
-    To combine the records of several ids, as in a rank or a share of the total, it would need a topic of its own.
+    To combine the records of several ids, as in a rank or a share of the total, it would need a repartition.
     """
     outputs = {column.name: output for column, output in zip(view.columns, view.outputs, strict=True)}
     # The last repartition of an alert only moves finished rows.

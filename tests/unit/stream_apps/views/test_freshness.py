@@ -17,7 +17,7 @@ from fluvial.stream_apps.views.freshness.tracking import FreshnessTracker, Offse
 from fluvial.transport.groups import GroupPosition
 from support.dataflows import plan
 
-SHUFFLE_TOPIC = "fluvial.v.shuffle"
+SHUFFLE_TOPIC = "fluvial.all-views.shuffle"
 
 
 class Groups:

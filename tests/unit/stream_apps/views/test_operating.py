@@ -5,9 +5,10 @@ from fluvial.diagnostics.metrics import VIEW_FAILURES, VIEW_LAG, MetricSpec
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
 from fluvial.operations.provision.rights import service_rights
+from fluvial.operations.provision.topics import topic_specs
 from fluvial.plan.graph import Catalog
 from fluvial.run.ticker import live_topics
-from fluvial.settings import settings_from
+from fluvial.settings import KafkaSettings, settings_from
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.marks import refresh_mark
@@ -22,6 +23,13 @@ CREATE MATERIALIZED VIEW items AS SELECT item::INT AS number, count(*) AS sales 
 """
 
 
+def test_only_the_shared_shuffle_topic_is_created_although_settings_name_that_of_a_view() -> None:
+    kafka = KafkaSettings(topic_partitions="fluvial.items.shuffle=3, *.shuffle=5")
+    specs = topic_specs(Catalog([Declaration.from_sql(SQL)]), kafka, "workers")
+    shuffles = {spec.name: spec.partitions for spec in specs if spec.name.endswith(".shuffle")}
+    assert shuffles == {"fluvial.all-views.shuffle": 5}
+
+
 def test_services_may_write_all_that_a_view_needs() -> None:
     catalog = Catalog([Declaration.from_sql(SQL)])
     settings = settings_from({})
@@ -30,7 +38,7 @@ def test_services_may_write_all_that_a_view_needs() -> None:
     def topics(service: str, operation: str) -> set[str]:
         return {name for acl in rights[service].acls if operation in acl.operations for name in acl.names}
 
-    inputs = {"sales", "fluvial.items.shuffle", "fluvial-worker.checkpoints.segments"}
+    inputs = {"sales", "fluvial.all-views.shuffle", "fluvial.items.shuffle", "fluvial-worker.checkpoints.segments"}
     assert inputs <= topics("worker", "Read")
     assert inputs | {"fluvial.items", "fluvial.items.shuffle.dead-letter"} <= topics("worker", "Write")
     of_tables = {"fluvial-worker.checkpoints", "fluvial-worker.deployment", "fluvial.erased-records"}
