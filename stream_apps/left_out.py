@@ -13,6 +13,8 @@ from fluvial.declare.topics import JOIN_SUFFIX, REPARTITION_SUFFIX
 Components = Mapping[str, Mapping[str, Any]]
 
 IS_LEFT_OUT = "is_left_out"
+# In the component of a view that its worker retries: the error.
+PAUSED = "paused"
 _PLANNED_TOPIC = re.compile(rf".*fluvial\.(\w+)(?:{re.escape(REPARTITION_SUFFIX)}|{re.escape(JOIN_SUFFIX)})")
 
 

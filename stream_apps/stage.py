@@ -1,7 +1,8 @@
 """Process the records of one partition of a source topic: validate them, and pass them through the operators."""
 
+import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import numpy as np
@@ -12,8 +13,11 @@ from fluvial.formats.columnar.records import EventColumns, RecordColumns, RowErr
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer
-from fluvial.stream_apps.left_out import Components, repetition_name, select_left_out
+from fluvial.stream_apps.branch import Branch
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of, part_of
+from fluvial.stream_apps.isolation.frozen import FrozenOperator, Pause, can_pause
+from fluvial.stream_apps.isolation.stopwatch import StepInterruptedError, Stopwatch
+from fluvial.stream_apps.left_out import PAUSED, Components, repetition_name, select_left_out
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch, take_batch
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import (
@@ -27,7 +31,7 @@ from fluvial.stream_apps.operators.protocol import (
 from fluvial.stream_apps.operators.registry import build_operator
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, operator_owners
-from fluvial.stream_apps.shared_state import SHARES, is_attached
+from fluvial.stream_apps.shared_state import SHARES, SOURCE, has_equal_source, is_attached
 from fluvial.stream_apps.validation import Rejection, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
@@ -35,6 +39,8 @@ from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
 if TYPE_CHECKING:
     from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups
     from fluvial.stream_apps.pipelines.repair.protocol import Repairs
+
+__all__ = ["Branch", "EventDecoder", "PartitionStage"]
 
 _Operator = TypeVar("_Operator", bound=Operator)
 
@@ -45,43 +51,11 @@ class EventDecoder(Protocol):
     def decode(self, records: RecordColumns) -> EventColumns: ...
 
 
-@dataclass(slots=True, eq=False)
-class Branch:
-    """Operators that have processed the same records. Branches are independent of each other.
-
-    Attributes:
-        step: that of the head.
-        head: reads the records.
-        followers: read the rows of the head.
-        next_offset: the offset after the processed records.
-        records: how many these were.
-        newest_record_ms: Kafka's timestamp of the last one since it was restored.
-        dead_lettered: how many of them were invalid for the head.
-        skipped: how many offsets were deleted before it read them.
-        repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
-    """
-
-    step: Step
-    head: Operator
-    followers: list[Follower] = field(default_factory=list)
-    next_offset: int = 0
-    records: int = 0
-    dead_lettered: int = 0
-    repeats: "Branch | None" = None
-    newest_record_ms: int | None = None
-    skipped: int = 0
-
-    @property
-    def operators(self) -> list[Operator]:
-        """All operators, in the order in which they process a batch."""
-        return [self.head, *self.followers]
-
-
 class PartitionStage:
     """The state of one partition of a source topic. Not thread-safe.
 
     Branches that were added later, or left out for a while, are behind the others. They get their records through
-    `catch_up`, so that `process` can continue with the live ones meanwhile.
+    `catch_up`, so that `process` can continue with the live ones meanwhile. For frozen branches, see `isolation`.
     """
 
     def __init__(
@@ -121,6 +95,10 @@ class PartitionStage:
         self._partitioning = partitioning
         self.placement = Placement()
         self.report_progress: Callable[[], None] = ignore_progress
+        #: With one, a view that fails or is interrupted is frozen, and the others go on.
+        self.stopwatch: Stopwatch | None = None
+        # The live offset, in case all branches are frozen.
+        self._read_offset = 0
         self._left_out: Components = {}
         self._left_out_declarations: dict[str, Any] = {}
         self.branches = [self._new_branch(step) for step in plan.steps]
@@ -147,7 +125,12 @@ class PartitionStage:
     @property
     def live_offset(self) -> int:
         """The offset at which the branches that are not behind continue."""
-        return max(branch.next_offset for branch in self.branches)
+        return max(self._read_offset, *(branch.next_offset for branch in self.branches))
+
+    @property
+    def catch_up_offset(self) -> int:
+        """Like `next_offset`, without the frozen branches."""
+        return min((branch.next_offset for branch in self.branches if not branch.is_frozen), default=self.live_offset)
 
     @property
     def is_backlog(self) -> bool:
@@ -156,8 +139,8 @@ class PartitionStage:
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether a branch is behind the others."""
-        return self.next_offset < self.live_offset
+        """Whether a branch needs `catch_up`."""
+        return self.catch_up_offset < self.live_offset
 
     @property
     def newest_ms(self) -> int | None:
@@ -172,10 +155,13 @@ class PartitionStage:
     def skip(self, lost: int, first: int) -> None:
         """Continue at offset ``first``, ``lost`` offsets after `next_offset`, as the user has decided."""
         self.skipped += lost
+        thawed = self.thaw([branch for branch in self.branches_before(first) if branch.is_frozen])
         for branch in self.branches_before(first):
             branch.head.skip(first - branch.next_offset)
             branch.skipped += first - branch.next_offset
             branch.next_offset = first
+            branch.saved = None
+        self.freeze(thawed)
         self._end_repetitions()
 
     def process(self, records: RecordColumns, log_end: int = 0) -> StageOutput:
@@ -201,7 +187,11 @@ class PartitionStage:
             )
         output = StageOutput(dead=dead_letters(records, errors), records=len(records))
         live = [branch for branch in self.branches if branch.next_offset == live_offset]
+        self.share_sources()
         self._run(live, Flow(records, batch, log_end, output))
+        self.share_sources()
+        if self.stopwatch is not None or self._read_offset:
+            self._read_offset = max(live_offset, records.next_offset)
         output.dead.sort(key=lambda letter: letter.fields["offset"])
         self.dead_lettered += len(output.dead)
         self.unread_offsets = max(log_end - records.next_offset, 0)
@@ -210,17 +200,22 @@ class PartitionStage:
         return output
 
     def catch_up(self, records: RecordColumns, log_end: int = 0) -> StageOutput:
-        """Process the records from `next_offset` on with the branches that are behind; see `process`.
+        """Process the records from `catch_up_offset` on with the branches that are behind; see `process`.
 
         Raises:
             PipelineError: a function of a pipeline fails.
         """
-        live_offset = self.live_offset
-        records = before_offset(records, live_offset)
+        self.share_sources()
+        output = self.advance(before_offset(records, self.live_offset), log_end)
+        self.share_sources()
+        self._end_repetitions()
+        return output
+
+    def advance(self, records: RecordColumns, log_end: int) -> StageOutput:
+        """Pass records that the partition has counted already to the branches that lack them."""
         output = StageOutput(records=len(records))
         # Records that are invalid for all branches already have their dead letters.
-        self._run(self.branches_before(live_offset), Flow(records, self.validate(records)[0], log_end, output))
-        self._end_repetitions()
+        self._run(self.branches, Flow(records, self.validate(records)[0], log_end, output))
         return output
 
     def _end_repetitions(self) -> None:
@@ -233,11 +228,12 @@ class PartitionStage:
     def flush(self, request: Flush, kind: type[Step] | None = None) -> StageOutput:
         """Return the dirty rows that are due, of all steps or those of one class. They count as published from now on."""
         output = StageOutput()
+        live_offset = self.live_offset
         for branch in self._publishing_branches():
             if kind is not None and not isinstance(branch.step, kind):
                 continue
             # The next records would replace the early rows of a branch that is catching up.
-            is_behind = branch.next_offset < self.live_offset and request.reason is not FlushReason.END_OF_RUN
+            is_behind = branch.next_offset < live_offset and request.reason is not FlushReason.END_OF_RUN
             for operator in branch.operators:
                 operator.flush(Flush(FlushReason.END_OF_REPAIR) if is_behind else request, output)
         return output
@@ -265,7 +261,9 @@ class PartitionStage:
     def gauges(self) -> list[tuple[MetricSpec, str, float]]:
         """Return the operators' metrics, each with the owner of its step and its value."""
         offsets = {component["owner"]: component["next_offset"] for component in self._left_out.values()}
-        lags = [(LEFT_OUT, owner, max(self.live_offset - offset, 0)) for owner, offset in offsets.items()]
+        offsets |= {branch.step.owner: branch.next_offset for branch in self.branches if branch.pause}
+        live_offset = self.live_offset
+        lags = [(LEFT_OUT, owner, max(live_offset - offset, 0)) for owner, offset in offsets.items()]
         return lags + [
             (metric, branch.step.owner, value)
             for branch in self._publishing_branches()
@@ -283,23 +281,9 @@ class PartitionStage:
     def state(self, buffer: SnapshotBuffer | None = None) -> dict[str, Any]:
         """Return a snapshot, allocated from ``buffer``: plain values, and arrays by operator under ``"components"``."""
         buffer = buffer or SnapshotBuffer(0)
-        components = {
-            operator.name: {
-                "fingerprint": operator.fingerprint.digest,
-                "generation": self.rebuilds.generation(operator.name),
-                "next_offset": branch.next_offset,
-                "records": branch.records,
-                "dead_lettered": branch.dead_lettered,
-                "skipped": branch.skipped,
-                "owner": self.rebuilds.owner(operator.name),
-                "head": branch.step.name,
-                "arrays": operator.state(buffer),
-                **operator.summarize(),
-                **({SHARES: operator.shares} if operator.shares else {}),
-            }
-            for branch in self.branches
-            for operator in branch.operators
-        }
+        components = self._list_components(self.branches, buffer)
+        if self.stopwatch is not None:
+            self._keep_saved(self.branches, components)
         components |= {name: dict(component) for name, component in self._left_out.items()}
         return {
             "topic": self.plan.topic,
@@ -317,6 +301,27 @@ class PartitionStage:
             "ledger": self.ledger(),
             PLACEMENT: asdict(self.placement),
             "components": components,
+            **({"read_offset": self._read_offset} if self.branches_before(self._read_offset) == self.branches else {}),
+        }
+
+    def _list_components(self, branches: Sequence[Branch], buffer: SnapshotBuffer) -> dict[str, dict[str, Any]]:
+        return {
+            operator.name: {
+                "fingerprint": operator.fingerprint.digest,
+                "generation": self.rebuilds.generation(operator.name),
+                "next_offset": branch.next_offset,
+                "records": branch.records,
+                "dead_lettered": branch.dead_lettered,
+                "skipped": branch.skipped,
+                "owner": self.rebuilds.owner(operator.name),
+                "head": branch.step.name,
+                "arrays": operator.state(buffer),
+                **operator.summarize(),
+                **({SHARES: operator.shares} if operator.shares else {}),
+                **({PAUSED: branch.pause.reason} if branch.pause else {}),
+            }
+            for branch in branches
+            for operator in branch.operators
         }
 
     def restore(self, snapshot: Mapping[str, Any]) -> list[str]:
@@ -333,6 +338,7 @@ class PartitionStage:
             )
         self.records, self.ticks, self.dead_lettered = (int(snapshot[f]) for f in ("records", "ticks", "dead_lettered"))
         self.skipped = int(snapshot.get("skipped", 0))
+        self._read_offset = int(snapshot.get("read_offset", 0))
         self.placement = Placement.of_checkpoint(snapshot)
         components = {
             name: {"skipped": self.skipped, **component}
@@ -345,6 +351,81 @@ class PartitionStage:
         missing = [name for branch in list(self.branches) for name in self._restore_branch(branch, components)]
         self._end_repetitions()
         return missing
+
+    # --- frozen branches
+
+    def save(self, branches: Sequence[Branch]) -> list[Branch]:
+        """Return frozen copies of those among some branches that can be isolated."""
+        views = [branch for branch in branches if branch.step.can_be_isolated]
+        if running := [branch for branch in views if not branch.is_frozen]:
+            source_names = {branch.head.shares for branch in running}
+            sources = [branch for branch in self.branches if branch.head.name in source_names]
+            self._keep_saved(running, self._list_components([*sources, *running], SnapshotBuffer(0)))
+        return [branch.saved or branch for branch in views]
+
+    def _keep_saved(self, branches: Sequence[Branch], components: Components) -> None:
+        for branch in branches:
+            if branch.step.can_be_isolated and not branch.is_frozen:
+                if branch.pause is not None and branch.next_offset >= branch.pause.end_offset:
+                    branch.pause = None
+                branch.saved = replace(branch, head=FrozenOperator(branch.head, components), saved=None)
+
+    def freeze(self, branches: Sequence[Branch]) -> None:
+        """Replace some branches by their snapshots."""
+        self.replace_branches(branches, self.save(branches))
+        for branch in branches:
+            branch.head.detach()
+
+    def thaw(self, frozen: Sequence[Branch]) -> list[Branch]:
+        """Undo `freeze`, and return the new branches."""
+        branches = [self._thaw_branch(branch, None) for branch in frozen]
+        self.replace_branches(frozen, branches)
+        return branches
+
+    def thaw_apart(self, frozen: Sequence[Branch], stopwatch: Stopwatch) -> "PartitionStage":
+        """Return a stage that continues some frozen branches with one offset. Safe to call while records are processed."""
+        stage = copy.copy(self)
+        stage.stopwatch = stopwatch
+        stage.report_progress = ignore_progress
+        stage._read_offset = 0
+        source = self._thaw_source(frozen[0]) if len(frozen) > 1 else None
+        stage.branches = [] if source is None else [source]
+        for branch in frozen:
+            shared = source.head if source is not None and self._has_same_input(branch, frozen[0]) else None
+            stage.branches.append(self._thaw_branch(branch, shared))
+        return stage
+
+    def _thaw_source(self, reader: Branch) -> Branch | None:
+        """Return a branch for a frozen one's copy of its source, so that the views of a lane go on sharing their work."""
+        step = next((step for step in self.plan.steps if step.name == reader.step.source), None)
+        if step is None:
+            return None
+        source = Branch(step, self._new_operator(step, None), next_offset=reader.next_offset)
+        source.head.restore(part_of(SOURCE, _read_arrays(reader)))
+        return source
+
+    def _has_same_input(self, branch: Branch, first: Branch) -> bool:
+        source = branch.step.source
+        if source is None or source != first.step.source:
+            return False
+        has_same_events = self.rebuilds.skip_same_events(source, branch.head.name, branch.next_offset)
+        return has_same_events and has_equal_source(_read_arrays(branch), _read_arrays(first))
+
+    def _thaw_branch(self, frozen: Branch, source: Operator | None) -> Branch:
+        head = self._new_operator(frozen.step, None)
+        if source is not None:
+            head.share(source)
+        head.restore(_read_arrays(frozen))
+        head.erasures = frozen.head.erasures
+        return replace(frozen, head=head, saved=frozen)
+
+    def replace_branches(self, old: Sequence[Branch], new: Sequence[Branch]) -> None:
+        """Put branches in the places of others."""
+        replacements = dict(zip(old, new, strict=True))
+        # A new list, because other threads may be reading this one.
+        self.branches = [replacements.get(branch, branch) for branch in self.branches]
+
+    # --- creating and running branches
 
     def _publishing_branches(self) -> list[Branch]:
         return [branch for branch in self.branches if branch.repeats is None]
@@ -376,31 +457,60 @@ class PartitionStage:
         )
 
     def _run(self, branches: Sequence[Branch], whole: Flow) -> None:
-        """Pass each branch the records that it has not processed yet."""
+        """Pass each branch that is not frozen the records that it has not processed yet."""
         records = whole.records
+        branches = [one for one in branches if one.next_offset < records.next_offset and not one.is_frozen]
+        if self.stopwatch is not None:
+            self.save([branch for branch in branches if branch.step.can_be_isolated and branch.saved is None])
+        offsets = {branch.next_offset for branch in branches}
+        batches = {offset: _from_offset(whole.batch, offset) for offset in offsets}
+        unseen_counts = {offset: len(records) - int(records.offset.searchsorted(offset)) for offset in offsets}
+        newest_ms = int(records.timestamp[-1]) if len(records) else None
         rejections = list[Rejection]()
-        self._share_sources()
         for branch in branches:
-            if branch.next_offset >= records.next_offset:
+            batch = self.rebuilds.skip_old_events(branch.head.name, batches[branch.next_offset])
+            flow = Flow(records, batch, whole.log_end, whole.output, report_progress=self._end_lap, shared=whole.shared)
+            if self.stopwatch is None or not branch.step.can_be_isolated:
+                branch.process(flow)
+            elif not self._try_branch(branch, flow, self.stopwatch):
                 continue
-            batch = self.rebuilds.skip_old_events(branch.head.name, _from_offset(whole.batch, branch.next_offset))
-            flow = Flow(
-                records, batch, whole.log_end, whole.output, report_progress=self.report_progress, shared=whole.shared
-            )
-            for part in branch.head.split(flow):
-                for operator in branch.operators:
-                    operator.process(part)
-            unseen = len(records) - int(np.searchsorted(records.offset, branch.next_offset))
+            unseen = unseen_counts[branch.next_offset]
             branch.records += unseen
             branch.dead_lettered += unseen - len(flow.batch) + sum(len(r.offsets) for r in flow.rejections)
             branch.next_offset = records.next_offset
-            if len(records):
-                branch.newest_record_ms = int(records.timestamp[-1])
+            if newest_ms is not None:
+                branch.newest_record_ms = newest_ms
             rejections += flow.rejections
         whole.output.dead.extend(dead_letters(records, list(self._errors_of(records, rejections))))
-        self._share_sources()
 
-    def _share_sources(self) -> None:
+    def _end_lap(self) -> None:
+        if self.stopwatch is not None:
+            self.stopwatch.end_lap()
+        self.report_progress()
+
+    def _try_branch(self, branch: Branch, flow: Flow, stopwatch: Stopwatch) -> bool:
+        """Return whether a branch has processed a batch. Otherwise it is frozen at its last snapshot, as after a crash."""
+        pause = branch.pause
+        try:
+            with stopwatch.measuring(branch.head.name):
+                branch.process(flow)
+            return True
+        except StepInterruptedError as error:
+            stopwatch.interrupted[branch.head.name] = error.view
+        except Exception as error:
+            if not can_pause(error):
+                raise
+            pause = Pause.after(error, flow.records.next_offset, pause)
+        assert branch.saved is not None
+        branch.head.detach()
+        frozen = replace(branch.saved, pause=pause)
+        if frozen.newest_record_ms is None and len(flow.records):  # or its lag would be unknown
+            frozen.newest_record_ms = int(flow.records.timestamp[0])
+        self.replace_branches([branch], [frozen])
+        return False
+
+    def share_sources(self) -> None:
+        """Let branches that have reached their `Step.source` give up their copies of its state."""
         for branch in self.branches:
             if (source := self._find_source(branch)) is None:
                 continue
@@ -411,7 +521,7 @@ class PartitionStage:
     def _find_source(self, reader: Branch) -> Operator | None:
         """Return the source that a branch does not share yet, if both get the same events from now on."""
         name = reader.step.source
-        if name is None or reader.head.shares:
+        if name is None or reader.head.shares or reader.is_frozen:
             return None
         source = next((branch for branch in self.branches if branch.head.name == name), None)
         if source is None or source.next_offset != reader.next_offset:
@@ -484,6 +594,10 @@ class PartitionStage:
                     f"{'no longer' if step.name == step.owner else 'now'} repartitioned, as `fluvial explain` shows",
                     hint=APPLY_HINT,
                 )
+
+
+def _read_arrays(frozen: Branch) -> dict[str, Any]:
+    return arrays_of(frozen.head.state(SnapshotBuffer(0)))
 
 
 def _from_offset(batch: StageBatch, offset: int) -> StageBatch:

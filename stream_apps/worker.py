@@ -32,6 +32,9 @@ from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.file_waits import use_waiter
 from fluvial.stream_apps.gap_hint import GapAdvisor
 from fluvial.stream_apps.hand_over import HandOver, PartitionDroppedError
+from fluvial.stream_apps.isolation.lane import LaneHost
+from fluvial.stream_apps.isolation.records import read_batch
+from fluvial.stream_apps.isolation.supervisor import ViewIsolation
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
@@ -200,6 +203,9 @@ class Worker:
         self.assignment = Assignment(
             self._states, self.app, kafka, factory, self._checkpoints, self.metrics, services.check_stores
         )
+        read = clients.read_batch or partial(read_batch, kafka)
+        host = LaneHost(self, read, self._wait_for_room, self._parse, self._encode, self._announce_batch)
+        self.isolation = ViewIsolation(host)
         self._start_timers()
         self._extensions = [extend(self) for extend in services.extensions]
 
@@ -228,9 +234,12 @@ class Worker:
                 self._start(state, state.waiting, state.stage.process)
 
     async def _admit(self, state: PartitionState, batch: FetchedBatch) -> None:
-        for extension in self._extensions:
-            await extension.before_batch(state.stage)
+        await self._wait_for_room(state.stage)
         await self._admission.admit(batch)
+
+    async def _wait_for_room(self, stage: PartitionStage) -> None:
+        for extension in self._extensions:
+            await extension.before_batch(stage)
 
     async def _handle(self, state: PartitionState, batches: list[FetchedBatch], process: _Process) -> None:
         """Process admitted batches as one, and publish their output."""
@@ -242,17 +251,22 @@ class Worker:
                 if state.broken or state.is_revoked or self.app.failure is not None:
                     self._admission.release(batch)
                     return
+                await self.isolation.before_batch(state, batch)
                 output = await self._process_batch(state.stage, batch, process)
                 if output.has_final_rows and self._guard is not None and not self._guard.covers(batch):
                     await self._guard.confirm(batch)
                 failpoints.hit("worker.between-fold-and-publish")
                 deliveries = await publish_output(output.records, await self._ensure_publisher(), output.span)
+                await self.isolation.after_batch(state)
                 start_task(self._finish(batch, output, deliveries), state.unfinished)
-                self._wake_extensions(state.stage)
-                for extension in self._extensions:
-                    extension.on_batch(state)
+                self._announce_batch(state)
         except BaseException as e:  # noqa: BLE001 — raises it again, or stops the worker
             await self._give_up(state, join_batches(batches), e)
+
+    def _announce_batch(self, state: PartitionState) -> None:
+        self._wake_extensions(state.stage)
+        for extension in self._extensions:
+            extension.on_batch(state)
 
     async def _finish(self, batch: FetchedBatch, output: _BatchOutput, deliveries: list[Delivery]) -> None:
         """Acknowledge a batch once Kafka has all of its output. Meanwhile, the next batches are processed."""
@@ -306,7 +320,7 @@ class Worker:
         if batch.next_offset <= stage.next_offset:
             return _BatchOutput([])
         since = time.perf_counter()
-        records = without_erased(batch.columns(), self._erased)
+        records = self._parse(batch)
         span = self._start_span(batch, records) if self._traces.on else None
         stage.report_progress = partial(self._note_progress, stage, self.clients.clock())
         try:
@@ -334,6 +348,9 @@ class Worker:
         if self.clients.clock() - began_at > LONG_BATCH_SHARE * self._settings.stall_seconds:
             self._hand_over.progress += 1
             self.app.advancing_topics.update(self._partitions)  # the batches of all topics may wait for this thread
+
+    def _parse(self, batch: FetchedBatch) -> RecordColumns:
+        return without_erased(batch.columns(), self._erased)
 
     def _encode(self, stage: PartitionStage, output: StageOutput) -> list[EncodedColumns | EncodedRecords]:
         return encode_output(output, stage.plan, self.writers, self._partitions)
@@ -478,6 +495,7 @@ class Worker:
         self.assignment.keep_only(tps)
         await self._hand_over.resume(list(self._states.values()))
         await self.assignment.update(tps)
+        await self.isolation.review_all()
         await self._catch_up.start(self.stages)
         for extension in self._extensions:
             await extension.on_assigned()
@@ -488,7 +506,9 @@ class Worker:
 
     async def _on_skipped(self, gap: Gap) -> None:
         state = self._states[TP(gap.topic, gap.partition)]
-        state.stage.skip(gap.lost, gap.first)
+        async with state.lock:
+            state.stage.skip(gap.lost, gap.first)
+            await self.isolation.review(state)
         await self._checkpoints.write(state)
         for extension in self._extensions:
             extension.on_skipped(state)

@@ -99,6 +99,13 @@ class WorkerMetrics:
         """Count a batch: its records by outcome, its rows, and its duration."""
         self.batch_records.observe(out.records)
         self.batch_seconds.observe(seconds)
+        with self._lock:
+            if _place(stage) in self._seen:
+                self._records.add(out.records, stage.plan.topic)
+        self.update(stage, out)
+
+    def update(self, stage: PartitionStage, out: StageOutput) -> None:
+        """Count what the branches of a stage have done since the last call."""
         now = _partition_status(stage)
         with self._lock:
             before = self._seen.get(_place(stage))
@@ -107,11 +114,14 @@ class WorkerMetrics:
             now.uncovered_since = self.clock() if before.uncovered_since is None else before.uncovered_since
             self._seen[_place(stage)] = now
             topic = stage.plan.topic
-            self._records.add(out.records, topic)
             for pipeline, counted in now.ledger.items():
                 earlier = before.ledger.get(pipeline, {})
+                if counted["covered"] < earlier.get("covered", 0):  # a view repeats records after a failure
+                    now.ledger[pipeline] = earlier
+                    continue
                 for name, outcome in OUTCOMES.items():
-                    self._events.add(counted.get(name, 0) - earlier.get(name, 0), topic, pipeline, outcome)
+                    if increase := counted.get(name, 0) - earlier.get(name, 0):
+                        self._events.add(increase, topic, pipeline, outcome)
             for p, columns in out.rows:
                 final = columns["final"]
                 assert isinstance(final, Longs)
@@ -185,6 +195,8 @@ class WorkerMetrics:
             metrics.VIEW_BYTES: {},
             metrics.TABLE_BYTES: {},
             metrics.LEFT_OUT: {},
+            metrics.VIEW_ISOLATED: {},
+            metrics.VIEW_PAUSED: {},
         }
         unrepaired: dict[tuple[str, ...], float] = {}
         marks: dict[tuple[str, ...], float] = {}
@@ -232,18 +244,26 @@ def _partition_status(stage: PartitionStage) -> _PartitionStatus:
         stage.ledger(),
         stage.newest_ms,
         stage.skipped,
-        stage.gauges(),
+        [*stage.gauges(), *_list_isolation_gauges(stage)],
         pending_corrections(stage),
         _find_views_behind(stage),
     )
 
 
+def _list_isolation_gauges(stage: PartitionStage) -> Iterator[tuple[metrics.MetricSpec, str, float]]:
+    for branch in stage.branches:
+        if branch.step.can_be_isolated:
+            yield metrics.VIEW_ISOLATED, branch.step.owner, int(branch.is_frozen and branch.pause is None)
+            yield metrics.VIEW_PAUSED, branch.step.owner, int(branch.pause is not None)
+
+
 def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
     """Return for each view the timestamp from which records are dirty or unread; None if none is."""
     times = {}
+    live_offset = stage.live_offset
     for branch in stage.branches:
         if branch.head.lag_metric is metrics.VIEW_LAG:
-            has_unread = stage.is_backlog or branch.next_offset < stage.live_offset
+            has_unread = stage.is_backlog or branch.next_offset < live_offset
             times[branch.step.owner] = branch.head.dirty_since_ms or (branch.newest_record_ms if has_unread else None)
     return times
 

@@ -88,10 +88,13 @@ class StoredCheckpoints:
         there = [m for m in self.manifests.values() if m.list_records(self.place) <= self.keys.keys()]
         there.reverse()  # repairs change the state without another record, so of equal offsets the later manifest counts
 
-        def progress(stored: StoredManifest) -> tuple[int, int, bool]:
+        def progress(stored: StoredManifest) -> tuple[int, int, int, bool]:
             # A former owner may write last. In an idle partition, the ledger would show its repairs as pending for good.
             is_outdated = any(map(stored.lacks_repairs_of, there))
-            return stored.manifest.values.get("revision", 0), stored.manifest.next_offset, not is_outdated
+            values = stored.manifest.values
+            # While a view is paused, only the other components advance.
+            live_offset = max((one.get("next_offset", 0) for one in values.get("components", {}).values()), default=0)
+            return values.get("revision", 0), stored.manifest.next_offset, live_offset, not is_outdated
 
         return sorted(there, key=progress, reverse=True)
 

@@ -2,6 +2,7 @@
 
 A fetched batch waits for its turn, and meanwhile the live offset moves on. Under steady traffic, the two would never meet. So
 the reader applies backpressure: it pauses the live partition whenever the distance does not shrink, and for the last records.
+In a live worker, a view that is behind its table gets a lane instead, which pauses nothing; see `isolation`.
 """
 
 import asyncio
@@ -66,6 +67,7 @@ class CatchUpReader:
             while not task.done():  # aiokafka suppresses a cancellation while it closes a connection
                 task.cancel()
                 await asyncio.wait([task], timeout=RETRY_SECONDS)
+            self._pause_only(set())
 
     @asynccontextmanager
     async def _stop_on_exit(self) -> AsyncIterator[None]:
@@ -95,7 +97,7 @@ class CatchUpReader:
 
     async def _seek(self, reader: LogReader, stages: Mapping[TP, PartitionStage]) -> None:
         bounds = await reader.bounds(stages)
-        starts = {(tp.topic, tp.partition): stage.next_offset for tp, stage in stages.items()}
+        starts = {(tp.topic, tp.partition): stage.catch_up_offset for tp, stage in stages.items()}
         gaps = [Gap(*place, offset, *bounds[place]) for place, offset in starts.items() if offset < bounds[place][0]]
         if gaps:
             raise self._gaps.error(gaps)
@@ -140,4 +142,4 @@ class CatchUpReader:
 
 
 def _measure_distance(stage: PartitionStage) -> int:
-    return stage.live_offset - stage.next_offset
+    return stage.live_offset - stage.catch_up_offset

@@ -163,10 +163,12 @@ class CheckpointWriter:
             return
         async with state.checkpointing:
             has_changed = state.stage.next_offset != state.checkpointed or state.has_new_repairs
+            # While a branch is behind or paused, the others advance without a change of that offset.
+            is_uneven = state.stage.next_offset < state.stage.live_offset
             place = self.id_of(state.tp)
-            if state.is_revoked or not has_changed:
+            if state.is_revoked or not (has_changed or is_uneven):
                 self.store.hurry_lists(place)
-            if not has_changed and not state.stage.is_catching_up and not self.store.is_moving_files(place):
+            if not has_changed and not is_uneven and not self.store.is_moving_files(place):
                 return
             buffer, cost = await asyncio.to_thread(self._timed, state.stage.snapshot_buffer)
             async with state.lock:
@@ -223,7 +225,7 @@ def worth_a_checkpoint(states: Collection[PartitionState]) -> list[PartitionStat
     return [
         state
         for state, size in zip(states, sizes, strict=True)
-        if (state.stage.next_offset - state.checkpointed) * BYTES_PER_RECORD >= size
+        if (state.stage.catch_up_offset - state.checkpointed) * BYTES_PER_RECORD >= size
     ]
 
 

@@ -10,6 +10,7 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
+from fluvial.stream_apps.isolation.stopwatch import interruptible
 from fluvial.stream_apps.views.plan.memory_meter import MAX_VALUE_BYTES, Limits, enforce_limits
 from fluvial.stream_apps.views.plan.metering import count_copies, meter_query, meter_query_and_copies, meter_result
 from fluvial.stream_apps.views.storage.changes import measure_each_row, measure_rows
@@ -50,6 +51,10 @@ class Session:
 
     def run(self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits) -> pa.Table:
         """Like `Workspace.run`, but raise DuckDB's own errors."""
+        with interruptible(self._cursor.interrupt):
+            return self._run(query, inputs, types, limits)
+
+    def _run(self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits) -> pa.Table:
         if limits.result_rows is not None:
             # Rounded up, so that there are few different statements.
             query = f"FROM ({query}) LIMIT {1 << limits.result_rows.bit_length()}"

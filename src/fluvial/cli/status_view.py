@@ -17,6 +17,7 @@ from fluvial.operations.cluster import ServerStatus
 from fluvial.operations.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
 
 if TYPE_CHECKING:
+    from fluvial.operations.monitoring.paused_views import PausedView
     from fluvial.operations.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
     from fluvial.operations.monitoring.stored_tables import StoredTableStatus
     from fluvial.settings import Settings
@@ -58,6 +59,7 @@ class SqlStatus:
     incomplete_views: "Sequence[IncompleteView]" = ()
     stored_tables: "Sequence[StoredTableStatus]" = ()
     freshness: "Sequence[ViewFreshness]" = ()
+    paused_views: "Sequence[PausedView]" = ()
 
 
 _WITHOUT_SQL = SqlStatus()
@@ -67,6 +69,7 @@ def read_sql_status(settings: "Settings", status: Status) -> SqlStatus:
     """Return the state of tables and views. Loading the declarations takes a while, so only if tables are deployed."""
     if not _has_stored_tables(settings, status):
         return _WITHOUT_SQL
+    from fluvial.operations.monitoring.paused_views import read_paused_views
     from fluvial.operations.monitoring.stored_tables import summarize_tables
     from fluvial.serving.freshness import read_freshness
     from fluvial.stream_apps.loading import load_catalog
@@ -76,7 +79,12 @@ def read_sql_status(settings: "Settings", status: Status) -> SqlStatus:
     try:
         catalog = load_catalog(settings)
         incomplete_views = find_incomplete_views(settings, read_deployed_catalog(settings, catalog).views)
-        return SqlStatus(incomplete_views, summarize_tables(settings, catalog), read_freshness(settings, catalog))
+        return SqlStatus(
+            incomplete_views,
+            summarize_tables(settings, catalog),
+            read_freshness(settings, catalog),
+            read_paused_views(settings),
+        )
     except FluvialError as e:
         sys.stderr.write(f"Tables and views are not shown: {e.message}\n")
         return _WITHOUT_SQL
@@ -91,6 +99,7 @@ def status_as_json(
     """Format everything as one JSON object; an unavailable server is ``{"reason": …}``."""
     parts = {"servers": [asdict(s) for s in servers], **asdict(status), "repairs": [asdict(r) for r in repairs]}
     parts["incomplete_views"] = [asdict(view) for view in sql.incomplete_views]
+    parts["paused_views"] = [asdict(view) for view in sql.paused_views]
     parts["stored_tables"] = [asdict(table) for table in sql.stored_tables]
     parts["freshness"] = [asdict(one) | {"complete_through": _format_complete_through(one)} for one in sql.freshness]
     return json.dumps(parts, indent=2, default=str)
@@ -110,6 +119,7 @@ def status_as_text(
     parts += _format_stored_tables(sql.stored_tables)
     parts += _format_freshness(sql.freshness)
     parts += _repairs([(r.pipeline, (r.repaired, r.pending, r.unrepairable)) for r in repairs])
+    parts += [f"Warning: {view.problem}: {view.reason}." for view in sql.paused_views]
     parts += [f"Warning: {view.problem}.\n{view.hint}." for view in sql.incomplete_views]
     return "\n\n".join(parts)
 
@@ -251,7 +261,8 @@ def problems(view: "PipelineView") -> list[str]:
     )
     late = [line for role in ("copier", "worker", "sink") for line in _late([g for g in view.groups if g.role == role])]
     incomplete = [f"view {one.view} is incomplete: run fluvial doctor" for one in view.incomplete_views]
-    return [*away, *wrong, *incomplete, *idle, *late]
+    paused = [f"{one.problem}: {one.reason}" for one in view.paused_views]
+    return [*away, *wrong, *paused, *incomplete, *idle, *late]
 
 
 def _late(groups: "Sequence[GroupView]") -> list[str]:

@@ -14,12 +14,14 @@ class Step(ABC):
             planning loads no engine, and a worker only those that it runs.
         needs_ticks: whether the time of an event topic must advance for it without events.
         flushes_rows: False if a flush of its operator takes hardly any time, so that it needs no thread.
+        can_be_isolated: whether a worker may pause it, or run it apart from the other steps. It must have no followers.
         followers: the steps that read its rows in the same partition.
     """
 
     operator: ClassVar[str]
     needs_ticks: ClassVar[bool] = True
     flushes_rows: ClassVar[bool] = True
+    can_be_isolated: ClassVar[bool] = False
     followers: tuple["Step", ...] = field(default=(), kw_only=True)
 
     @property
@@ -36,6 +38,11 @@ class Step(ABC):
     def source(self) -> str | None:
         """The name of an earlier step of the topic whose work it repeats, unless both are at the same offset."""
         return None
+
+    @property
+    def upstream_names(self) -> tuple[str, ...]:
+        """The steps whose results it reads, and computes itself if they are not at its offset."""
+        return ()
 
     @property
     def output_topics(self) -> tuple[str, ...]:

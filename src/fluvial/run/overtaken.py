@@ -1,4 +1,7 @@
-"""Go on without the tables, views and pipelines that cannot continue, as when retention has overtaken them."""
+"""Go on without the tables, views and pipelines that cannot continue, as when retention has overtaken them.
+
+A live worker pauses and retries a failing view. A bounded run must end, so it finishes the others, and reports the error.
+"""
 
 import logging
 from collections.abc import Awaitable, Callable, Collection

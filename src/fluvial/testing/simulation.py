@@ -50,7 +50,9 @@ from fluvial.testing.memory import Deployment
 from fluvial.testing.repair_log import SimulatedRepairLog
 from fluvial.transport.clients import Clients
 from fluvial.transport.deployment import DeploymentRecord
-from fluvial.transport.messages import PlainRecord
+from fluvial.transport.fetch import FetchedBatch, batch_of
+from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.transport.reading import OffsetGoneError
 from fluvial.transport.record_batches import TICK_HEADER
 
 KAFKA = KafkaSettings()
@@ -61,6 +63,8 @@ SEGMENTS = segment_topic(CHECKPOINTS)
 PARTITIONS, WORKERS, SINKS = 2, 2, 2
 REQUEST_SECONDS, RESPONSE_SECONDS, RECOVERY_SECONDS = 2.0, 3.0, 240.0
 TICK_DELAY_MS, FAR_MS = 2_000, 3_600_000
+SLOW_LAP_PROBABILITY = 0.004
+SLOW_LAP_SECONDS = 1.5
 
 FaultKind = Literal["kill", "pause", "replace", "stop", "join", "broker stall", "node down", "compaction", "bit flip"]
 # How often each kind occurs.
@@ -244,6 +248,8 @@ class Simulation:
         self.trace = trace or Trace(keep=False)
         self.loop = VirtualLoop(self.trace, max_steps=80_000 + 500 * len(messages))
         self.rng = random.Random(plan.seed + 1)  # noqa: S311 -- repeatable
+        self._lap_rng = random.Random(plan.seed + 2)  # noqa: S311 -- repeatable
+        self._view_seconds = 0.0
         self.loop.executor_seconds = lambda: self.rng.uniform(0.001, 0.05)
         self.kafka = SimulatedKafka(self.loop, self.rng, plan.network_conditions, start_ms)
         for name in (*deployment.schemas, CHECKPOINTS, SEGMENTS):
@@ -372,6 +378,12 @@ class Simulation:
             for tp, stage in stages
             if stage.ledger().get(view.name, {}).get("holds_rows")
         ]
+        unfinished += [
+            f"{branch.step.name} is isolated in {tp.topic}[{tp.partition}]"
+            for tp, stage in stages
+            for branch in stage.branches
+            if branch.is_frozen
+        ]
         for topic in self.deployment.plans if self.plan.repairs else ():
             for partition, log in enumerate(self.kafka.topics[topic]):
                 current = [s for tp, s in stages if tp == TP(topic, partition) and s.next_offset == log.end]
@@ -496,10 +508,25 @@ class Simulation:
             clock=self.loop.time,
             cpu_clock=lambda: 0.0,  # computation takes no time
             process_clock=lambda: 0.0,
+            view_clock=self._read_view_clock,
+            read_batch=self._read_batch,
             is_simulated=True,
             wall_clock=lambda: self.kafka.now_ms / 1000,
             rng=random.Random(self.rng.random()),  # noqa: S311 -- repeatable
         )
+
+    def _read_view_clock(self) -> float:
+        """Let a view seem slow now and then, so that workers isolate it."""
+        if self.plan.faults and not self.faults_ended and self._lap_rng.random() < SLOW_LAP_PROBABILITY:
+            self._view_seconds += SLOW_LAP_SECONDS
+        return self._view_seconds
+
+    async def _read_batch(self, tp: TP, offset: int) -> FetchedBatch:
+        await asyncio.sleep(self.kafka.latency())
+        if offset < self.kafka.bounds(*tp)[0]:
+            raise OffsetGoneError(tp, offset)
+        records, next_offset = self.kafka.fetch(tp.topic, tp.partition, offset, 4 * self.fetching.max_records)
+        return batch_of(columns_of(tp.topic, tp.partition, records, next_offset), offset)
 
     def new_stage_factory(self, generation: int = 0, instance_id: str | None = None) -> StageFactory:
         """Return what creates the stages of a worker."""

@@ -2,11 +2,14 @@
 
 import random
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from faust.types import TP
+
 from fluvial.transport.app import BatchApp, batch_app
+from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.publisher import Publisher
 
 
@@ -28,6 +31,10 @@ class Clients:
     storage: Any = None
     #: The seconds since 1970.
     wall_clock: Callable[[], float] = time.time
+    #: Like ``cpu_clock``, to find slow views.
+    view_clock: Callable[[], float] = time.thread_time
+    #: Replaces reading a batch from an offset of a partition, for views that are behind.
+    read_batch: Callable[[TP, int], Awaitable[FetchedBatch]] | None = None
 
 
 DEFAULT_CLIENTS = Clients()

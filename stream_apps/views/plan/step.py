@@ -91,6 +91,7 @@ class ViewStep(Step):
     operator = "views.operator:ViewOperator"
     needs_ticks = False
     flushes_rows = False
+    can_be_isolated = True
     view: PlannedView
     place: str
 
@@ -101,6 +102,10 @@ class ViewStep(Step):
     @property
     def source(self) -> str | None:
         return None if self.place == SHUFFLE else TABLE_PREFIX + self.place
+
+    @property
+    def upstream_names(self) -> tuple[str, ...]:
+        return tuple(view.name for view in self.view.upstream)
 
     @property
     def can_skip_records(self) -> bool:

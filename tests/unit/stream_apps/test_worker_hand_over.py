@@ -19,7 +19,7 @@ from fluvial.transport.timeouts import running_timeout
 
 
 def partition(megabytes: int = 1, new_records: int = 1) -> PartitionState:
-    stage = Mock(state_bytes=lambda: megabytes << 20, next_offset=10**9 + new_records, partition=0)
+    stage = Mock(state_bytes=lambda: megabytes << 20, catch_up_offset=10**9 + new_records, partition=0)
     stage.plan.topic = "readings"
     return PartitionState(stage, "", checkpointed=10**9)
 

@@ -182,11 +182,14 @@ def check_stores(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
 
 def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
-    """Return the views that are incomplete. Blocking."""
+    """Return the views that are incomplete or paused. Blocking."""
+    from fluvial.operations.monitoring.paused_views import read_paused_views
     from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views  # loads numba
 
     for view in find_incomplete_views(settings, read_deployed_catalog(settings, catalog).views):
         yield Advice("warning", "views", view.problem, "its rows differ from its SELECT over all records", view.hint)
+    for paused in read_paused_views(settings) if catalog.views else ():
+        yield Advice("warning", "views", paused.problem, "it gets no new rows until a retry succeeds", paused.reason)
 
 
 def check_storage(settings: Settings) -> Iterator[Advice]:

@@ -19,6 +19,7 @@ from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError, TransportError
 from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.operations.audit.ledger import LedgerLine
+from fluvial.operations.monitoring.paused_views import PausedView, find_paused_views
 from fluvial.operations.monitoring.servers import unreachable
 from fluvial.operations.monitoring.stored_tables import StoredTableStatus, summarize_table
 from fluvial.plan.graph import Catalog
@@ -177,6 +178,7 @@ class PipelineView:
     incomplete_views: tuple[IncompleteView, ...] = ()
     stored_tables: tuple[StoredTableStatus, ...] = ()
     freshness: tuple[ViewFreshness, ...] = ()
+    paused_views: tuple[PausedView, ...] = ()
 
     @property
     def adds_up(self) -> bool:
@@ -476,7 +478,7 @@ class PipelineObserver:
             tuple(self._groups(facts, watermarks, rates)), watermarks, tuple(ledger_by_topic(self._kept, ends)),
             tuple(side_topic_counts(facts, self._side_topics)), self._tables, self._incomplete_views,
             tuple(summarize_table(step, self._kept, ends) for plan in self._plans.values() for step in plan.tables),
-            self._freshness,
+            self._freshness, find_paused_views(self._kept),
         )  # fmt: skip
 
     def _topic(self, facts: KafkaState, name: str, rates: "PipelineRates | None") -> TopicView:

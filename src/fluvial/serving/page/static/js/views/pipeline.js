@@ -98,7 +98,8 @@ function verdict(view) {
   const lost = view.ledger.filter((line) => line.unrepairable).map((line) => `${plural(line.unrepairable, "late event")} of ${line.pipeline} cannot be repaired: run fluvial audit`);
   const incomplete = (view.incomplete_views ?? []).map((line) => `view ${line.view} is incomplete: run fluvial doctor`);
   const stale = (view.freshness ?? []).filter((line) => line.waiting_for && age(view, line) > 1000 * LATE_SECONDS).map((line) => `view ${line.view} waits for ${line.waiting_for}`);
-  const warn = [...incomplete, ...stale, ...idle, ...slow, ...lost];
+  const paused = (view.paused_views ?? []).map((line) => `view ${line.view} is paused: ${line.reason}`);
+  const warn = [...paused, ...incomplete, ...stale, ...idle, ...slow, ...lost];
   if (!bad.length && !warn.length) return h("p", { class: "verdict ok" }, "All servers respond, the ledger adds up, the lag is low.");
   return h("ul", { class: `verdict ${bad.length ? "bad" : "warn"}` }, [...bad, ...warn].map((text) => h("li", {}, text[0].toUpperCase() + text.slice(1))));
 }

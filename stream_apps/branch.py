@@ -1,0 +1,54 @@
+"""The unit in which the operators of a stage advance."""
+
+from dataclasses import dataclass, field
+
+from fluvial.plan.steps import Step
+from fluvial.stream_apps.isolation.frozen import FrozenOperator, Pause
+from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator
+
+
+@dataclass(slots=True, eq=False)
+class Branch:
+    """Operators that have processed the same records. Branches are independent of each other.
+
+    Attributes:
+        step: that of the head.
+        head: reads the records.
+        followers: read the rows of the head.
+        next_offset: the offset after the processed records.
+        records: how many these were.
+        newest_record_ms: Kafka's timestamp of the last one since it was restored.
+        dead_lettered: how many of them were invalid for the head.
+        skipped: how many offsets were deleted before it read them.
+        repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
+        saved: the frozen branch of its last snapshot, to which it goes back if it fails.
+        pause: its failure, until it has got past that.
+    """
+
+    step: Step
+    head: Operator
+    followers: list[Follower] = field(default_factory=list)
+    next_offset: int = 0
+    records: int = 0
+    dead_lettered: int = 0
+    repeats: "Branch | None" = None
+    newest_record_ms: int | None = None
+    skipped: int = 0
+    saved: "Branch | None" = None
+    pause: Pause | None = None
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether it is only a snapshot, which a lane continues."""
+        return type(self.head) is FrozenOperator
+
+    @property
+    def operators(self) -> list[Operator]:
+        """All operators, in the order in which they process a batch."""
+        return [self.head, *self.followers]
+
+    def process(self, flow: Flow) -> None:
+        """Pass a batch through the operators."""
+        for part in self.head.split(flow):
+            for operator in self.operators:
+                operator.process(part)

@@ -1,0 +1,238 @@
+"""A worker with real threads and one partition in memory: views that are slow or fail leave the others alone."""
+
+import asyncio
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest import mock
+
+import duckdb
+import pytest
+from faust.types import TP
+from numba.core.compiler_lock import global_compiler_lock
+
+from fluvial import Declaration
+from fluvial.errors import LostFileError
+from fluvial.operations.monitoring.paused_views import find_paused_views
+from fluvial.settings import KafkaSettings, WorkerSettings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.isolation import frozen, lane, slowness, supervisor
+from fluvial.stream_apps.isolation.stopwatch import Stopwatch
+from fluvial.stream_apps.operators.protocol import EncodedColumns
+from fluvial.stream_apps.partition_state import PartitionState
+from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.views.storage.cache import ViewResourceError
+from fluvial.stream_apps.views.tasks import ViewTasks
+from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.worker import Worker, WorkerServices
+from fluvial.transport.clients import DEFAULT_CLIENTS
+from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.fetch import batch_of
+from fluvial.transport.messages import PlainRecord
+from fluvial.transport.reading import OffsetGoneError
+from support.stages import Stages, fetch
+
+SQL = """
+CREATE TABLE sales (shop VARCHAR NOT NULL, n BIGINT, t TIMESTAMPTZ NOT NULL) WITH (key = 'shop', time = 't');
+CREATE MATERIALIZED VIEW roots AS SELECT shop, cbrt(n) AS root FROM sales;
+CREATE MATERIALIZED VIEW reader AS SELECT shop, root + 1 AS more FROM roots;
+CREATE MATERIALIZED VIEW other AS SELECT shop, n + 1 AS more FROM sales;
+"""
+ENDLESS = "SELECT sum(hash(range)) FROM range(100_000_000_000_000)"
+
+
+class Partition:
+    """``before_roots`` is called with the workspace before each statement of that view."""
+
+    def __init__(self, stages, exits):
+        deployment = stages.deployment
+        settings = WorkerSettings()
+        partitions = dict.fromkeys([*deployment.plans, checkpoint_topic(settings.group)], 1)
+        factory = StageFactory(settings, deployment.plans, {}, partitions, DeploymentRecord(0))
+        self.app = mock.Mock(add_async_context=exits.enter_async_context, failure=None, fail_stop=mock.AsyncMock())
+        self.cpu_seconds = 0.0
+        self.process_seconds = 0.0
+        clients = replace(
+            DEFAULT_CLIENTS,
+            app=mock.Mock(return_value=self.app),
+            view_clock=lambda: self.cpu_seconds,
+            process_clock=lambda: self.process_seconds,
+            read_batch=self.read_batch,
+        )
+        self.worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices([ViewTasks]), clients=clients)
+        self.worker._publisher = mock.Mock()
+        self.state = self.worker._states[TP("sales", 0)] = PartitionState(stages.new("sales"), "")
+        self.stages = stages
+        self.log = []
+        self.log_start = 0
+        self.results = set()
+        self.before_roots = None
+
+    async def read_batch(self, tp, offset):
+        if offset < self.log_start:
+            raise OffsetGoneError(tp, offset)
+        return batch_of(fetch(self.state.stage, self.log, offset), offset)
+
+    async def publish(self, output, *_):
+        self.results |= list_results(output)
+        marks = [mark for part in output if part.topic == "sales" for mark in part.records]
+        self.log += [PlainRecord(0, 1, mark.key, None, tuple(mark.headers)) for mark in marks]
+        return []
+
+    async def run_until(self, condition):
+        state = self.state
+        async with asyncio.timeout(60):
+            while not condition():
+                if state.stage.live_offset < len(self.log):
+                    batch = await self.read_batch(state.tp, state.stage.live_offset)
+                    await self.worker._start(state, [batch], state.stage.process)
+                await self.worker.flush_if_due(state)
+                self.worker.extension(ViewTasks).write_barriers()
+                await asyncio.sleep(0.01)
+                self.app.fail_stop.assert_not_called()
+
+    async def sell(self):
+        """Return when the view `other` has a further row."""
+        rows = self.count_rows("other")
+        event = self.stages.deployment.writer("sales").write({"shop": "a", "n": len(self.log), "t": 0})
+        self.log.append(PlainRecord(0, 1, b"a", event))
+        await self.run_until(lambda: self.count_rows("other") > rows)
+
+    def count_rows(self, view):
+        return sum(view in topic for topic, _ in self.results)
+
+    def list_frozen(self):
+        return {branch.step.name for branch in self.state.stage.branches if branch.is_frozen}
+
+    def list_paused(self):
+        manifests = {StateId("sales", 0, 0): Manifest(0, self.state.stage.state(), {})}
+        return {paused.view: paused.reason for paused in find_paused_views(manifests)}
+
+    async def recover(self):
+        """End the fault, and check that the results are those of an undisturbed stage."""
+        self.before_roots = None
+        rows = self.count_rows("other")
+        await self.run_until(lambda: self.count_rows("roots") == self.count_rows("reader") == rows)
+        await self.run_until(lambda: all(branch.head.shares for branch in self.state.stage.branches[1:]))
+        stage = self.stages.new("sales")
+        assert self.results == list_results(self.worker._encode(stage, stage.process(fetch(stage, self.log))))
+
+
+def list_results(output):
+    return {
+        (part.topic, value) for part in output if isinstance(part, EncodedColumns) for value in part.values.tolist()
+    }
+
+
+@pytest.fixture(scope="module")
+def stages():
+    return Stages(Declaration.from_sql(SQL))
+
+
+@pytest.fixture
+async def partition(stages, monkeypatch):
+    run = Workspace._run_within_memory
+
+    def run_with_fault(workspace, query, *arguments):
+        if "cbrt" in query and (fault := partition.before_roots):
+            fault(workspace)
+        return run(workspace, query, *arguments)
+
+    monkeypatch.setattr(Workspace, "_run_within_memory", run_with_fault)
+    monkeypatch.setattr(frozen, "FIRST_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(lane, "POLL_SECONDS", 0.02)
+    monkeypatch.setattr(supervisor, "CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(supervisor, "MAX_LAP_SECONDS", 0.05)
+    async with AsyncExitStack() as exits:
+        partition = Partition(stages, exits)
+        monkeypatch.setattr("fluvial.stream_apps.worker.publish_output", partition.publish)
+        await partition.sell()
+        yield partition
+
+
+@pytest.mark.parametrize(
+    "error",
+    [duckdb.OutOfMemoryException("no memory"), MemoryError(), ViewResourceError("no room"), LostFileError("no file")],
+)
+async def test_a_failing_view_is_paused_with_its_reader_and_resumes(partition, error):
+    partition.before_roots = mock.Mock(side_effect=error)
+    await partition.sell()
+    await partition.run_until(lambda: partition.list_frozen() == {"roots", "reader"})
+    await partition.sell()
+    assert str(error) in partition.list_paused()["roots"]
+    await partition.recover()
+    assert not partition.list_paused()
+
+
+async def test_a_paused_view_whose_records_are_deleted_asks_for_a_rebuild(partition):
+    partition.log_start = 1
+    partition.before_roots = mock.Mock(side_effect=MemoryError)
+    await partition.sell()
+    await partition.run_until(lambda: "apply --rebuild" in partition.list_paused().get("roots", ""))
+    await partition.sell()
+
+
+async def test_an_endless_statement_holds_back_neither_views_nor_checkpoints_nor_the_next_stage(partition, monkeypatch):
+    def run_for_ever(workspace):
+        partition.process_seconds += 10
+        workspace.run(ENDLESS, [], {})
+
+    partition.before_roots = run_for_ever
+    await partition.sell()
+    await partition.run_until(lambda: partition.list_frozen() == {"roots", "reader"})
+    await partition.sell()
+    assert not partition.list_paused()
+
+    partition.before_roots = None
+    monkeypatch.setattr(slowness.SlowViews, "_is_slow", lambda *_: False)
+    async with partition.state.lock:
+        partition.state.stage = partition.stages.restart(partition.state.stage)
+        await partition.worker.isolation.review(partition.state)
+    await partition.recover()
+
+
+async def test_a_slow_view_publishes_from_its_lane_and_returns(partition, monkeypatch):
+    def take_long(_):
+        partition.cpu_seconds += 1.5
+        partition.before_roots = None
+
+    partition.before_roots = take_long
+    await partition.sell()
+    await partition.run_until(partition.list_frozen)
+    await partition.sell()
+    await partition.run_until(lambda: partition.count_rows("reader") == 3)
+    assert "other" not in partition.list_frozen()
+    monkeypatch.setattr(slowness.SlowViews, "_is_slow", lambda *_: False)
+    await partition.recover()
+
+
+async def test_views_stay_together_in_a_backlog(partition):
+    def take_long(_):
+        partition.cpu_seconds += 1.5
+
+    await partition.worker.isolation.before_batch(partition.state, mock.Mock(size_bytes=4 << 20))
+    partition.before_roots = take_long
+    await partition.sell()
+    await partition.run_until(lambda: partition.count_rows("reader") == 2)
+    assert not partition.list_frozen()
+
+
+def test_a_stage_whose_views_are_all_frozen_keeps_its_offset():
+    stages = Stages(Declaration.from_sql(SQL + "CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n FROM sales"))
+    stage = stages.new(stages.deployment.catalog.views[-1].shuffle_topic)
+    stage.stopwatch = Stopwatch(DEFAULT_CLIENTS)
+    stage.freeze(stage.branches)
+    stage.process(replace(fetch(stage, []), next_offset=7))
+    restarted = stages.restart(stage)
+    assert (restarted.next_offset, restarted.live_offset) == (0, 7)
+
+
+def test_compiling_a_kernel_is_not_slow():
+    clock = mock.Mock(return_value=0)
+    stopwatch = Stopwatch(SimpleNamespace(view_clock=clock, process_clock=clock, clock=clock))
+    with stopwatch.measuring("view"), global_compiler_lock:
+        clock.return_value = 60
+        stopwatch.interrupt_after(1)
+        stopwatch.set_interrupt(None)
+    assert not stopwatch.long_laps
