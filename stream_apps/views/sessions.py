@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import duckdb
 import pyarrow as pa
@@ -13,15 +13,16 @@ import pyarrow as pa
 from fluvial.stream_apps.isolation.stopwatch import interruptible
 from fluvial.stream_apps.views.plan.memory_meter import MAX_VALUE_BYTES, Limits, enforce_limits
 from fluvial.stream_apps.views.plan.metering import count_copies, meter_query, meter_query_and_copies, meter_result
+from fluvial.stream_apps.views.prepared_statements import BINDING_ERRORS, PreparedStatements
 from fluvial.stream_apps.views.storage.changes import measure_each_row, measure_rows
 
 log = logging.getLogger(__name__)
 
-# Parsing and binding take a third of the time of a small statement.
-CACHED_STATEMENTS = 512
+# A session keeps one plan for so many bytes of its database's limit. A plan takes a small part of them.
+DATABASE_BYTES_PER_PLAN = 384 << 10
 # Without a wider row in its input, the number of a statement's rows bounds the size of its result, unless it collects values.
 WIDE_ROW_BYTES = 512
-_BINDING_ERRORS = (duckdb.BinderException, duckdb.ParserException, duckdb.TypeMismatchException)
+_PLACEHOLDER = re.compile(r"FROM __rows(\d+)")
 _COLLECTING = re.compile(r'\b(list|array_agg|string_agg|group_concat|listagg|histogram)"?\(')
 _VARIABLE_TYPE = re.compile(r"VARCHAR|JSON|BLOB|BIT|MAP|VARIANT|\[")
 
@@ -29,8 +30,7 @@ _VARIABLE_TYPE = re.compile(r"VARCHAR|JSON|BLOB|BIT|MAP|VARIANT|\[")
 class _Slot:
     """A table that is registered once and gets other rows for each statement. Registering costs as much as a small query."""
 
-    def __init__(self, name: str, schema: pa.Schema) -> None:
-        self.name = name
+    def __init__(self, schema: pa.Schema) -> None:
         self.empty = schema.empty_table()
         self.rows = self.empty
 
@@ -41,13 +41,31 @@ class _Slot:
         return self.rows.__arrow_c_stream__()
 
 
-class Session:
-    """A connection with its bound statements, for one thread."""
+class _Source(NamedTuple):
+    """A slot, and the query that reads it for as long as the relation exists."""
 
-    def __init__(self, cursor: Any) -> None:
+    slot: _Slot
+    columns: list[str]
+    query: str
+    relation: Any
+
+
+class _BoundStatement(NamedTuple):
+    """A statement that DuckDB accepts, and the columns of its result whose values vary in size."""
+
+    text: str
+    variable_columns: tuple[str, ...]
+
+
+class Session:
+    """A connection with its prepared statements, for one thread."""
+
+    def __init__(self, cursor: Any, database_bytes: int) -> None:
+        capacity = max(1, database_bytes // DATABASE_BYTES_PER_PLAN)
         self._cursor = cursor
-        self._slots: dict[tuple[int, pa.Schema], _Slot] = {}
-        self._bind = lru_cache(CACHED_STATEMENTS)(partial(_bind, cursor))
+        self._sources: dict[tuple[int, bytes], _Source] = {}
+        self._bind = lru_cache(2 * capacity)(partial(_bind, cursor))
+        self._prepared = PreparedStatements(cursor, capacity)
 
     def run(self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits) -> pa.Table:
         """Like `Workspace.run`, but raise DuckDB's own errors."""
@@ -58,34 +76,55 @@ class Session:
         if limits.result_rows is not None:
             # Rounded up, so that there are few different statements.
             query = f"FROM ({query}) LIMIT {1 << limits.result_rows.bit_length()}"
-        slots = [self._find_slot(number, rows.schema) for number, rows in enumerate(inputs)]
+        sources = [self._find_source(number, rows.schema) for number, rows in enumerate(inputs)]
         tables = []
-        for number, (slot, rows) in enumerate(zip(slots, inputs, strict=True)):
-            slot.rows = rows
-            columns = ", ".join(f"{name}::{types[name]} AS {name}" for name in rows.schema.names)
-            tables.append(f"__input{number} AS (SELECT {columns} FROM {slot.name})")
+        for number, source in enumerate(sources):
+            columns = ", ".join(f"{name}::{types[name]} AS {name}" for name in source.columns)
+            tables.append(f"__input{number} AS (SELECT {columns} FROM __rows{number})")
         statement = f"WITH {', '.join(tables)} {query}" if tables else query
-        try:
-            # Apart from the execution, so that it does not matter whether the statement is in the cache.
-            with enforce_limits(limits):
-                metered = _meter_as_needed(statement, inputs, limits)
-                relation = self._bind(statement, metered, ())
-                if metered != statement or _can_have_large_result(statement, inputs, limits):
-                    relation = self._bind(statement, metered, _list_variable_columns(relation))
-            with enforce_limits(limits, sum(map(len, inputs))):
-                result = relation.to_arrow_table()
-        finally:
-            for slot in slots:
-                slot.rows = slot.empty
+        statement = self._complete(statement, sources, inputs, limits)
+        result = self._execute(statement, [source.slot for source in sources], inputs, limits)
         limits.check_result_rows(len(result))
         return result
 
-    def _find_slot(self, number: int, schema: pa.Schema) -> _Slot:
-        slot = self._slots.get((number, schema))
-        if slot is None:
-            slot = self._slots[number, schema] = _Slot(f"__rows{len(self._slots)}", schema)
-            self._cursor.register(slot.name, slot)
-        return slot
+    def _find_source(self, number: int, schema: pa.Schema) -> _Source:
+        key = number, schema.serialize().to_pybytes()  # faster than the hash of a schema
+        if key not in self._sources:
+            slot = _Slot(schema)
+            # ``register`` would create a view, and DuckDB keeps no plan that reads a view.
+            relation = self._cursor.from_arrow(slot)
+            self._sources[key] = _Source(slot, schema.names, relation.sql_query(), relation)
+        return self._sources[key]
+
+    def _complete(self, template: str, sources: Sequence[_Source], inputs: Sequence[pa.Table], limits: Limits) -> str:
+        """Return a statement with its meters and sources. Sources have random names, so metering is cached without them."""
+        statement = _insert_sources(template, sources)
+        metered = _insert_sources(_meter_as_needed(template, inputs, limits), sources)
+        if metered == statement and not _can_have_large_result(statement, inputs, limits):
+            return statement
+        # Apart from the execution, so that it does not matter whether the statement is in the cache.
+        with enforce_limits(limits):
+            variable_columns = self._bind(statement, metered, ()).variable_columns
+            return self._bind(statement, metered, variable_columns).text
+
+    def _execute(self, statement: str, slots: Sequence[_Slot], inputs: Sequence[pa.Table], limits: Limits) -> pa.Table:
+        self._prepared.prepare(statement)
+        for slot, rows in zip(slots, inputs, strict=True):
+            slot.rows = rows
+        try:
+            result = self._prepared.execute(statement, limits, sum(map(len, inputs)))
+        finally:
+            for slot in slots:
+                slot.rows = slot.empty
+        self._prepared.release_memory(statement, sum(rows.get_total_buffer_size() for rows in (*inputs, result)))
+        return result
+
+
+def _insert_sources(template: str, sources: Sequence[_Source]) -> str:
+    if not sources:
+        return template
+    # The placeholders come first. What looks like one further on is a text of the user.
+    return _PLACEHOLDER.sub(lambda match: f"FROM ({sources[int(match[1])].query})", template, count=len(sources))
 
 
 def _meter_as_needed(statement: str, inputs: Sequence[pa.Table], limits: Limits) -> str:
@@ -100,15 +139,15 @@ def _meter_as_needed(statement: str, inputs: Sequence[pa.Table], limits: Limits)
     return metered
 
 
-def _bind(cursor: Any, statement: str, metered: str, measured_columns: tuple[str, ...]) -> Any:
+def _bind(cursor: Any, statement: str, metered: str, measured_columns: tuple[str, ...]) -> _BoundStatement:
     # Metering nests expressions more deeply. That must not make a valid view lose its rows, so it gets as much as DuckDB accepts.
-    with suppress(*_BINDING_ERRORS):
-        return cursor.sql(meter_result(metered, measured_columns) if measured_columns else metered)
-    with suppress(*_BINDING_ERRORS):
-        return cursor.sql(meter_query(statement))
-    relation = cursor.sql(statement)
+    with suppress(*BINDING_ERRORS):
+        return _describe(cursor, meter_result(metered, measured_columns) if measured_columns else metered)
+    with suppress(*BINDING_ERRORS):
+        return _describe(cursor, meter_query(statement))
+    unmetered = _describe(cursor, statement)
     log.warning("cannot limit the memory of a statement; divide its view into simpler ones: %.300r", statement)
-    return relation
+    return unmetered
 
 
 def _can_have_large_result(statement: str, inputs: Sequence[pa.Table], limits: Limits) -> bool:
@@ -118,6 +157,7 @@ def _can_have_large_result(statement: str, inputs: Sequence[pa.Table], limits: L
     return has_wide_row or bool(_COLLECTING.search(statement))
 
 
-def _list_variable_columns(relation: Any) -> tuple[str, ...]:
+def _describe(cursor: Any, statement: str) -> _BoundStatement:
+    relation = cursor.sql(statement)
     columns = zip(relation.columns, relation.types, strict=True)
-    return tuple(name for name, sql_type in columns if _VARIABLE_TYPE.search(str(sql_type)))
+    return _BoundStatement(statement, tuple(name for name, sql_type in columns if _VARIABLE_TYPE.search(str(sql_type))))

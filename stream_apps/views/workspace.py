@@ -93,7 +93,7 @@ class Workspace:
         # Neither other statements nor this worker's settings may decide that a row is left out, so it gets a database of its own.
         with self._retry_lock, closing(open_database(limits.database_bytes)) as database:
             try:
-                return Session(database).run(query, inputs, types, limits)
+                return Session(database, limits.database_bytes).run(query, inputs, types, limits)
             except duckdb.OutOfMemoryException as error:
                 if "bad allocation" in str(error):  # the machine lacks the memory
                     raise
@@ -105,7 +105,7 @@ class Workspace:
         sessions: dict[int, Session] = self._threads.sessions
         if database_bytes not in sessions:
             with self._opening_lock:
-                sessions[database_bytes] = Session(self._open_database(database_bytes).cursor())
+                sessions[database_bytes] = Session(self._open_database(database_bytes).cursor(), database_bytes)
         return sessions[database_bytes]
 
 

@@ -26,12 +26,13 @@ MAX_ITERATIONS = 100_000
 VECTOR_ROWS = 2048
 
 # A sort key has about the size of a value of any type. Without the empty text, a short one would be an integer.
+BYTES_FORMULA = """coalesce(CASE
+    WHEN typeof({value}) IN ('VARCHAR', 'JSON') THEN strlen({value}::VARCHAR)
+    ELSE octet_length(create_sort_key({value}, 'ASC NULLS LAST', '', 'ASC NULLS LAST'))
+END, 0)::DOUBLE"""
 # Every branch must bind for every type, which is why a map is cast to a text first.
-_MACROS = r"""
-CREATE MACRO __bytes(value) AS coalesce(CASE
-    WHEN typeof(value) IN ('VARCHAR', 'JSON') THEN strlen(value::VARCHAR)
-    ELSE octet_length(create_sort_key(value, 'ASC NULLS LAST', '', 'ASC NULLS LAST'))
-END, 0)::DOUBLE;
+_MACROS = rf"""
+CREATE MACRO __bytes(value) AS {BYTES_FORMULA.format(value="value")};
 
 CREATE MACRO __item_bytes(value) AS coalesce(list_max(list_transform(CASE
     WHEN regexp_matches(typeof(value), '(VARCHAR|JSON|BLOB|\]|\))\[\d*\]$') THEN TRY_CAST(value AS VARCHAR[])

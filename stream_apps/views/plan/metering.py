@@ -16,7 +16,7 @@ from typing import Any
 import duckdb
 
 from fluvial.stream_apps.views.plan.from_clause import macro_arguments
-from fluvial.stream_apps.views.plan.memory_meter import MAX_VALUE_BYTES, VECTOR_ROWS, Allocation
+from fluvial.stream_apps.views.plan.memory_meter import BYTES_FORMULA, MAX_VALUE_BYTES, VECTOR_ROWS, Allocation
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
@@ -101,7 +101,8 @@ def _meter(query: str, formulas: Mapping[str, Formula]) -> str:
 
 def meter_result(query: str, columns: Sequence[str]) -> str:
     """Return a query that reports the size of some columns of its result, before they are copied into it."""
-    size = " + ".join(f"__bytes({column})" for column in columns)
+    # With the macro, DuckDB would plan the statement at each execution.
+    size = " + ".join(BYTES_FORMULA.format(value=column) for column in columns)
     reserve = f"__reserve_each({size}, {Allocation.RESULT}, true)"
     # The limit keeps the optimizer from moving the filter to where rows are not multiplied yet.
     return (
