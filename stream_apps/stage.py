@@ -14,6 +14,7 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.branch import Branch
+from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of, part_of
 from fluvial.stream_apps.isolation.frozen import FrozenOperator, Pause, can_pause
 from fluvial.stream_apps.isolation.stopwatch import StepInterruptedError, Stopwatch
@@ -301,6 +302,7 @@ class PartitionStage:
             "ledger": self.ledger(),
             PLACEMENT: asdict(self.placement),
             "components": components,
+            **({SHARES_BLOCKS: True} if len(self.plan.views) > 1 else {}),
             **({"read_offset": self._read_offset} if self.branches_before(self._read_offset) == self.branches else {}),
         }
 

@@ -9,7 +9,7 @@ import hashlib
 import json
 import struct
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from math import prod
 from typing import Any
 
@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from fluvial.errors import CheckpointError
 from fluvial.formats.columnar.hashing import hash_blocks
 from fluvial.formats.columnar.record_arrays import mapped
+from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS
 from fluvial.stream_apps.checkpoints.snapshots import Blocks
 
 FORMAT = 2
@@ -99,12 +100,15 @@ class Manifest:
 def pack_manifest(m: Manifest) -> bytes:
     """Return a manifest as bytes."""
     components = {
-        name: {n: [a.dtype, a.shape, a.shuffled, [astuple(b) for b in a.blocks]] for n, a in arrays.items()}
+        name: {
+            n: [a.dtype, a.shape, a.shuffled, [(b.rows, b.chunk, b.pieces, b.digest) for b in a.blocks]]
+            for n, a in arrays.items()
+        }
         for name, arrays in m.arrays.items()
     }
     values = dict(m.values)
     is_beyond_0_3 = any(name.startswith("table:") or ":files" in arrays for name, arrays in m.arrays.items())
-    if is_beyond_0_3 and "topic" in values:
+    if (is_beyond_0_3 or SHARES_BLOCKS in values) and "topic" in values:
         values["topic"] += _TABLES_NOTICE
     text = json.dumps([m.next_offset, values, components], separators=(",", ":")).encode()
     body = bytes(cramjam.zstd.compress(text, level=1))

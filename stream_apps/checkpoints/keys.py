@@ -5,6 +5,8 @@ from dataclasses import dataclass
 MANIFEST = "manifest"
 # The manifest value with the event time that the partition has reached, epoch ms.
 NEWEST_MS = "newest_ms"
+# In a snapshot with several views, which have many equal arrays: equal blocks use the same chunks. 0.3 cannot read that.
+SHARES_BLOCKS = "shares_blocks"
 
 
 def checkpoint_topic(group: str) -> str:

@@ -209,7 +209,7 @@ class _Assembly:
         self.error: str | None = None
         self.arrays: dict[str, dict[str, Any]] = {}
         self.links = listed.links(place)
-        self._blocks: dict[int, tuple[StoredBlock, Any, bool]] = {}
+        self._blocks: dict[int, tuple[StoredBlock, list[Any], bool]] = {}
         self._pieces: dict[int, bytes] = {}
         try:
             for component, arrays in listed.manifest.arrays.items():
@@ -218,7 +218,9 @@ class _Assembly:
                     row = 0
                     for b in stored.blocks:
                         out = self.arrays[component][name][row : row + b.rows]
-                        self._blocks |= dict.fromkeys(b.chunks, (b, out, stored.shuffled))
+                        if b.chunk not in self._blocks:
+                            self._blocks |= dict.fromkeys(b.chunks, (b, list[Any](), stored.shuffled))
+                        self._blocks[b.chunk][1].append(out)
                         row += b.rows
         except CheckpointError as e:
             self.error = str(e)
@@ -230,7 +232,7 @@ class _Assembly:
     def take(self, number: int, value: bytes) -> None:
         if self.error is not None or number not in self._blocks:
             return
-        block, out, shuffled = self._blocks[number]
+        block, (out, *equal_blocks), shuffled = self._blocks[number]
         self._pieces[number] = value
         if any(n not in self._pieces for n in block.chunks):
             return
@@ -241,6 +243,8 @@ class _Assembly:
             if digest(pieces) != block.digest:
                 raise CheckpointError("a block is damaged: wrong digest", hint="an older checkpoint or the log is used")
             unpack_block(b"".join(pieces), out, shuffled)
+            for equal_block in equal_blocks:
+                equal_block[:] = out
         except CheckpointError as e:
             self.error = str(e)
 

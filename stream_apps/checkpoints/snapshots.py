@@ -116,7 +116,7 @@ def blocks_of(part: NDArray[Any] | Blocks) -> Blocks:
     if isinstance(part, Blocks):
         return part
     rows = max(1, BLOCK_BYTES // max(1, part.dtype.itemsize * prod(part.shape[1:])))
-    bounds = np.append(np.arange(0, len(part), rows), len(part))
+    bounds = np.array([*range(0, len(part), rows), len(part)], np.int64)
     return Blocks(part, bounds, part.dtype == np.int64)
 
 

@@ -22,7 +22,7 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import chain, takewhile
@@ -42,7 +42,7 @@ from fluvial.stream_apps.checkpoints.format import (
 )
 from fluvial.stream_apps.checkpoints.index import KeyIndex, ReadTopic, RecordsByKey, StoredRecord, write_keys
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, segment_topic
-from fluvial.stream_apps.checkpoints.keys import StateId, chunk_key, claim_key, manifest_key
+from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS, StateId, chunk_key, claim_key, manifest_key
 from fluvial.stream_apps.checkpoints.links import LINKS, link_key, read_linked_names
 from fluvial.stream_apps.checkpoints.list_writer import ListWriter
 from fluvial.stream_apps.checkpoints.reading import (
@@ -56,7 +56,7 @@ from fluvial.stream_apps.checkpoints.reading import (
 from fluvial.stream_apps.checkpoints.registration import register_storage, require_same_storage
 from fluvial.stream_apps.checkpoints.removal import FileRemover
 from fluvial.stream_apps.checkpoints.segments import SegmentStore, Uploads, file_of, replace_segments, with_directory
-from fluvial.stream_apps.checkpoints.snapshots import Immutable, blocks_of
+from fluvial.stream_apps.checkpoints.snapshots import Blocks, Immutable, blocks_of
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import (
     LISTS,
@@ -102,14 +102,6 @@ class CheckpointStats:
     cpu_seconds: float
 
 
-class _KnownBlock(NamedTuple):
-    mark: int
-    stored: StoredBlock
-
-
-_KnownArrays = Mapping[tuple[str, str], list[_KnownBlock]]
-
-
 class _SentCheckpoint(NamedTuple):
     """A checkpoint that Kafka has acknowledged. ``keys`` are those of its manifest, chunks and links.
 
@@ -140,7 +132,7 @@ class _WriterState:
     writer: str = ""
     seed: int = 0
     chunks: int = 0
-    known: _KnownArrays = field(default_factory=dict)
+    known: Mapping[Hashable, StoredBlock] = field(default_factory=dict)
     turn: int = 0
     unconfirmed: _SentCheckpoint | None = None
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -251,7 +243,7 @@ class CheckpointStore:
                 await self.register_storage(publisher)
             components = await self.segments.store(publisher, uploads, snapshot["components"])
             link_numbers = sorted(uploads.select_links(uploads.names))
-            writing = _Writing(line, {"components": components}, self._cpu_clock)
+            writing = _Writing(line, {**snapshot, "components": components}, self._cpu_clock)
             await self._chunks(publisher, place, line, writing)
             failpoints.hit("checkpoint.between-chunks-and-manifest")
             values = {k: v for k, v in snapshot.items() if k != "components"}
@@ -526,7 +518,8 @@ class _Writing:
         self._line = line
         self._cpu_clock = cpu_clock
         self._snapshot = snapshot
-        self.known: dict[tuple[str, str], list[_KnownBlock]] = {}
+        self._shares_blocks = SHARES_BLOCKS in snapshot
+        self.known: dict[Hashable, StoredBlock] = {}
         self.arrays: dict[str, dict[str, StoredArray]] = {}
         self.blocks = 0
         self.changed = 0
@@ -549,29 +542,32 @@ class _Writing:
             arrays = self.arrays[component] = {}
             for name, array in with_directory(part["arrays"]).items():
                 parts = blocks_of(array)
-                before = self._line.known.get((component, name), [])
-                known = list[_KnownBlock]()
+                layout = (parts.array.dtype.str, parts.array.shape[1:], parts.shuffled)
+                bounds = parts.bounds.tolist()
+                blocks = []
                 for i, mark in enumerate(block_hashes(parts, self._line.seed).tolist()):
-                    rows = int(parts.bounds[i + 1] - parts.bounds[i])
-                    self.blocks += 1
-                    if i < len(before) and (before[i].mark, before[i].stored.rows) == (mark, rows):
-                        known.append(before[i])
-                        continue
-                    data = pack_block(parts.block(i), parts.shuffled)
-                    pieces = [data[x : x + CHUNK_BYTES] for x in range(0, len(data), CHUNK_BYTES)]
-                    first = self._line.chunks
-                    self._line.chunks = self._line.chunks + len(pieces)
-                    known.append(_KnownBlock(mark, StoredBlock(rows, first, len(pieces), digest(pieces))))
-                    group += enumerate(pieces, first)
-                    size += parts.block(i).nbytes
-                    self.changed += 1
-                    self.bytes += len(data)
+                    rows = bounds[i + 1] - bounds[i]
+                    key = (mark, rows, layout, None if self._shares_blocks else (component, name, i))
+                    block = self.known.get(key) or self._line.known.get(key)
+                    if block is None:
+                        pieces = self._pack(parts, i)
+                        block = StoredBlock(rows, self._line.chunks, len(pieces), digest(pieces))
+                        self._line.chunks += len(pieces)
+                        group += enumerate(pieces, block.chunk)
+                        size += parts.block(i).nbytes
+                    self.known[key] = block
+                    blocks.append(block)
                     if size >= GROUP_BYTES:
                         yield group
                         group = []
                         size = 0
-                stored = tuple(k.stored for k in known)
-                arrays[name] = StoredArray(parts.array.dtype.str, parts.array.shape, parts.shuffled, stored)
-                self.known[component, name] = known
+                self.blocks += len(blocks)
+                arrays[name] = StoredArray(parts.array.dtype.str, parts.array.shape, parts.shuffled, tuple(blocks))
         if group:
             yield group
+
+    def _pack(self, parts: Blocks, number: int) -> list[bytes]:
+        data = pack_block(parts.block(number), parts.shuffled)
+        self.changed += 1
+        self.bytes += len(data)
+        return [data[begin : begin + CHUNK_BYTES] for begin in range(0, len(data), CHUNK_BYTES)]

@@ -120,7 +120,7 @@ def test_a_gap_only_concerns_those_that_need_its_records():
 def test_a_gap_among_shuffled_rows_cannot_be_accepted():
     stages = Stages(Declaration.from_sql("CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n FROM iot_readings"))
     advisor = GapAdvisor(lambda: {TP(topic, 0): stages.new(topic) for topic in stages.deployment.plans})
-    gap = Gap("fluvial.total.shuffle", 0, wanted=0, first=1, end=1)
+    gap = Gap(stages.deployment.catalog.views[0].shuffle_topic, 0, wanted=0, first=1, end=1)
     assert advisor.can_skip(replace(gap, topic=READINGS))
     assert not advisor.can_skip(gap)
     assert "fluvial apply --rebuild total" in advisor.describe_choices([gap])

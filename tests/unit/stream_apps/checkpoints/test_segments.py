@@ -5,10 +5,11 @@ import random
 from collections import Counter
 from functools import partial
 
+import numpy as np
 import pytest
 
 from fluvial.errors import LostFileError
-from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS, StateId
 from support.checkpoint_owners import CHECKPOINTS, HERE, SEGMENTS, Kafka, Owner, SegmentInMemory
 
 
@@ -149,3 +150,13 @@ def test_ledgers_and_loads_read_no_segments(kafka):
     del kafka.topics[SEGMENTS]
     assert owner.store.ledgers([HERE]) == {HERE: (7, {})}
     assert owner.store.load([HERE])[HERE]["components"]["view"]["arrays"].keys() == {"a", "b"}
+
+
+def test_equal_arrays_of_views_are_stored_once(kafka):
+    numbers = np.arange(12)
+    arrays = {"flat": numbers, "square": numbers.reshape(3, 4), "doubles": numbers.view(np.float64)}
+    store = Owner(kafka).store
+    for offset, views, new_blocks in [(1, "ab", 3), (2, "bc", 0), (3, "de", 0)]:
+        snapshot = {SHARES_BLOCKS: True, "components": {view: {"arrays": arrays} for view in views}}
+        assert asyncio.run(store.write(kafka, HERE, offset, snapshot)).changed == new_blocks
+    np.testing.assert_equal(store.load([HERE])[HERE], snapshot)
