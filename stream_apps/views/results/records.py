@@ -18,6 +18,9 @@ from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import ROW_ID, SHARD, ViewLayout
 from fluvial.stream_apps.views.results.rows import cells_to_fields, fields_to_cells, store_rows
+from fluvial.stream_apps.views.storage.changes import ADDED, numbers_of, take_rows
+from fluvial.stream_apps.views.storage.hashing import hash_contents
+from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_left_out_row
 
 # Below the limit of result topics, and the least `kafka.max_request_bytes`.
@@ -88,7 +91,7 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
     An update that keeps its primary key is just an upsert: a deletion would win, because both have the same version.
     """
     layout = changes.view.layout
-    rows = changes.rows
+    rows = _drop_replaced(layout, changes.rows)
     is_removal = rows[SIGN].to_numpy() < 0
     if is_removal.any():
         additions = pa.array(np.arange(len(rows)), mask=is_removal)
@@ -111,6 +114,21 @@ def cells_to_records(view: PlannedView, cells: pa.Table, generation: int, offset
     fields["source_offset"] = longs(np.full(len(cells), offset))
     keys = record_keys(fields, [SHARD] if layout.shards else [layout.fields[name] for name in layout.key])
     return TopicColumns(view.result_topic, keys, fields)
+
+
+def _drop_replaced(layout: ViewLayout, rows: pa.Table) -> pa.Table:
+    """Drop the removals of updates that keep the values of the primary key, so that they need not be converted.
+
+    `_find_overwritten` finds the rest: different values can have the same cell.
+    """
+    is_addition = numbers_of(rows, SIGN) == ADDED
+    # All NaN have one hash, but their texts differ in the sign.
+    has_float_key = any(name in layout.key and ("FLOAT" in kind or "DOUBLE" in kind) for name, kind in layout.columns)
+    if has_float_key or is_addition.all():
+        return rows
+    keys = hash_contents(rows, filter(None, (*layout.key, layout.time)))
+    groups = PairIndex(keys, numbers_of(rows, ID)).numbers
+    return take_rows(rows, is_addition | (np.bincount(groups)[groups] == 1))
 
 
 def _find_overwritten(layout: ViewLayout, cells: pa.Table, is_removal: Mask) -> Mask:

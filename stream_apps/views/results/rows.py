@@ -51,6 +51,7 @@ _NULL_KEYS = {
     },
 }
 _PLAIN_TYPES = ("BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "FLOAT", "DOUBLE")
+_ALL_EXACT = pa.scalar(ALL_EXACT)
 _DAY_MS = 86_400_000
 _threads = threading.local()
 
@@ -105,7 +106,11 @@ def store_rows(layout: ViewLayout, values: pa.Table, ids: I64, partition: int) -
     """Return all cells of rows that a Kafka partition has computed."""
     cells = _store_columns(layout, values.select([name for name, _ in layout.columns]))
     if layout.time and layout.bucket_column:
-        starts = cells[layout.time].to_numpy().astype("datetime64[D]" if layout.bucket == "day" else "datetime64[M]")
+        starts = (
+            cells[layout.time]
+            .to_numpy(zero_copy_only=False)
+            .astype("datetime64[D]" if layout.bucket == "day" else "datetime64[M]")
+        )
         cells[layout.bucket_column] = pa.array(starts.astype("datetime64[D]"))
     if layout.shards:
         # Fibonacci hashing, because the ids of events are not random.
@@ -131,11 +136,14 @@ def store_keys(layout: ViewLayout, keys: pa.Table) -> pa.Table:
 
 def _store_columns(layout: ViewLayout, values: pa.Table) -> dict[str, Any]:
     cells = {name: _store_plain_values(layout, name, values[name]) for name in values.schema.names}
-    if names := [name for name, column in cells.items() if column is None]:
+    names = [name for name, column in cells.items() if column is None]
+    if not names:
+        cells[EXACT] = pa.repeat(_ALL_EXACT, len(values))
+    elif all(_are_ordinary_times(layout, name, values[name]) for name in names):
+        cells |= _store_microseconds(layout, values.select(names))
+    else:
         converted = _run(_write_store_query(layout, tuple(names)), values.select(names).columns)
         cells |= zip([*names, EXACT], converted, strict=True)
-    else:
-        cells[EXACT] = pa.repeat(ALL_EXACT, len(values))
     return {name: _as_cells(column, layout.cql_types[name]) for name, column in cells.items()}
 
 
@@ -146,23 +154,55 @@ def _store_plain_values(layout: ViewLayout, name: str, values: pa.ChunkedArray) 
     if values.null_count and name in (*layout.key, layout.time):
         return None
     if sql_type == "VARCHAR" and values.type == pa.large_string():
-        return values if name not in layout.key or _are_between(pc.binary_length(values), 1, MAX_KEY_BYTES) else None
-    if cql_type == "timestamp" and pa.types.is_timestamp(values.type) and values.type.unit == "us":
-        micros = values.cast(pa.int64())
-        millis = pc.divide(micros, 1000)
-        return millis if _are_between(millis, FIRST_MS, LAST_MS) and pc.multiply(millis, 1000).equals(micros) else None
+        fits = name not in layout.key or _are_between(spans_from_arrow(values).length, 1, MAX_KEY_BYTES)
+        return values if fits else None
+    if _are_ordinary_times(layout, name, values):
+        return None if np.count_nonzero(_list_numbers(values) % 1000) else values
     if cql_type in ("decimal", "varint") and pa.types.is_decimal(values.type):
         # Arrow prints smaller fractions with an exponent, and DuckDB leaves out the zero of a type without whole digits.
         return values if values.type.scale <= min(6, values.type.precision - 1) else None
     if values.type != arrow_type(cql_type):
         return None
     if cql_type == "date":
-        return values if _are_between(values.cast(pa.int32()), FIRST_MS // _DAY_MS, LAST_MS // _DAY_MS) else None
+        return values if _are_between(_list_numbers(values), FIRST_MS // _DAY_MS, LAST_MS // _DAY_MS) else None
     return values if sql_type in _PLAIN_TYPES and cql_type != "text" else None
 
 
-def _are_between(numbers: pa.ChunkedArray, least: int, greatest: int) -> bool:
-    return all(bound is None or least <= bound <= greatest for bound in pc.min_max(numbers).as_py().values())
+def _are_ordinary_times(layout: ViewLayout, name: str, values: pa.ChunkedArray) -> bool:
+    """Return whether values are timestamps whose cells lack at most the microseconds."""
+    if layout.cql_types[name] != "timestamp" or not pa.types.is_timestamp(values.type) or values.type.unit != "us":
+        return False
+    lacks_key = name == layout.time and values.null_count
+    return not lacks_key and _are_between(_list_numbers(values), 1000 * FIRST_MS, 1000 * LAST_MS)
+
+
+def _store_microseconds(layout: ViewLayout, times: pa.Table) -> dict[str, Any]:
+    """Return the same cells as DuckDB for ordinary times. Most clocks have microseconds, and a statement costs far more."""
+    cells = {}
+    members = []
+    for name in times.schema.names:
+        micros = times[name].cast(pa.int64()).fill_null(0).to_numpy()
+        cells[name] = pa.array(micros // 1000, mask=times[name].is_null().to_numpy())
+        texts = pa.array(micros, pa.timestamp("us"), mask=micros % 1000 == 0).cast(pa.string())
+        zone = "" if dict(layout.columns)[name] == "TIMESTAMP" else "+00"
+        member = _join_texts(f'{json.dumps(name)}:"', pc.ascii_rtrim(texts, "0"), f'{zone}",')
+        members.append(member.fill_null(""))
+    cells[EXACT] = _join_texts("{", pc.ascii_rtrim(_join_texts(*members), ","), "}")
+    return cells
+
+
+def _join_texts(*texts: pa.Array | str) -> pa.Array:
+    return pc.binary_join_element_wise(*texts, "")
+
+
+def _list_numbers(times: pa.ChunkedArray) -> I64:
+    """Return the dates or timestamps that are not null, in their own unit."""
+    numbers: I64 = (times.drop_null() if times.null_count else times).to_numpy().view(np.int64)
+    return numbers
+
+
+def _are_between(numbers: I64, least: int, greatest: int) -> bool:
+    return not np.count_nonzero((numbers < least) | (numbers > greatest))
 
 
 @cache
@@ -223,10 +263,12 @@ def _as_field(column: pa.ChunkedArray) -> Column:
         if kind.value_type == pa.float64():
             return DoubleLists(offsets, cells.flatten().to_numpy().copy())
         return StringLists(offsets, spans_from_arrow(cells.flatten()))
-    is_valid = cells.is_valid().to_numpy(zero_copy_only=False) if cells.null_count else np.ones(len(cells), np.bool_)
+    is_valid = cells.is_valid().to_numpy(zero_copy_only=False) if cells.null_count else None
     if pa.types.is_floating(kind):
-        return doubles(cells.to_numpy(zero_copy_only=False), is_valid)
-    return longs(cells.cast(pa.int32() if kind == pa.date32() else pa.int64()).fill_null(0).to_numpy(), is_valid)
+        return doubles(cells.to_numpy(zero_copy_only=False).astype(np.float64), is_valid)
+    if cells.null_count:
+        cells = cells.cast(pa.int32() if kind == pa.date32() else pa.int64()).fill_null(0)
+    return longs(cells.to_numpy(zero_copy_only=False).astype(np.int64), is_valid)
 
 
 def fields_to_cells(layout: ViewLayout, fields: Mapping[str, Column] | pa.Table) -> pa.Table:
@@ -243,7 +285,10 @@ def fields_to_cells(layout: ViewLayout, fields: Mapping[str, Column] | pa.Table)
 
 
 def _as_cells(array: Any, cql_type: str) -> Any:
-    return (array.cast(pa.int32()) if cql_type == "date" else array).cast(arrow_type(cql_type))
+    kind = arrow_type(cql_type)
+    if array.type == kind and not pa.types.is_nested(kind):  # a cast also renames the items of lists
+        return array
+    return (array.cast(pa.int32()) if cql_type == "date" else array).cast(kind)
 
 
 def print_values(values: Any) -> pa.Array:
