@@ -63,6 +63,8 @@ TABLES = {table.name: table for table in (READINGS, ORDERS)}
 TINY_THRESHOLDS = {
     "dataflow.PASSES_PER_REFRESH": 2,
     "nodes.joining.COALESCED_BATCHES": 2,
+    "nodes.reach.MANY_CHANGES": 3,
+    "tables.packing.MANY_PACKS": 3,
     "schedule.REFRESH_BYTES": 800,
     "nodes.portions.ROWS_PER_REFRESH": 15,
     "nodes.portions.MOST_DIRTY_REGIONS": 10,

@@ -24,6 +24,7 @@ from fluvial.stream_apps.views.storage.changes import (
     Failure,
     chain_changes,
     drop_unchanged,
+    ends_of,
     has_removals,
     keys_of,
     measure_each_row,
@@ -141,7 +142,7 @@ class Joiner(StatefulNode):
         other = self.stores[1 - side]
         changes = batch[progress.row :]
         # The two changes of an update stay together, so that its rows are replaced and not deleted in between.
-        ends = 1 + np.flatnonzero(np.roll(starts_of(*keys_of(changes)), -1))
+        ends = 1 + np.flatnonzero(ends_of(starts_of(*keys_of(changes))))
         regions, region_of_change = self._find_partners(side, changes)
         candidates = other.count(regions)[region_of_change]
         page_rows = min(most_rows, 1 + MAX_JOINED_BYTES // measure_rows(changes[: ends[0]]))

@@ -5,7 +5,7 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import Partial
-from fluvial.stream_apps.views.storage.hashing import as_array
+from fluvial.stream_apps.views.storage.hashing import as_array, find_valid
 
 _INT64 = np.iinfo(np.int64)
 # The function and its neutral value. In SQL, NaN is greater than all numbers: fmin avoids it, and maximum prefers it.
@@ -24,12 +24,12 @@ def fold_partial(partial: Partial, previous: pa.Array, rows: pa.Table, groups: I
     values = as_array(rows[partial.argument]) if partial.argument in rows.schema.names else pa.array(groups)
     weights = signs
     if values.null_count:
-        weights = weights * np.asarray(values.is_valid())
+        weights = weights * find_valid(values)
     if partial.condition is not None:
         weights = weights * np.asarray(as_array(rows[partial.condition]).fill_null(False))
     # Other sums than those of counts have 128 bits.
     if partial.function == "count" or (partial.function == "sum" and previous.type == pa.int64()):
-        counts = previous.fill_null(0).to_numpy().copy()
+        counts = _read_words(previous)[:, 0] * find_valid(previous)
         np.add.at(counts, groups, weights if partial.function == "count" else weights * _read_words(values)[:, 0])
         return pa.array(counts)
     if isinstance(weights, np.ndarray) and not weights.all():
@@ -39,7 +39,7 @@ def fold_partial(partial: Partial, previous: pa.Array, rows: pa.Table, groups: I
 
 
 def _fold_values(function: str, previous: pa.Array, groups: I64, values: pa.Array, signs: I64 | int) -> pa.Array:
-    had_values = np.asarray(previous.is_valid())
+    had_values = find_valid(previous)
     has_values = had_values.copy()
     has_values[groups] = True
     if pa.types.is_floating(previous.type):

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.storage.changes import starts_of
+from fluvial.stream_apps.views.storage.changes import ends_of, starts_of
 from fluvial.stream_apps.views.storage.regions import NO_REGIONS, Regions
 from fluvial.stream_apps.views.storage.store import Store
 
@@ -53,4 +53,4 @@ def limit_regions(dirty: Regions) -> Regions:
     if len(dirty) <= MOST_DIRTY_REGIONS:
         return dirty
     is_first = starts_of(dirty.scopes)
-    return Regions(dirty.scopes[is_first], dirty.firsts[is_first], dirty.lasts[np.roll(is_first, -1)])
+    return Regions(dirty.scopes[is_first], dirty.firsts[is_first], dirty.lasts[ends_of(is_first)])

@@ -7,16 +7,36 @@ dirty: the reach is mirrored. Recomputing that region reads 20…30.
 from collections.abc import Mapping
 
 import numpy as np
+import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, UNLIMITED, Access, Reach, is_time
-from fluvial.stream_apps.views.storage.changes import keys_of
+from fluvial.stream_apps.views.storage.changes import has_removals, keys_of, starts_of
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import Store
 
 FORWARD = 1
 BACKWARD = -1
+# From so many changes on, looking for consecutive ones is worth a further search.
+MANY_CHANGES = 1_000
+
+
+def list_changed(store: Store, access: Access, changes: pa.Table) -> Regions:
+    """Return regions that affect the same output as some sorted changes, which the store already has.
+
+    In a backlog, the new rows of a scope mostly follow each other. If each reaches its neighbour, one region stands for all.
+    """
+    keys = keys_of(changes)
+    if len(changes) < MANY_CHANGES or not (access.before.rows or access.after.rows) or has_removals(changes):
+        return Regions.of_sorted(keys)
+    scopes, positions, _ = keys
+    first_rows = np.flatnonzero(starts_of(scopes))
+    counts = np.diff(first_rows, append=len(changes))
+    spans = Regions(scopes[first_rows], positions[first_rows], positions[first_rows + counts - 1])
+    is_consecutive = store.count(spans) == counts
+    scattered = Regions(scopes, positions, positions)[np.repeat(~is_consecutive, counts)]
+    return spans[is_consecutive] | scattered
 
 
 def find_affected(store: Store, access: Access, changed: Regions) -> Regions:

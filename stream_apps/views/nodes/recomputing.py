@@ -21,7 +21,7 @@ from fluvial.stream_apps.views.nodes.portions import (
     limit_regions,
     split_region,
 )
-from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
+from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time, list_changed
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.memory_meter import (
     MAX_ITERATIONS,
@@ -46,6 +46,8 @@ from fluvial.stream_apps.views.plan.nodes import (
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     Failure,
+    are_distinct,
+    concat_rows,
     find_difference,
     is_among,
     keys_of,
@@ -56,7 +58,7 @@ from fluvial.stream_apps.views.storage.changes import (
     with_columns,
     with_sign,
 )
-from fluvial.stream_apps.views.storage.hashing import hash_contents, hash_rows, mix, positions_of
+from fluvial.stream_apps.views.storage.hashing import as_array, hash_contents, hash_rows, mix, positions_of
 from fluvial.stream_apps.views.storage.regions import NO_REGIONS, Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
 from fluvial.stream_apps.views.workspace import MEMORY_HINT, ExpressionError, Workspace, select_list
@@ -129,7 +131,7 @@ class Recomputer(StatefulNode):
             if isinstance(self._node, Total):
                 outputs.append(self._update_totals(changes))
             else:
-                self.dirty |= find_affected(store, access, Regions.of_sorted(keys_of(changes)))
+                self.dirty |= find_affected(store, access, list_changed(store, access, changes))
         self._credit += READS_PER_CHANGE * changed_rows
         self.rows_read = 0
         if len(self.dirty):
@@ -139,7 +141,7 @@ class Recomputer(StatefulNode):
             outputs.append(self._recompute_dirty(most_rows, failures, is_backlog=is_backlog))
             self.dirty = limit_regions(self.dirty)
         self._credit = max(self._credit - self.rows_read, 0) if len(self.dirty) else 0
-        return pa.concat_tables(outputs).select([ID, SIGN, *self._node.columns])
+        return concat_rows(outputs).select([ID, SIGN, *self._node.columns])
 
     def set_memory(self, memory_mb: int) -> None:
         """Apply a memory limit that the log has set. With a higher one, compute again what was too large."""
@@ -169,7 +171,8 @@ class Recomputer(StatefulNode):
             self.oversized = self.oversized[~has_changed]
 
     def _update_totals(self, changes: pa.Table) -> pa.Table:
-        changes = take_rows(changes, ~is_among(numbers_of(changes, SCOPE), self.dirty.scopes))
+        if len(self.dirty):
+            changes = take_rows(changes, ~is_among(numbers_of(changes, SCOPE), self.dirty.scopes))
         if not len(changes):
             return self._output.empty
         regions = Regions.of_sorted(keys_of(changes))
@@ -179,7 +182,8 @@ class Recomputer(StatefulNode):
         except ExpressionError:  # recomputing finds the group
             self.dirty |= regions
             return self._output.empty
-        if len(stale := numbers_of(new.filter(new[IS_STALE]), SCOPE)):
+        if as_array(new[IS_STALE]).true_count:
+            stale = numbers_of(new.filter(new[IS_STALE]), SCOPE)
             self.dirty |= regions[is_among(regions.scopes, stale)]
             old, new = (take_rows(rows, ~is_among(numbers_of(rows, SCOPE), stale)) for rows in (old, new))
         return self._replace(old, [new])
@@ -193,7 +197,10 @@ class Recomputer(StatefulNode):
             return self._output.empty
         if isinstance(self._node, Join):  # the rows to replace may be many times those that it reads
             costs = np.maximum(costs, self._output.count(self.dirty))
-        turn = np.roll(np.arange(len(costs)), -int(self.dirty.scopes.searchsorted(self._last_scope, "right")))
+        turn = (np.arange(len(costs)) + self.dirty.scopes.searchsorted(self._last_scope, "right")) % len(costs)
+        self.rows_read = int(costs.sum())
+        if self.rows_read <= most_rows:
+            return self._compute(self._take_dirty(turn), needed, most_rows, failures)
         # The first region also pays for the rows that it shares with the following ones.
         turn = turn[np.cumsum(costs[turn]) - costs[turn] <= most_rows + costs[turn[0]]]
         if isinstance(self._node, Total) and costs[turn[0]] > most_rows:
@@ -309,7 +316,7 @@ class Recomputer(StatefulNode):
             old.append(self._output.read(regions))
         for postponed, _ in pending:
             self.dirty |= postponed
-        return self._replace(pa.concat_tables(old), results)
+        return self._replace(concat_rows(old), results)
 
     def _choose_limits(self, regions: Regions, inputs: Sequence[pa.Table], most_rows: int) -> Limits:
         return Limits(
@@ -334,15 +341,14 @@ class Recomputer(StatefulNode):
     def _replace(self, old: pa.Table, results: Sequence[pa.Table]) -> pa.Table:
         """Store the results of the statement instead of some old rows, and return the difference."""
         new = self._output.empty
-        contents = np.zeros(0, np.int64)
         if results:
-            new = pa.concat_tables(results)
-            contents = hash_contents(new, self._values)
+            new = concat_rows(results)
             # With the partition in it, an id is only ever changed by one writer, whose offsets order its versions.
             ids = hash_rows(new, (SCOPE, POSITION, *self._identity), self._partition)
-            new = with_columns(new, {ID: mix(ids, number_repetitions(ids, contents))})
+            repetitions = 0 if are_distinct(ids) else number_repetitions(ids, hash_contents(new, self._values))
+            new = with_columns(new, {ID: mix(ids, repetitions)})
             new = with_sign(new, ADDED).select(self._output.schema.names)
-        return self._output.write(find_difference(old, hash_contents(old, self._values), new, contents))
+        return self._output.write(find_difference(old, new, self._values))
 
     @property
     def is_dirty(self) -> bool:

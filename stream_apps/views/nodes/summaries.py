@@ -19,12 +19,13 @@ from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     Failure,
     find_difference,
+    has_removals,
     is_among,
     numbers_of,
     take_rows,
     with_columns,
 )
-from fluvial.stream_apps.views.storage.hashing import LAST, hash_contents, hash_rows, positions_of
+from fluvial.stream_apps.views.storage.hashing import LAST, hash_rows, positions_of
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import Store
 
@@ -73,7 +74,7 @@ class Summary(StatefulNode):
         return with_columns(changes, {SCOPE: hash_rows(changes, access.scope), POSITION: positions})
 
     def _drop_stale(self, changes: pa.Table) -> pa.Table:
-        if self._can_subtract:
+        if self._can_subtract or not (len(self._stale_scopes) or has_removals(changes)):
             return changes
         scopes = numbers_of(changes, SCOPE)
         self._stale_scopes = np.union1d(self._stale_scopes, scopes[numbers_of(changes, SIGN) == REMOVED])
@@ -101,7 +102,7 @@ class Summary(StatefulNode):
                 yield take_rows(rows, is_stale)
 
     def _replace(self, old: pa.Table, new: pa.Table) -> pa.Table:
-        changes = find_difference(old, hash_contents(old, self._compared), new, hash_contents(new, self._compared))
+        changes = find_difference(old, new, self._compared)
         return self._output.write(changes).select(self._columns)
 
     def state(self) -> State:

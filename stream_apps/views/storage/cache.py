@@ -176,7 +176,7 @@ class DiskCache:
     def add_new(self, entry: CacheEntry, content: pa.Buffer) -> None:
         """Store the Arrow stream of a new segment."""
         if not self._add_decoded(entry, content):
-            self._pack(entry, content)
+            self.pack(entry, content)
 
     def add_leftover(self, entry: CacheEntry) -> None:
         """Take over the copy that an earlier process has left of an uploaded segment, if there is one."""
@@ -212,8 +212,14 @@ class DiskCache:
         content = self._read(entry, self.unsent, self.uploaded)
         if content is None:
             content = self.read_any(entry)
-            return content if is_parquet(content) else self._pack(entry, content)
+            return content if is_parquet(content) else self.pack(entry, content)
         return content
+
+    def pack(self, entry: CacheEntry, content: pa.Buffer) -> pa.Buffer:
+        """Return the packed file for the Arrow stream of a segment, and cache it."""
+        packed = pack_rows(deserialize_rows(content))
+        self._add_packed(entry, packed)
+        return packed
 
     def mark_stored(self, entry: CacheEntry, file: StoredFile) -> None:
         """Allow the eviction of a segment."""
@@ -305,7 +311,7 @@ class DiskCache:
                 entry = self.recent.oldest
             # The read makes it the newest, so that another thread packs another one.
             if not self._is_packed(entry) and (content := self._read(entry, self.recent)):
-                self._pack(entry, content)
+                self.pack(entry, content)
             with self._lock:
                 self.recent.pop(entry)
 
@@ -338,11 +344,6 @@ class DiskCache:
             self.misses += 1
             self.fetched_bytes += len(content)
         return pa.py_buffer(content)
-
-    def _pack(self, entry: CacheEntry, content: pa.Buffer) -> pa.Buffer:
-        packed = pack_rows(deserialize_rows(content))
-        self._add_packed(entry, packed)
-        return packed
 
     def _add_decoded(self, entry: CacheEntry, content: pa.Buffer) -> bool:
         if content.size > self._recent_limit:

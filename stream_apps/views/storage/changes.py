@@ -14,12 +14,14 @@ import pyarrow.compute as pc
 
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
-from fluvial.stream_apps.views.storage.hashing import hash_contents, mix
-from fluvial.stream_apps.views.storage.kernels import Keys, sort_keys
+from fluvial.stream_apps.views.storage.hashing import hash_contents
+from fluvial.stream_apps.views.storage.kernels import Keys, sort_keys, sort_net_changes
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
 
 ADDED = 1
 REMOVED = -1
+_ARROW_TYPES: dict[np.dtype[Any], pa.DataType] = {np.dtype(np.int8): pa.int8(), np.dtype(np.int64): pa.int64()}
+_UNCHECKED = pc.TakeOptions(boundscheck=False)
 _VARIABLE_TYPES = (pa.large_string(), pa.large_binary(), pa.string(), pa.binary())
 
 
@@ -44,19 +46,35 @@ class Failure:
 
 def numbers_of(rows: pa.Table, column: str) -> I64:
     """Return a column of integers without nulls."""
-    numbers: I64 = rows[column].to_numpy()
+    numbers: I64 = rows.column(column).to_numpy()
     return numbers
 
 
 def keys_of(rows: pa.Table) -> Keys:
     """Return the sort keys of rows. Those that flow between nodes have only an id."""
     ids = numbers_of(rows, ID)
-    return (numbers_of(rows, SCOPE), numbers_of(rows, POSITION), ids) if SCOPE in rows.schema.names else (ids, ids, ids)
+    if rows.schema.get_field_index(SCOPE) < 0:
+        return ids, ids, ids
+    return numbers_of(rows, SCOPE), numbers_of(rows, POSITION), ids
 
 
 def with_columns(rows: pa.Table, columns: Mapping[str, Any]) -> pa.Table:
     """Return rows with further or replaced columns."""
-    return pa.table({**dict(zip(rows.schema.names, rows.columns, strict=True)), **columns})
+    if not rows.num_columns:  # Arrow does not always keep the length of such a table
+        return pa.table(columns)
+    for name, values in columns.items():
+        column = values if isinstance(values, pa.Array | pa.ChunkedArray) else _to_arrow(values)
+        number = rows.schema.get_field_index(name)
+        rows = rows.append_column(name, column) if number < 0 else rows.set_column(number, name, column)
+    return rows
+
+
+def _to_arrow(values: Any) -> pa.Array:
+    """Like ``pa.array``, but wrap the most common arrays directly."""
+    kind = _ARROW_TYPES.get(values.dtype) if isinstance(values, np.ndarray) else None
+    if kind is None:
+        return pa.array(values)
+    return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(np.ascontiguousarray(values))], 0)
 
 
 def with_sign(rows: pa.Table, sign: int) -> pa.Table:
@@ -67,10 +85,27 @@ def with_sign(rows: pa.Table, sign: int) -> pa.Table:
 def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
     """Return some rows, by their numbers or by a mask."""
     if chosen.dtype == np.bool_:
-        return rows if chosen.all() else rows.filter(pa.array(chosen))
-    if len(chosen) == len(rows) and (chosen[1:] > chosen[:-1]).all():
+        is_all = np.count_nonzero(chosen) == len(chosen)
+        return rows if is_all else pc.call_function("filter", [rows, pa.array(chosen)])
+    if len(chosen) == len(rows) and is_ascending(chosen):
         return rows.combine_chunks()
-    return rows.take(pa.array(chosen))
+    # Arrow would check the bounds for each column, which takes longer than copying numbers.
+    is_outside = chosen.astype(np.int64, copy=False).view(np.uint64) >= len(rows)
+    options = None if np.count_nonzero(is_outside) else _UNCHECKED
+    return pc.call_function("take", [rows, _to_arrow(chosen)], options)
+
+
+def is_ascending(numbers: I64) -> bool:
+    """Return whether each number is greater than the one before."""
+    return not np.count_nonzero(numbers[1:] <= numbers[:-1])
+
+
+def concat_rows(parts: Sequence[pa.Table]) -> pa.Table:
+    """Like ``pa.concat_tables``, but a single part with rows stays in one piece, so that its columns are read without a copy."""
+    filled = [part for part in parts if len(part)]
+    if len(filled) == 1 and filled[0].schema.equals(parts[0].schema, check_metadata=True):
+        return filled[0]
+    return pa.concat_tables(parts)
 
 
 def split_rows(rows: pa.Table) -> list[pa.Table]:
@@ -82,13 +117,14 @@ def split_rows(rows: pa.Table) -> list[pa.Table]:
 def measure_each_row(rows: pa.Table) -> I64:
     """Return the size of each row, as `measure_rows` counts it."""
     sizes = np.full(len(rows), 8 * rows.num_columns, np.int64)
-    for column in rows.columns:
-        if len(rows) and not pa.types.is_primitive(column.type):
-            sizes += np.concatenate([_measure_each_value(chunk) for chunk in column.chunks]) - 8
+    for number in find_variable_columns(rows.schema) if len(rows) else ():
+        sizes += np.concatenate([_measure_each_value(chunk) for chunk in rows.column(number).chunks]) - 8
     return sizes
 
 
 def _measure_each_value(values: pa.Array) -> I64:
+    if (offsets := _read_offsets(values)) is not None:
+        return 8 + offsets[1:] - offsets[:-1]
     kind = values.type
     sizes = np.full(len(values), 8, np.int64)
     if pa.types.is_struct(kind):
@@ -106,14 +142,35 @@ def _measure_each_value(values: pa.Array) -> I64:
     return sizes
 
 
-def measure_rows(rows: pa.Table) -> int:
+def find_variable_columns(schema: pa.Schema) -> list[int]:
+    """Return the numbers of the columns whose values differ in size."""
+    return [
+        number
+        for number, kind in enumerate(schema.types)
+        if not (pa.types.is_primitive(kind) or pa.types.is_decimal(kind))
+    ]
+
+
+def measure_rows(rows: pa.Table, variable_columns: Sequence[int] | None = None) -> int:
     """Return about how many bytes rows have. Unlike Arrow's own sizes, it follows from their values alone."""
-    variable = [column for column in rows.columns if not pa.types.is_primitive(column.type)]
-    fixed_bytes = 8 * len(rows) * int(rows.num_columns - len(variable))
-    return fixed_bytes + sum(_measure_values(chunk) for column in variable for chunk in column.chunks)
+    if variable_columns is None:
+        variable_columns = find_variable_columns(rows.schema)
+    size = 8 * len(rows) * int(rows.num_columns - len(variable_columns))
+    for number in variable_columns:
+        size += sum(map(_measure_values, rows.column(number).chunks))
+    return size
+
+
+def _read_offsets(values: pa.Array) -> I64 | None:
+    """Return where each value begins and the last ends, if all are texts."""
+    if not pa.types.is_large_string(values.type) or not len(values) or values.null_count:
+        return None
+    return np.frombuffer(values.buffers()[1], np.int64, len(values) + 1, 8 * values.offset)
 
 
 def _measure_values(values: pa.Array) -> int:
+    if (offsets := _read_offsets(values)) is not None:
+        return 8 * len(values) + int(offsets[-1] - offsets[0])
     kind = values.type
     if pa.types.is_struct(kind):
         return sum(map(_measure_values, values.flatten()))
@@ -123,9 +180,6 @@ def _measure_values(values: pa.Array) -> int:
         size += _measure_values(pa.ListArray.from_arrays(present.offsets, present.values).flatten())
     elif pa.types.is_nested(kind):
         size += _measure_values(values.flatten())
-    elif kind == pa.large_string() and len(values) and not values.null_count:
-        offsets = np.frombuffer(values.buffers()[1], np.int64, len(values) + 1, 8 * values.offset)
-        size += int(offsets[-1] - offsets[0])
     elif kind in _VARIABLE_TYPES:
         size += pc.sum(pc.binary_length(values)).as_py() or 0
     return size
@@ -133,32 +187,34 @@ def _measure_values(values: pa.Array) -> int:
 
 def starts_of(*ordered: I64) -> Mask:
     """Return which rows differ from the one before in any of some arrays."""
-    is_start = np.ones(len(ordered[0]), np.bool_)
-    is_start[1:] = np.logical_or.reduce([numbers[1:] != numbers[:-1] for numbers in ordered])
+    is_start = np.zeros(len(ordered[0]), np.bool_)
+    is_start[:1] = True
+    for numbers in ordered:
+        is_start[1:] |= numbers[1:] != numbers[:-1]
     return is_start
+
+
+def ends_of(is_start: Mask) -> Mask:
+    """Return which rows are the last of their groups, given which are the first."""
+    return np.concatenate((is_start[1:], is_start[:1]))
 
 
 def consolidate(changes: pa.Table) -> pa.Table:
     """Return the net effect of changes in the order of their keys: −a +b −b +c becomes −a +c, and +a −a nothing."""
     changes = changes.combine_chunks()
-    keys = keys_of(changes)
-    order = sort_keys(keys)
-    signs = numbers_of(changes, SIGN)
-    if (signs == REMOVED).any():
-        is_first = starts_of(*(numbers[order] for numbers in keys))
-        order = order[np.where(signs[order] == REMOVED, is_first, np.roll(is_first, -1))]
-    is_unchanged = len(order) == len(changes) and (order[1:] > order[:-1]).all()
-    return changes if is_unchanged else take_rows(changes, order)
+    return take_rows(changes, sort_net_changes(keys_of(changes), numbers_of(changes, SIGN) == REMOVED))
 
 
 def has_removals(changes: pa.Table) -> bool:
     """Return whether any change is a removal."""
-    return bool((numbers_of(changes, SIGN) == REMOVED).any())
+    return bool(np.count_nonzero(numbers_of(changes, SIGN) == REMOVED))
 
 
 def chain_changes(batches: Sequence[pa.Table]) -> pa.Table:
     """Return the net effect of successive batches, in each of which an id has at most a removal and then an addition."""
     batches = [batch for batch in batches if len(batch)] or batches[:1]
+    if len(batches) == 1:
+        return batches[0]
     changes = pa.concat_tables(batches)
     return consolidate(changes) if any(map(has_removals, batches[1:])) else changes
 
@@ -167,14 +223,19 @@ def drop_unchanged(changes: pa.Table) -> pa.Table:
     """Return changes without the updates that replace a row with an equal one."""
     if not has_removals(changes):
         return changes
-    contents = hash_contents(changes, [name for name in changes.schema.names if name != SIGN])
+    contents = hash_contents(changes, [name for name in changes.schema.names if name not in (ID, SIGN)])
     versions = PairIndex(contents, numbers_of(changes, ID)).numbers
     return take_rows(changes, np.bincount(versions)[versions] == 1)
 
 
+def are_distinct(numbers: I64) -> bool:
+    """Return whether no number occurs twice."""
+    return len(PairIndex(numbers, numbers).first_rows) == len(numbers)
+
+
 def number_repetitions(groups: I64, contents: I64) -> I64:
     """Number the rows of each group from 0, in the order of the hashes of their contents."""
-    if len(PairIndex(groups, np.zeros_like(groups)).first_rows) == len(groups):
+    if are_distinct(groups):
         return np.zeros_like(groups)
     order = sort_keys((groups, contents, contents))
     places = np.arange(len(groups))
@@ -183,14 +244,19 @@ def number_repetitions(groups: I64, contents: I64) -> I64:
     return numbers
 
 
-def find_difference(old: pa.Table, old_contents: I64, new: pa.Table, new_contents: I64) -> pa.Table:
-    """Return the changes that turn old rows into new ones. Rows with equal ids and hashes of their contents stay."""
+def find_difference(old: pa.Table, new: pa.Table, compared: Sequence[str]) -> pa.Table:
+    """Return the changes that turn old rows into new ones. Rows that agree in their ids and in some columns stay."""
     if not len(old):
         return new
-    old_codes = mix(numbers_of(old, ID), old_contents)
-    new_codes = mix(numbers_of(new, ID), new_contents)
-    removed = with_sign(take_rows(old, ~is_among(old_codes, new_codes)), REMOVED)
-    return pa.concat_tables([removed, take_rows(new, ~is_among(new_codes, old_codes))])
+    changes = pa.concat_tables([with_sign(old, REMOVED), new]).combine_chunks()
+    index = PairIndex(hash_contents(changes, compared), numbers_of(changes, ID))
+    if len(index.first_rows) == len(changes):
+        return changes
+    # Both have an item for each distinct version of a row.
+    is_old = index.first_rows < len(old)
+    is_new = np.zeros(len(is_old), np.bool_)
+    is_new[index.numbers[len(old) :]] = True
+    return take_rows(changes, (is_old != is_new)[index.numbers])
 
 
 def is_among(numbers: I64, others: I64) -> Mask:

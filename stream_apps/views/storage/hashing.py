@@ -9,20 +9,24 @@ import pyarrow.compute as pc
 from fluvial.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.hashing import hash_spans
-from fluvial.formats.columnar.records import I64, Spans
+from fluvial.formats.columnar.records import F64, I64, Mask, Spans
 from fluvial.stream_apps.views.plan.nodes import Access
-from fluvial.stream_apps.views.storage.kernels import mix_words
+from fluvial.stream_apps.views.storage.kernels import mix_into
 
 # Positions are between −LAST and LAST, so that adding any distance fits an int64.
 LAST = 1 << 61
 _NULL_HASH = 0x2F6B7C1D5A3E9481
 _DAY_US = 86_400_000_000
+# The ids of the most common types.
+_INTEGER_TYPES = frozenset(kind.id for kind in (pa.int32(), pa.int64(), pa.date32(), pa.timestamp("us")))
+_STRING_TYPES = frozenset(kind.id for kind in (pa.large_string(), pa.large_binary(), pa.string(), pa.binary()))
 
 
 def mix(hashes: I64, values: I64 | int) -> I64:
     """Return hashes that also cover further values."""
     values = values if isinstance(values, np.ndarray) else np.full(len(hashes), values)
-    mixed: I64 = mix_words(*(read_only(np.ascontiguousarray(words, np.int64)) for words in (hashes, values)))
+    mixed = hashes.astype(np.int64)
+    mix_into(mixed, read_only(values.astype(np.int64, copy=False)))
     return mixed
 
 
@@ -39,7 +43,7 @@ def hash_contents(rows: pa.Table, columns: Iterable[str]) -> I64:
 def _hash_columns(rows: pa.Table, columns: Iterable[str], seed: int, zero: float) -> I64:
     hashes = np.full(len(rows), seed, np.int64)
     for column in columns if len(rows) else ():
-        hashes = mix(hashes, _hash_values(as_array(rows[column]), seed, zero))
+        mix_into(hashes, read_only(_hash_values(as_array(rows.column(column)), seed, zero)))
     return hashes
 
 
@@ -49,15 +53,17 @@ def positions_of(rows: pa.Table, access: Access) -> I64:
         return np.zeros(len(rows), np.int64)
     values = as_array(rows[access.position])
     if pa.types.is_date32(values.type):
-        positions = np.clip(_as_integers(values), -(LAST // _DAY_US), LAST // _DAY_US) * _DAY_US
+        positions = np.clip(as_integers(values), -(LAST // _DAY_US), LAST // _DAY_US) * _DAY_US
     elif pa.types.is_timestamp(values.type):
-        positions = _as_integers(values)
+        positions = as_integers(values)
     else:
         if pa.types.is_decimal(values.type):  # through text, whose rounding keeps the order
             values = values.cast(pa.string())
         bits = _as_double_bits(values)
         positions = np.where(bits < 0, bits ^ np.iinfo(np.int64).max, bits) >> 2
-    positions = np.clip(positions, 1 - LAST, LAST - 1) * (-1 if access.is_descending else 1)
+    positions = np.minimum(np.maximum(positions, 1 - LAST), LAST - 1)
+    if access.is_descending:
+        positions = -positions
     return _with_nulls(values, positions, -LAST if access.has_nulls_first else LAST)
 
 
@@ -66,29 +72,46 @@ def as_array(column: pa.ChunkedArray) -> pa.Array:
     return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
 
 
-def _as_integers(values: pa.Array) -> I64:
+def as_integers(values: pa.Array) -> I64:
+    """Return signed integers, dates or times, without a copy if they have 64 bits. A null may have any value."""
     width = values.type.byte_width
-    return np.frombuffer(values.buffers()[1] or b"", f"<i{width}", len(values), values.offset * width).astype(np.int64)
+    numbers = np.frombuffer(values.buffers()[1] or b"", f"<i{width}", len(values), values.offset * width)
+    return numbers.astype(np.int64, copy=False)
 
 
 def _as_double_bits(values: pa.Array, zero: float = 0.0) -> I64:
     """Return the bits of numbers as doubles, with ``zero`` in the place of −0.0."""
+    if not pa.types.is_float64(values.type):
+        values = values.cast(pa.float64(), safe=False)
     # In SQL, −0.0 equals 0.0, and all NaN are equal and greater than infinity.
-    doubles = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False) + zero
-    return np.where(np.isnan(doubles), np.nan, doubles).view(np.int64)
+    doubles: F64 = values.to_numpy(zero_copy_only=False) + zero
+    doubles[np.isnan(doubles)] = np.nan
+    return doubles.view(np.int64)
+
+
+def find_valid(values: pa.Array) -> Mask:
+    """Return which values are not null."""
+    if not values.null_count:
+        return np.ones(len(values), np.bool_)
+    is_valid: Mask = values.is_valid().to_numpy(zero_copy_only=False)
+    return is_valid
 
 
 def _with_nulls(values: pa.Array, numbers: I64, of_null: int) -> I64:
-    return (
-        np.where(values.is_valid().to_numpy(zero_copy_only=False), numbers, of_null) if values.null_count else numbers
-    )
+    return np.where(find_valid(values), numbers, of_null) if values.null_count else numbers
 
 
 def _hash_values(values: pa.Array, seed: int, zero: float) -> I64:
     kind = values.type
     if not len(values):
         return np.zeros(0, np.int64)
-    if pa.types.is_struct(kind):
+    if kind.id in _INTEGER_TYPES:
+        hashes = as_integers(values)
+    elif kind.id in _STRING_TYPES:
+        hashes = hash_spans(spans_from_arrow(values), seed).view(np.int64)
+    elif pa.types.is_floating(kind):
+        hashes = _as_double_bits(values, zero)
+    elif pa.types.is_struct(kind):
         hashes = np.zeros(len(values), np.int64)
         for member in values.flatten():
             hashes = mix(hashes, _hash_values(member, seed, zero))
@@ -96,14 +119,10 @@ def _hash_values(values: pa.Array, seed: int, zero: float) -> I64:
         hashes = _hash_lists(pa.ListArray.from_arrays(values.offsets, values.values), seed, zero)
     elif pa.types.is_nested(kind):
         hashes = _hash_lists(values, seed, zero)
-    elif pa.types.is_floating(kind):
-        hashes = _as_double_bits(values, zero)
     elif pa.types.is_boolean(kind):
-        hashes = _as_integers(values.cast(pa.int8()))
-    elif kind in (pa.large_string(), pa.large_binary(), pa.string(), pa.binary()):
-        hashes = hash_spans(spans_from_arrow(values), seed).view(np.int64)
+        hashes = as_integers(values.cast(pa.int8()))
     elif kind.byte_width <= 8:
-        hashes = _as_integers(values)
+        hashes = as_integers(values)
     else:
         starts = (values.offset + np.arange(len(values))) * kind.byte_width
         spans = Spans(np.frombuffer(values.buffers()[1], np.uint8), starts, np.full(len(values), kind.byte_width))

@@ -3,18 +3,20 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.compiling import allocating, inlined, non_negative
+from fluvial.compiling import allocating, inlined, kernel, non_negative
 from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.records import I64
+from fluvial.formats.columnar.records import I64, U8, Mask
 
 Keys = tuple[I64, I64, I64]
 _MOST_STRETCHES: int = 64
+_FEW_ROWS: int = 512
+_LEAST_ID: int = -(1 << 63)
 
 
 def sort_keys(keys: Keys) -> I64:
     """Return the rows in the order of their keys; equal ones keep their order. Sorted stretches are only merged."""
     scopes = keys[0]
-    if np.count_nonzero(scopes[1:] < scopes[:-1]) <= _MOST_STRETCHES:
+    if len(scopes) <= _FEW_ROWS or np.count_nonzero(scopes[1:] < scopes[:-1]) <= _MOST_STRETCHES:
         order: I64 = _merge_sort(*map(read_only, keys))
         return order
     # NumPy sorts single words several times as fast. These have the high bits of the scope, and then the number of the row.
@@ -28,6 +30,12 @@ def search_keys(keys: Keys, sought: Keys) -> I64:
     """Return for each sought key how many of the sorted ``keys`` are smaller."""
     counts: I64 = _search(*map(read_only, (*keys, *sought)))
     return counts
+
+
+def sort_net_changes(keys: Keys, is_removal: Mask) -> I64:
+    """Like `sort_keys`, but without the changes that cancel each other."""
+    order = sort_keys(keys)
+    return order[: _drop_cancelled(*map(read_only, keys), is_removal, order)]
 
 
 @inlined
@@ -76,31 +84,108 @@ def _merge_sort(scopes: I64, positions: I64, ids: I64) -> I64:
     return order
 
 
+@kernel
+def _drop_cancelled(scopes: I64, positions: I64, ids: I64, is_removal: Mask, order: I64) -> int:
+    """Keep of each key a removal that comes first and an addition that comes last. Return how many rows ``order`` then has."""
+    removals = 0
+    for row in range(len(is_removal)):
+        removals += is_removal[row]
+    if removals == 0:
+        return len(order)
+    count = 0
+    is_first = True
+    for place in range(len(order)):
+        row = order[place]
+        is_last = True
+        if place + 1 < len(order):
+            after = order[place + 1]
+            is_last = ids[row] != ids[after] or positions[row] != positions[after] or scopes[row] != scopes[after]
+        if is_first if is_removal[row] else is_last:
+            order[count] = row
+            count += 1
+        is_first = is_last
+    return count
+
+
+@inlined
+def _count_less(scopes: I64, positions: I64, ids: I64, scope: int, position: int, row_id: int, low: int) -> int:
+    """Return how many keys are smaller. Sought keys mostly ascend, so the search gallops on from the previous result."""
+    if low > 0 and not _is_less(scopes[low - 1], positions[low - 1], ids[low - 1], scope, position, row_id):
+        low = 0
+    high = low
+    step = 1
+    while high < len(scopes) and _is_less(scopes[high], positions[high], ids[high], scope, position, row_id):
+        low = high + 1
+        high = min(high + step, len(scopes))
+        step *= 4
+    while low < high:
+        middle = (low + high) >> 1
+        if _is_less(scopes[middle], positions[middle], ids[middle], scope, position, row_id):
+            low = middle + 1
+        else:
+            high = middle
+    return low
+
+
 @allocating
 def _search(scopes: I64, positions: I64, ids: I64, sought_scopes: I64, sought_positions: I64, sought_ids: I64) -> I64:
     counts = np.empty(len(sought_scopes), np.int64)
-    low = 0
+    count = 0
     for number in range(len(counts)):
         scope = sought_scopes[number]
-        position = sought_positions[number]
-        row_id = sought_ids[number]
-        # Sought keys mostly ascend, so the search gallops on from the previous result.
-        if low > 0 and not _is_less(scopes[low - 1], positions[low - 1], ids[low - 1], scope, position, row_id):
-            low = 0
-        high = low
-        step = 1
-        while high < len(scopes) and _is_less(scopes[high], positions[high], ids[high], scope, position, row_id):
-            low = high + 1
-            high = min(high + step, len(scopes))
-            step *= 4
-        while low < high:
-            middle = (low + high) >> 1
-            if _is_less(scopes[middle], positions[middle], ids[middle], scope, position, row_id):
-                low = middle + 1
-            else:
-                high = middle
-        counts[number] = low
+        count = _count_less(scopes, positions, ids, scope, sought_positions[number], sought_ids[number], count)
+        counts[number] = count
     return counts
+
+
+@allocating
+def locate_regions(scopes: I64, positions: I64, regions: I64) -> tuple[I64, I64]:
+    """Return where each region of `Regions.as_array` begins and ends among sorted keys."""
+    begins = np.empty(regions.shape[1], np.int64)
+    ends = np.empty(regions.shape[1], np.int64)
+    begin = 0
+    end = 0
+    for number in range(len(begins)):
+        scope = regions[0, number]
+        # No id is below the least one, so any array can stand for the ids.
+        begin = _count_less(scopes, positions, positions, scope, regions[1, number], _LEAST_ID, begin)
+        end = _count_less(scopes, positions, positions, scope, regions[2, number] + 1, _LEAST_ID, max(begin, end))
+        begins[number] = begin
+        ends[number] = end
+    return begins, ends
+
+
+@allocating
+def expand_ranges(begins: I64, ends: I64) -> I64:
+    """Return all numbers from each begin to before its end."""
+    total = 0
+    for number in range(len(begins)):
+        total += max(ends[number] - begins[number], 0)
+    rows = np.empty(total, np.int64)
+    count = 0
+    for number in range(len(begins)):
+        for row in range(begins[number], ends[number]):
+            rows[count] = row
+            count += 1
+    return rows
+
+
+@kernel
+def mark_slots(firsts: I64, lasts: I64, slot_bits: int, bitmap: U8) -> tuple[int, int, int]:
+    """Set the bit of the slot in which each of at least one range begins. The size of the bitmap is a power of two.
+
+    Return the least and the greatest position, and the most slots that a range touches.
+    """
+    least = firsts[0]
+    greatest = lasts[0]
+    width = 1
+    for number in range(len(firsts)):
+        slot = firsts[number] >> slot_bits
+        bitmap[(slot >> 3) & (len(bitmap) - 1)] |= 1 << (slot & 7)
+        least = min(least, firsts[number])
+        greatest = max(greatest, lasts[number])
+        width = max(width, 1 + (lasts[number] >> slot_bits) - slot)
+    return least, greatest, width
 
 
 @inlined
@@ -171,13 +256,11 @@ def find_nth_least(numbers: I64, bounds: I64, nth: int) -> I64:
     return limits
 
 
-@allocating
-def mix_words(hashes: I64, values: I64) -> I64:
-    """Return a hash of each pair. The scrambling is the finalizer of SplitMix64."""
-    mixed = np.empty(len(hashes), np.int64)
+@kernel
+def mix_into(hashes: I64, values: I64) -> None:
+    """Let each hash also cover a value. The scrambling is the finalizer of SplitMix64."""
     for row in range(len(hashes)):
         word = np.uint64(hashes[row]) * np.uint64(0x9E3779B97F4A7C15) + np.uint64(values[row]) + np.uint64(1)
         word = (word ^ (word >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
         word = (word ^ (word >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-        mixed[row] = np.int64(word ^ (word >> np.uint64(31)))
-    return mixed
+        hashes[row] = np.int64(word ^ (word >> np.uint64(31)))

@@ -30,5 +30,5 @@ class PairIndex:
 
     def group_rows(self) -> tuple[I64, I64]:
         """Return the rows by their numbers, equal ones in their order; and where each number begins there, and the last ends."""
-        bounds = np.append(0, np.cumsum(np.bincount(self.numbers)))
+        bounds = np.concatenate(([0], np.bincount(self.numbers).cumsum()))
         return distribute_rows(self.numbers, bounds.copy()), bounds

@@ -44,7 +44,8 @@ class ChangeQueue:
         while self._batches and 2 * size < portions.BYTES_PER_REFRESH:
             batches.append(self.peek())
             self._batches.popleft()
-            size += measure_rows(batches[-1])
+            if self._batches:
+                size += measure_rows(batches[-1])
         return pa.concat_tables(batches)
 
     def spill(self) -> None:

@@ -4,15 +4,16 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.views.storage.changes import starts_of
-from fluvial.stream_apps.views.storage.kernels import Keys, search_keys, sort_keys
+from fluvial.stream_apps.views.storage.changes import ends_of, is_ascending, starts_of
+from fluvial.stream_apps.views.storage.kernels import Keys, locate_regions, search_keys, sort_keys
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 
 
 def first_keys(scopes: I64, positions: I64) -> Keys:
     """Return the keys that precede all rows at some positions."""
-    return scopes, positions, np.full(len(scopes), np.iinfo(np.int64).min)
+    return scopes, positions, np.full(len(scopes), -(1 << 63))
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,15 +43,17 @@ class Regions:
         return Regions(self.scopes[chosen], self.firsts[chosen], self.lasts[chosen])
 
     def __or__(self, other: "Regions") -> "Regions":
+        if not len(self):
+            return other.merged()
         return Regions(*np.concatenate([self.as_array(), other.as_array()], axis=1)).merged()
 
     def as_array(self) -> I64:
         """Return a copy as int64[3, regions]."""
-        return np.stack([self.scopes, self.firsts, self.lasts])
+        return np.array([self.scopes, self.firsts, self.lasts], np.int64)
 
     def merged(self) -> "Regions":
         """Return the same rows as ascending regions that do not overlap: 1…5, 9…9, 3…7 becomes 1…7, 9…9."""
-        if (self.scopes[1:] > self.scopes[:-1]).all():
+        if is_ascending(self.scopes):
             return self
         order = sort_keys((self.scopes, self.firsts, self.firsts))
         scopes = self.scopes[order]
@@ -59,10 +62,12 @@ class Regions:
         lasts = self.lasts[sort_keys((self.scopes, self.lasts, self.lasts))]
         is_start = starts_of(scopes)
         is_start[1:] |= firsts[1:] > lasts[:-1]
-        return Regions(scopes[is_start], firsts[is_start], lasts[np.roll(is_start, -1)])
+        return Regions(scopes[is_start], firsts[is_start], lasts[ends_of(is_start)])
 
     def without_overlaps(self) -> "Regions":
         """Let each of ascending regions begin after the one before it, so that rows which several of them have count once."""
+        if is_ascending(self.scopes):
+            return self
         firsts = self.firsts.copy()
         follows = 1 + np.flatnonzero(self.scopes[1:] == self.scopes[:-1])
         firsts[follows] = np.maximum(firsts[follows], self.lasts[follows - 1] + 1)
@@ -70,9 +75,9 @@ class Regions:
 
     def locate(self, keys: Keys) -> tuple[I64, I64]:
         """Return where each region begins and ends among sorted keys."""
-        return search_keys(keys, first_keys(self.scopes, self.firsts)), search_keys(
-            keys, first_keys(self.scopes, self.lasts + 1)
-        )
+        scopes, positions, _ = keys
+        begins, ends = locate_regions(read_only(scopes), read_only(positions), self.as_array())
+        return begins, ends
 
     def contain(self, scopes: I64, positions: I64) -> Mask:
         """Return which rows are inside. The regions must be `merged`, and not empty."""

@@ -1,18 +1,21 @@
 """Runs: changes in the order of their keys, cut into segments. They are merged one range of keys at a time."""
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
+from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.cache import Budget
-from fluvial.stream_apps.views.storage.changes import REMOVED, consolidate, keys_of, measure_rows, numbers_of, starts_of
-from fluvial.stream_apps.views.storage.kernels import search_keys
+from fluvial.stream_apps.views.storage.changes import REMOVED, consolidate, keys_of, numbers_of, starts_of
+from fluvial.stream_apps.views.storage.kernels import Keys, mark_slots, search_keys
+from fluvial.stream_apps.views.storage.page_format import PageFormat, match_positions
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.segments import Segment
 
@@ -20,8 +23,6 @@ from fluvial.stream_apps.views.storage.segments import Segment
 Key = tuple[int, ...]
 # The first key, and the one after the last. None is no limit.
 KeyRange = tuple[Key | None, Key | None]
-# Gives stored rows the current schema of their store.
-Adapt = Callable[[pa.Table, pa.Schema], pa.Table]
 
 # If positions are times, a slot has about a minute, and the slots repeat after three days.
 _SLOT_BITS = 26
@@ -33,37 +34,60 @@ _SORT_COLUMNS = (SCOPE, POSITION, ID)
 LOOKUP_SHARE = 1 / 16
 # A page gets an index if it has so many rows for each pair of scope and position.
 INDEXED_GROUP_ROWS = 32
+# A page that is looked up gets a copy in memory if it has at most so many times the size of a small segment.
+COPIED_PAGE_SCALE = 8
+# About what Arrow's and NumPy's objects take for each column of an open page.
+_OPEN_COLUMN_BYTES = 640
+# Searching an open page for so many regions is cheaper than selecting some of them first.
+_FEW_REGIONS = 256
 
 
-def match_positions(rows: pa.Table, schema: pa.Schema) -> pa.Table:
-    """Return rows with the names of a schema. An edit that keeps a view's digest may renumber its columns."""
-    return rows if rows.schema.names == schema.names else rows.rename_columns(schema.names)
+class KeyedRows(NamedTuple):
+    """Stored changes, and their keys and signs as arrays."""
+
+    rows: pa.Table
+    keys: Keys
+    signs: I64
+
+    @classmethod
+    def of(cls, rows: pa.Table) -> "KeyedRows":
+        """Return rows with their arrays."""
+        return cls(rows, keys_of(rows), numbers_of(rows, SIGN))
 
 
-def compute_statistics(rows: pa.Table) -> bytes:
+class Extent(NamedTuple):
+    """Which positions some ranges may have. ``slots`` are those of `find_slots`."""
+
+    least: int
+    greatest: int
+    slots: int
+
+
+def compute_statistics(changes: KeyedRows, value_bytes: int) -> bytes:
     """Return what a `Page` knows about its rows."""
-    keys = keys_of(rows)
-    positions = keys[1]
+    scopes, positions, ids = changes.keys
+    extent = find_extent(positions, positions)
     return _STATISTICS.pack(
-        len(rows),
-        measure_rows(rows),
-        (numbers_of(rows, SIGN) == REMOVED).sum(),
-        positions.min(),
-        positions.max(),
-        *(numbers[0] for numbers in keys),
-        *(numbers[-1] for numbers in keys),
-        find_slots(positions, positions).to_bytes(_SLOTS // 8, "little"),
+        len(ids),
+        value_bytes,
+        np.count_nonzero(changes.signs == REMOVED),
+        extent.least,
+        extent.greatest,
+        *(scopes[0], positions[0], ids[0]),
+        *(scopes[-1], positions[-1], ids[-1]),
+        extent.slots.to_bytes(_SLOTS // 8, "little"),
     )
 
 
 class Page:
-    """A segment of a run, and what is known without opening it."""
+    """A segment of a run, and what is known without opening it. Small pages stay open as far as ``memory`` has room."""
 
-    def __init__(self, segment: Segment, statistics: bytes, schema: pa.Schema, adapt: Adapt) -> None:
+    def __init__(self, segment: Segment, statistics: bytes, page_format: PageFormat, memory: Budget) -> None:
         self.segment = segment
         self.statistics = statistics
-        self._schema = schema
-        self._adapt = adapt
+        self._format = page_format
+        self._memory = memory
+        self._open_rows: KeyedRows | None = None
         *fields, slots = _STATISTICS.unpack(statistics)
         numbers: list[int] = fields
         self.rows, self.value_bytes, self.removals, self.least_position, self.greatest_position = numbers[:5]
@@ -76,29 +100,59 @@ class Page:
 
     def open(self, columns: Sequence[str] | None = None) -> pa.Table:
         """Return its rows. With ``columns``, decode only these, and add nothing to the cache."""
+        if self._open_rows is not None:
+            return self._open_rows.rows if columns is None else self._open_rows.rows.select(columns)
         if columns is None:
-            return self._adapt(self.segment.open(), self._schema)
-        if self._adapt is match_positions and not set(columns) <= set(_SORT_COLUMNS):
-            return self._adapt(self.segment.open_once(), self._schema).select(columns)
+            return self._format.deserialize(self.segment.read())
+        adapt = self._format.adapt
+        if adapt is match_positions and not set(columns) <= set(_SORT_COLUMNS):
+            return adapt(self.segment.open_once(), self._format.schema).select(columns)
         names = {SIGN, *columns}  # it may have none of the others
-        schema = pa.schema(field for field in self._schema if field.name in names)
-        return self._adapt(self.segment.open_once(names), schema).select(columns)
+        schema = pa.schema(field for field in self._format.schema if field.name in names)
+        return adapt(self.segment.open_once(names), schema).select(columns)
+
+    def keep_open(self, changes: KeyedRows, copied_bytes: int = 0) -> None:
+        """Keep its decoded rows if there is room. They must not refer to a file, which the cache could then not evict."""
+        if self._memory.reserve(copied_bytes + _OPEN_COLUMN_BYTES * len(self._format.names), self):
+            self._open_rows = changes
+
+    def _open_for_lookup(self) -> KeyedRows:
+        content = self.segment.read()
+        # Copies leave half of the room to the pages that need none.
+        is_copied = (
+            not self.segment.is_in_memory
+            and content.size <= COPIED_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
+            and 2 * self._memory.used_bytes < self._memory.most_bytes
+        )
+        changes = KeyedRows.of(self._format.deserialize(pa.py_buffer(content.to_pybytes()) if is_copied else content))
+        if is_copied or self.segment.is_in_memory:
+            self.keep_open(changes, content.size if is_copied else 0)
+        return changes
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it keeps its decoded rows in memory."""
+        return self._open_rows is not None
 
     def select_regions(self, regions: Regions) -> I64:
         """Return the numbers of the regions of which it may have rows. The scopes must ascend."""
+        if self.is_open and len(regions) <= _FEW_REGIONS:
+            return np.arange(len(regions))
         first = int(regions.scopes.searchsorted(self.first_key[0]))
         nearby = regions[first : regions.scopes.searchsorted(self.last_key[0], "right")]
         return first + np.flatnonzero((nearby.lasts >= self.least_position) & (nearby.firsts <= self.greatest_position))
 
-    def look_up(self, regions: Regions) -> tuple[pa.Table, I64, I64]:
+    def look_up(self, regions: Regions) -> tuple[KeyedRows, I64, I64]:
         """Return its rows, and where each region begins and ends among them."""
-        rows = self.open()
-        begins, ends = regions.locate(keys_of(rows))
+        changes = self._open_rows or self._open_for_lookup()
+        begins, ends = regions.locate(changes.keys)
+        if self.is_open:
+            return changes, begins, ends
         if (ends - begins).sum() < LOOKUP_SHARE * self.rows:
             self.segment.promote()
         else:
             self.segment.demote()
-        return rows, begins, ends
+        return changes, begins, ends
 
     def build_index(self, memory: Budget) -> None:
         """Remember the sizes of large groups. A backlog counts these at each refresh, but rarely reads them."""
@@ -135,6 +189,14 @@ class Run:
         self.value_bytes = sum(page.value_bytes for page in pages)
 
 
+class RunSize(NamedTuple):
+    """What decides the merges of changes that are no `Run` yet."""
+
+    rows: int
+    removals: int
+    value_bytes: int
+
+
 class RunTotals(NamedTuple):
     """Sums over a run and all older ones, so that no batch has to visit the whole history."""
 
@@ -160,16 +222,19 @@ def find_slots(firsts: I64, lasts: I64) -> int:
 
     The least and the greatest position would not do: a single late event stretches them over the whole history.
     """
-    begins = firsts >> _SLOT_BITS
-    width = 1 if lasts is firsts else 1 + int(((lasts >> _SLOT_BITS) - begins).max())
+    return find_extent(firsts, lasts).slots
+
+
+def find_extent(firsts: I64, lasts: I64) -> Extent:
+    """Return the extent of at least one range of positions."""
+    bitmap = np.zeros(_SLOTS // 8, np.uint8)
+    least, greatest, width = mark_slots(read_only(firsts), read_only(lasts), _SLOT_BITS, bitmap)
     if width >= _SLOTS:
-        return (1 << _SLOTS) - 1
-    is_touched = np.zeros(_SLOTS, np.bool_)
-    is_touched[begins & (_SLOTS - 1)] = True
-    slots = int.from_bytes(np.packbits(is_touched, bitorder="little").tobytes(), "little")
+        return Extent(least, greatest, (1 << _SLOTS) - 1)
+    slots = int.from_bytes(bitmap.tobytes(), "little")
     for doubling in range((width - 1).bit_length()):
         slots |= slots << (1 << doubling)
-    return slots | slots >> _SLOTS
+    return Extent(least, greatest, slots | slots >> _SLOTS)
 
 
 def divide_keys(pages: Sequence[Page], part_bytes: int, keys: KeyRange = (None, None)) -> list[KeyRange]:

@@ -14,7 +14,6 @@ from fluvial.stream_apps.views.storage.cache import CacheEntry
 from fluvial.stream_apps.views.storage.file_format import (
     deserialize_rows,
     is_parquet,
-    pack_rows,
     serialize_rows,
     unpack_rows,
 )
@@ -71,6 +70,11 @@ class Segment(Immutable):
         """Whether it is not worth a file, nor an upload of its own."""
         return self.size_bytes <= MOST_BYTES_IN_MEMORY
 
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether it is read without the disk cache."""
+        return self._content is not None
+
     def state(self) -> NDArray[np.uint8] | Immutable:
         """Return its part of a checkpoint. It fetches nothing."""
         return np.frombuffer(self.read(), np.uint8) if self.is_small and self.stored_file is None else self
@@ -99,7 +103,11 @@ class Segment(Immutable):
         return self._content or self._cache.read_decoded(self._entry)
 
     def pack(self) -> bytes:
-        return bytes(self._cache.read_packed(self._entry) if self._content is None else pack_rows(self.open()))
+        if self._content is None:
+            return bytes(self._cache.read_packed(self._entry))
+        # With a local file, a restart need not fetch it.
+        weakref.finalize(self, self._cache.remove, self._entry)
+        return bytes(self._cache.pack(self._entry, self._content))
 
     def mark_stored(self, file: StoredFile) -> None:
         super().mark_stored(file)

@@ -18,24 +18,34 @@ from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.cache import FREQUENT_SHARE
-from fluvial.stream_apps.views.storage.changes import ADDED, consolidate, keys_of, measure_rows, numbers_of, take_rows
+from fluvial.stream_apps.views.storage.changes import (
+    ADDED,
+    REMOVED,
+    consolidate,
+    keys_of,
+    numbers_of,
+    take_rows,
+)
 from fluvial.stream_apps.views.storage.hashing import hash_contents
+from fluvial.stream_apps.views.storage.kernels import expand_ranges, sort_net_changes
+from fluvial.stream_apps.views.storage.page_format import Adapt, PageFormat, match_positions
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import (
-    Adapt,
     Key,
+    KeyedRows,
     KeyRange,
     Page,
     Run,
+    RunSize,
     RunTotals,
     compute_statistics,
     divide_keys,
-    find_slots,
-    match_positions,
+    find_extent,
     merge_range,
 )
-from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
+from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.workspace import Workspace
 
 # Every stored row begins with these.
@@ -49,6 +59,10 @@ LARGE_BYTES = 1 << 20
 SEALED_ROWS = 32_000
 # One write merges about so much. Larger merges are spread over several, because a rebalance waits for each.
 MERGE_STEP_BYTES = 128 << 20
+# The next write replaces a run of `SMALL_ROWS`. It needs no file if it has at most so many times the size of a small segment.
+BRIEF_PAGE_SCALE = 4
+# Copying a page of this size costs about as much as taking a few of its rows.
+CONCATENATED_BYTES = 256 << 10
 # However small the cache is, one pass merges so many runs.
 MIN_FAN_IN = 8
 # The array with the statistics of all pages. Checkpoints of 0.3 lack it.
@@ -109,7 +123,7 @@ class Store:
         self._workspace = workspace
         self._is_by_time = is_by_time
         self._policy = policy
-        self._adapt = adapt
+        self._format = PageFormat(schema, adapt)
         self._runs: list[Run] = []
         # Item n covers the first n runs.
         self._totals = [RunTotals()]
@@ -137,28 +151,48 @@ class Store:
 
     def write(self, changes: pa.Table) -> pa.Table:
         """Apply changes, and return them consolidated."""
-        changes = consolidate(changes.select(self.schema.names))
+        changes, keys, signs = KeyedRows.of(changes.select(self._format.names).combine_chunks())
+        is_removal = signs == REMOVED
+        order = sort_net_changes(keys, is_removal)
+        changes = take_rows(changes, order)
         if len(changes):
-            self._replace_runs(len(self._runs), len(self._runs), [Run(self._cut(changes))])
-            self._merge_if_due()
+            removals = int(np.count_nonzero(is_removal[order]))
+            self._add_run(changes, RunSize(len(changes), removals, self._format.measure(changes)))
         return changes
 
     def read(self, regions: Regions, columns: Sequence[str] | None = None) -> pa.Table:
         """Return the rows in merged regions, in their order. ``columns`` include the keys and the sign."""
-        columns = columns or self.schema.names
-        parts = list(self.read_changes(regions, columns))
+        # Each take has a high fixed cost, so small pages are concatenated whole, and their rows are taken together.
+        parts = []
+        selections = []
+        row_count = 0
+        for page, changes, numbers in self._find_changes(regions):
+            rows = changes.rows.select(columns) if columns else changes.rows
+            if page.is_open and page.value_bytes <= CONCATENATED_BYTES:
+                selections.append(row_count + numbers)
+            else:
+                rows = take_rows(rows, numbers)
+                selections.append(np.arange(row_count, row_count + len(rows)))
+            parts.append(rows)
+            row_count += len(rows)
         if not parts:
-            return self.empty.select(columns)
-        rows = parts[0] if len(parts) == 1 else consolidate(pa.concat_tables(parts))
-        return take_rows(rows, numbers_of(rows, SIGN) == ADDED)
+            return self.empty.select(columns) if columns else self.empty
+        rows = parts[0] if len(parts) == 1 else pa.concat_tables(parts).combine_chunks()
+        signs = numbers_of(rows, SIGN)
+        numbers = selections[0] if len(parts) == 1 else _select_net_changes(rows, signs, np.concatenate(selections))
+        return take_rows(rows, numbers[signs[numbers] == ADDED])
 
     def read_changes(self, regions: Regions, columns: Sequence[str]) -> Iterator[pa.Table]:
         """Yield the stored changes in merged regions, of one segment at a time, the oldest first."""
+        for _, changes, numbers in self._find_changes(regions):
+            yield take_rows(changes.rows.select(columns), numbers)
+
+    def _find_changes(self, regions: Regions) -> Iterator[tuple[Page, KeyedRows, I64]]:
+        """Yield each page with changes in merged regions, all its rows, and the numbers of those in the regions."""
         for page, region_numbers in _search(self._list_pages(regions), regions):
-            rows, begins, ends = page.look_up(regions[region_numbers])
-            counts = np.maximum(ends - begins, 0)
-            if total := counts.sum():
-                yield take_rows(rows.select(columns), np.arange(total) + np.repeat(ends - np.cumsum(counts), counts))
+            changes, begins, ends = page.look_up(regions[region_numbers])
+            if len(numbers := expand_ranges(begins, ends)):
+                yield page, changes, numbers
 
     def count(self, regions: Regions) -> I64:
         """Return how many stored changes a read of each region would take. The scopes must ascend."""
@@ -177,7 +211,7 @@ class Store:
         for page, numbers in _search(self._list_pages(regions)[::direction], shortened):
             rows, begins, ends = page.look_up(shortened[numbers])
             is_long = ends - begins > changes
-            positions = keys_of(rows)[1][(begins + changes if direction > 0 else ends - 1 - changes)[is_long]]
+            positions = rows.keys[1][(begins + changes if direction > 0 else ends - 1 - changes)[is_long]]
             limits[numbers[is_long]] = positions
         return shortened
 
@@ -273,8 +307,8 @@ class Store:
         if (merge := self._long_merge) is not None:
             state["merge"] = np.array([merge.first, merge.end, merge.steps], np.int64)
             # A restored merge begins again. But the cache can only evict these once a checkpoint has uploaded them.
-            segments = [page.segment for page in merge.merged if not page.segment.is_small]
-            state |= {f"merged{number}": segment for number, segment in enumerate(segments)}
+            files = [page.segment for page in merge.merged if not page.segment.is_small]
+            state |= {f"merged{number}": segment for number, segment in enumerate(files)}
         return state
 
     def restore(self, arrays: Arrays) -> None:
@@ -286,8 +320,9 @@ class Store:
             if STATISTICS in arrays:
                 statistics = arrays[STATISTICS][row].tobytes()
             else:
-                statistics = compute_statistics(self._adapt(segment.open(), self.schema))
-            runs.setdefault(run, []).append(Page(segment, statistics, self.schema, self._adapt))
+                rows = self._format.deserialize(segment.read())
+                statistics = compute_statistics(KeyedRows.of(rows), self._format.measure(rows))
+            runs.setdefault(run, []).append(Page(segment, statistics, self._format, self._workspace.page_memory))
         self._replace_runs(0, len(self._runs), [Run(pages) for pages in runs.values()])
         self._long_merge = _Merge(*arrays["merge"].tolist()) if "merge" in arrays else None
 
@@ -299,9 +334,7 @@ class Store:
         """Return the pages that may have positions of some regions, the oldest first."""
         if not len(regions):
             return []
-        least = int(regions.firsts.min())
-        greatest = int(regions.lasts.max())
-        slots = find_slots(regions.firsts, regions.lasts)
+        least, greatest, slots = find_extent(regions.firsts, regions.lasts)
         first_run = bisect_left(self._totals, least, lo=1, key=lambda totals: totals.greatest_position) - 1
         return [
             page
@@ -310,13 +343,26 @@ class Store:
         ]
 
     def _cut(self, rows: pa.Table) -> list[Page]:
-        count = max(round(measure_rows(rows) / SEGMENT_BYTES), 1)
-        size = max(-(-len(rows) // count), 1)
+        if not len(rows):
+            return []
+        value_bytes = self._format.measure(rows)
+        count = round(value_bytes / SEGMENT_BYTES)
+        if count <= 1:
+            return [self._create_page(rows, value_bytes)]
+        size = -(-len(rows) // count)
         parts = [rows.slice(first, size) for first in range(0, len(rows), size)]
-        return [
-            Page(Segment(self._workspace, serialize_rows(part)), compute_statistics(part), part.schema, self._adapt)
-            for part in parts
-        ]
+        return [self._create_page(part, self._format.measure(part)) for part in parts]
+
+    def _create_page(self, rows: pa.Table, value_bytes: int) -> Page:
+        content = self._format.serialize(rows)
+        is_brief = len(rows) < SMALL_ROWS and content.size <= BRIEF_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
+        segment = Segment(self._workspace, content, is_brief=is_brief)
+        # Rows that stay open must use the memory of the segment, and no further buffers.
+        changes = KeyedRows.of(self._format.deserialize(content) if segment.is_in_memory else rows)
+        page = Page(segment, compute_statistics(changes, value_bytes), self._format, self._workspace.page_memory)
+        if segment.is_in_memory:
+            page.keep_open(changes)
+        return page
 
     def _limit_fan_in(self, runs: list[Run]) -> list[Run]:
         """Return runs with the same changes, of which the cache can hold a page each, by merging neighbours.
@@ -341,9 +387,23 @@ class Store:
         parts = (merge_range(pages, keys, self.empty) for keys in divide_keys(pages, SEGMENT_BYTES))
         return Run([page for rows in parts for page in self._cut(rows)])
 
-    def _merge_if_due(self) -> None:
+    def _add_run(self, changes: pa.Table, size: RunSize) -> None:
+        """Add consolidated changes. If a small merge is due, they go into it without becoming a segment first."""
         end = len(self._runs)
-        if (first := self._choose_merge()) < end - 1:
+        first = self._choose_merge(size)
+        merged_bytes = size.value_bytes + self._totals[end].value_bytes - self._totals[first].value_bytes
+        if first < end and self._long_merge is None and 2 * merged_bytes <= min(SEGMENT_BYTES, MERGE_STEP_BYTES):
+            older = [page.open() for page in _pages_of(self._runs[first:])]
+            pages = self._cut(consolidate(pa.concat_tables([self.empty, *older, changes])))
+            self._replace_runs(first, end, [Run(pages)] if pages else [])
+        else:
+            self._replace_runs(end, end, [Run(self._cut(changes))])
+            self._merge_from(first)
+
+    def _merge_from(self, first: int) -> None:
+        """Begin to merge a run with any newer ones, and continue a long merge."""
+        end = len(self._runs)
+        if first < end - 1:
             if self._long_merge is None:
                 steps = 1 + sum(run.value_bytes for run in self._runs[first:]) // MERGE_STEP_BYTES
                 self._long_merge = _Merge(first, end, steps)
@@ -364,16 +424,17 @@ class Store:
         if not merge.steps:
             self._replace_runs(merge.first, merge.end, [Run(merge.merged)] if merge.merged else [])
 
-    def _choose_merge(self) -> int:
-        """Return the oldest run that should be merged with all newer ones."""
+    def _choose_merge(self, newest: RunSize) -> int:
+        """Return the oldest run that should be merged with all newer ones, once a further run is added."""
         runs = self._runs
         oldest = 0 if self._long_merge is None else self._long_merge.end
-        if not oldest and self._totals[-1].removals > self._policy.max_removed_share * self._totals[-1].rows:
+        removals = self._totals[-1].removals + newest.removals
+        if not oldest and removals > self._policy.max_removed_share * (self._totals[-1].rows + newest.rows):
             return 0
-        first = len(runs) - 1
+        first = len(runs)
         newer_rows = 0
-        for number in reversed(range(oldest, len(runs))):
-            run = runs[number]
+        for number in reversed(range(oldest, len(runs) + 1)):
+            run = runs[number] if number < len(runs) else newest
             is_large = (
                 run.rows >= self._policy.sealed_scale * SEALED_ROWS or run.value_bytes >= self._policy.sealed_bytes
             )
@@ -393,6 +454,14 @@ def _pages_of(runs: Sequence[Run]) -> list[Page]:
 def _search(pages: Iterable[Page], regions: Regions) -> Iterator[tuple[Page, I64]]:
     """Yield each page that may have rows of some regions, with the numbers of these."""
     return ((page, numbers) for page in pages if len(numbers := page.select_regions(regions)))
+
+
+def _select_net_changes(changes: pa.Table, signs: I64, numbers: I64) -> I64:
+    """Return those of some ascending rows that do not cancel each other, in the order of their keys."""
+    scopes, positions, ids = keys_of(changes)
+    if len(numbers) == len(changes):
+        return sort_net_changes((scopes, positions, ids), signs == REMOVED)
+    return numbers[sort_net_changes((scopes[numbers], positions[numbers], ids[numbers]), signs[numbers] == REMOVED)]
 
 
 def _sum_hashes(pages: Iterable[Page], columns: Sequence[str]) -> int:

@@ -23,7 +23,7 @@ from fluvial.stream_apps.views.storage.changes import (
     with_columns,
     with_sign,
 )
-from fluvial.stream_apps.views.storage.hashing import hash_rows, positions_of
+from fluvial.stream_apps.views.storage.hashing import as_array, find_valid, hash_rows, positions_of
 from fluvial.stream_apps.views.storage.kernels import sort_keys
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
@@ -118,6 +118,6 @@ class EventTable(StoredTable):
             for name in (part,) if isinstance(part, str) else part:
                 if is_decided.any():
                     events = with_columns(events, {name: pc.if_else(is_decided, None, events[name])})
-                is_decided |= events[name].is_valid().to_numpy()
+                is_decided |= find_valid(as_array(events[name]))
             has_identity &= is_decided
         return events, has_identity

@@ -19,12 +19,14 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     consolidate,
+    keys_of,
     measure_rows,
     numbers_of,
     take_rows,
     with_columns,
 )
 from fluvial.stream_apps.views.storage.hashing import as_array, hash_rows
+from fluvial.stream_apps.views.storage.kernels import expand_ranges, sort_keys
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
 from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -33,6 +35,8 @@ from fluvial.stream_apps.views.tables.stored import StoredTable
 EVENT_IDS = "__event_ids"
 # In a backlog, a refresh waits for so many bytes of packs. They are much smaller than their records, so its fixed cost matters.
 WAITING_BYTES = 6 << 20
+# From so many packs on, their items are reordered directly. Arrow takes lists several times more slowly.
+MANY_PACKS = 1_000
 # That of time_bucket: Monday, 2000-01-03.
 _ORIGIN_US = 946_857_600_000_000
 _MINUTE_US = 60_000_000
@@ -93,7 +97,8 @@ class Packer(Projection):
             self._lists = [name for name in others if name in arguments] or [self._time]
         else:
             self._lists = [*others, EVENT_IDS]
-        self.names = [SCOPE, POSITION, ID, SIGN, *self._keys, *self._lists]
+        self._shared = [SCOPE, POSITION, ID, SIGN, *self._keys]
+        self.names = [*self._shared, *self._lists]
         self.compared = fields  # no stored row has the id of an event
 
     def project(self, changes: pa.Table) -> pa.Table:
@@ -102,8 +107,21 @@ class Packer(Projection):
         periods = PairIndex(scopes, starts)
         order, bounds = periods.group_rows()
         items = take_rows(events.select(self._lists), order)
-        lists = {name: pa.LargeListArray.from_arrays(bounds, as_array(items[name])) for name in self._lists}
-        return with_columns(take_rows(events.drop_columns(self._lists), periods.first_rows), lists)
+        return self._attach_items(take_rows(events.select(self._shared), periods.first_rows), items, bounds)
+
+    def _attach_items(self, packs: pa.Table, items: pa.Table, bounds: I64) -> pa.Table:
+        offsets = pa.array(bounds)
+        lists = {name: pa.LargeListArray.from_arrays(offsets, as_array(items[name])) for name in self._lists}
+        return with_columns(packs, lists)
+
+    def _sort_packs(self, packs: pa.Table) -> pa.Table:
+        order = sort_keys(keys_of(packs))
+        lengths = pc.list_value_length(packs[self._lists[0]]).to_numpy()
+        ends = lengths.cumsum()[order]
+        lengths = lengths[order]
+        items = pa.table({name: pc.list_flatten(packs[name]) for name in self._lists})
+        items = take_rows(items, expand_ranges(ends - lengths, ends))
+        return self._attach_items(take_rows(packs.select(self._shared), order), items, np.append(0, lengths.cumsum()))
 
     def project_erasure(self, removals: pa.Table, table: StoredTable) -> pa.Table:
         groups = PairIndex(*self._find_buckets(removals, self._width_us))
@@ -117,7 +135,7 @@ class Packer(Projection):
     def consolidate(self, inputs: pa.Table) -> pa.Table:
         removal_rows = np.flatnonzero(numbers_of(inputs, SIGN) == REMOVED)
         if not len(removal_rows):
-            return consolidate(inputs)
+            return consolidate(inputs) if len(inputs) < MANY_PACKS else self._sort_packs(inputs.combine_chunks())
         starts = floor_times(numbers_of(inputs, POSITION), self._width_us)
         groups = PairIndex(numbers_of(inputs, SCOPE), starts).numbers
         last_removals = np.zeros(len(inputs), np.int64)

@@ -60,16 +60,15 @@ def spans_from_arrow(array: pa.Array | pa.ChunkedArray) -> Spans:
     array = _one(array)
     if pa.types.is_dictionary(array.type):
         array = array.dictionary_decode()
-    wide = pa.large_binary() if pa.types.is_binary(array.type) else pa.large_string()
     if not (pa.types.is_large_string(array.type) or pa.types.is_large_binary(array.type)):
-        array = array.cast(wide)
+        array = array.cast(pa.large_binary() if pa.types.is_binary(array.type) else pa.large_string())
     _, offsets_buffer, data = array.buffers()
     n = len(array)
     if n == 0:
         return Spans(np.zeros(0, np.uint8), np.zeros(0, np.int64), np.zeros(0, np.int64))
     offsets = np.frombuffer(offsets_buffer, np.int64)[array.offset : array.offset + n + 1]
     buffer = np.frombuffer(data, np.uint8) if data is not None else np.zeros(0, np.uint8)
-    length = np.diff(offsets)
+    length = offsets[1:] - offsets[:-1]
     if array.null_count:
         length = np.where(mask_of(array.is_valid()), length, -1)
     return Spans(buffer, offsets[:-1].copy(), length)

@@ -25,8 +25,10 @@ _Item = TypeVar("_Item", bound=np.generic)
 
 def read_only(buffer: NDArray[_Item]) -> NDArray[_Item]:
     """Return a contiguous read-only view: numba compiles separate code for writable, read-only and strided arrays."""
-    view = np.ascontiguousarray(buffer).view()
-    view.flags.writeable = False
+    view = np.ascontiguousarray(buffer)
+    if view.flags.writeable:
+        view = view.view()
+        view.setflags(write=False)
     return view
 
 

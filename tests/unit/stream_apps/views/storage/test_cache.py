@@ -148,6 +148,20 @@ def test_restart_keeps_the_files_of_the_state_and_no_others(tmp_path, is_killed)
     assert {stat.S_IMODE(folder.stat().st_mode) for folder in tmp_path.iterdir()} == {0o700}
 
 
+def test_restart_does_not_fetch_a_run_that_was_in_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 20 * PAGE_ROWS)
+    first = Process(tmp_path, LARGE)
+    first.cache.folder.make_persistent()
+    state = first.fill(1)
+    assert first.store.segments[0].is_in_memory
+    first.cache.save()
+    successor = Process(tmp_path, LARGE)
+    successor.cache.folder.make_persistent()
+    successor.store.restore(state)
+    assert successor.has_pages(1)
+    assert not successor.cache.misses
+
+
 def overwrite(path):
     before = path.stat()
     while path.stat().st_mtime_ns == before.st_mtime_ns:

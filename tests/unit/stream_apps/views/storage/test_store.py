@@ -2,6 +2,7 @@
 
 import random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow as pa
@@ -10,14 +11,18 @@ import pytest
 from fluvial.formats.columnar.columns import longs, spans_from_strings
 from fluvial.formats.columnar.records import EventColumns
 from fluvial.stream_apps.views import shuffle
+from fluvial.stream_apps.views.nodes import reach as reaches
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Reach
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage import store as stores
+from fluvial.stream_apps.views.storage.changes import keys_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.kernels import sort_keys
+from fluvial.stream_apps.views.storage.page_format import PageFormat, match_positions
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import find_slots
+from fluvial.stream_apps.views.workspace import Workspace
 from support.dataflows import shared_workspace
 
 SCHEMA = pa.schema(
@@ -89,6 +94,68 @@ def test_store_equals_a_dict_and_restarts_change_no_count(rng, is_by_time):
     assert {len(part) for part in parts[:-1]} == {7}
     straight.compact()
     assert list_items(*(segment.open() for segment in straight.segments)) == sorted(model.items())
+
+
+def make_additions(scopes, positions, text="x" * 50):
+    count = len(scopes)
+    return pa.table([scopes, positions, [0] * count, [1] * count, [text] * count], SCHEMA.names).cast(SCHEMA)
+
+
+def test_small_write_makes_one_segment_in_memory_and_reads_decode_nothing(tmp_path, monkeypatch):
+    workspace = Workspace(tmp_path, 1 << 30, 1 << 30)
+    store = stores.Store(workspace, SCHEMA, is_by_time=False)
+    regions = Regions(*np.array([[7], [0], [9]]))
+    store.write(make_additions(range(3_000), [0] * 3_000))
+    store.read(regions)
+    written_bytes = workspace.cache.recent.added_bytes
+    store.write(make_additions(range(900), [1] * 900))
+
+    monkeypatch.setattr(stores, "Segment", Mock(wraps=segments.Segment))
+    store.write(make_additions([7], [2]))
+    assert (stores.Segment.call_count, workspace.cache.recent.added_bytes) == (1, written_bytes)
+    monkeypatch.delattr(PageFormat, "deserialize")
+    assert store.read(regions)[POSITION].to_pylist() == [0, 1, 2]
+
+
+@pytest.mark.parametrize("memory_bytes", [0, 1 << 20, 1 << 30])
+def test_open_pages_keep_their_budget_and_release_it(tmp_path, memory_bytes):
+    workspace = Workspace(tmp_path, memory_bytes, 1 << 30)
+    store = stores.Store(workspace, SCHEMA, is_by_time=False)
+    for position, count in enumerate((3_000, 10, 10)):
+        store.write(make_additions(range(count), [position] * count))
+        assert len(store.read(Regions(*np.array([[7], [0], [9]])))) == position + 1
+    assert workspace.page_memory.used_bytes <= workspace.page_memory.most_bytes
+    del store
+    assert (workspace.page_memory.used_bytes, workspace.segment_memory.used_bytes) == (0, 0)
+
+
+@pytest.mark.parametrize("value", [1.5, "text", True, [1, None], {"member": ["text"]}])
+def test_pages_are_ordinary_arrow_streams(value):
+    rows = pa.table({"value": [value, None] * 9})[3:]
+    page_format = PageFormat(rows.schema, match_positions)
+    assert page_format.serialize(rows) == segments.serialize_rows(rows)
+    for name in ("value", "renumbered"):
+        assert page_format.deserialize(segments.serialize_rows(rows.rename_columns([name]))) == rows
+
+
+@pytest.mark.parametrize("number", [-1, 2])
+def test_missing_row_cannot_be_taken(number):
+    with pytest.raises(IndexError):
+        take_rows(make_additions([0, 1], [0, 0]), np.array([number]))
+
+
+@pytest.mark.parametrize(
+    "access", [Access(before=Reach(rows=1)), Access(before=Reach(distance=2), after=Reach(rows=2))]
+)
+def test_consecutive_changes_affect_the_same_rows_as_one_region(access, monkeypatch):
+    monkeypatch.setattr(reaches, "MANY_CHANGES", 1)
+    store = stores.Store(shared_workspace(), SCHEMA, is_by_time=False)
+    store.write(make_additions([0, 0, 1, 1, 1], [0, 90, 12, 14, 16]))
+    changes = store.write(make_additions([0, 1] * 3, [10, 10, 20, 20, 30, 30]))
+    changed = reaches.list_changed(store, access, changes)
+    assert changed.scopes.tolist() == [0, 1, 1, 1]
+    expected = reaches.find_affected(store, access, Regions.of_sorted(keys_of(changes))).merged()
+    assert reaches.find_affected(store, access, changed).merged().as_array().tolist() == expected.as_array().tolist()
 
 
 def test_united_regions_have_the_same_rows_once(rng):
