@@ -116,7 +116,7 @@ class WorkerMetrics:
             topic = stage.plan.topic
             for pipeline, counted in now.ledger.items():
                 earlier = before.ledger.get(pipeline, {})
-                if counted["covered"] < earlier.get("covered", 0):  # a view repeats records after a failure
+                if counted.get("covered", 0) < earlier.get("covered", 0):  # a view repeats records after a failure
                     now.ledger[pipeline] = earlier
                     continue
                 for name, outcome in OUTCOMES.items():

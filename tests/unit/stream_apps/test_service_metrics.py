@@ -37,6 +37,10 @@ def longs(*numbers: int) -> Longs:
 class Stage:
     """A stage whose ledger is set by a test."""
 
+    @property
+    def live_offset(self) -> int:
+        return self.next_offset
+
     def __init__(self, partition: int = 0) -> None:
         self.plan = SimpleNamespace(topic="t", views=(), alerts={"p": [SimpleNamespace(name="hot")]})
         self.partition = partition
