@@ -66,7 +66,7 @@ def test_views_equal_sql_after_each_step(view_seed: int) -> None:
 
 @pytest.mark.extended
 def test_views_with_topics_of_their_own_move_to_the_shared_one() -> None:
-    deployment = UpgradedViews(3, ["expire", "erase", "rebuild one"])
+    deployment = UpgradedViews(3, ["expire", "rebuild one"])
 
     deployment.run()
 

@@ -26,7 +26,6 @@ from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
-from fluvial.stream_apps.views.deployed import read_deployed_catalog
 from fluvial.stream_apps.views.workspace import Workspace, open_workspace
 from fluvial.testing.inputs import encode_rows
 from fluvial.testing.kafka import HEARTBEAT_SECONDS
@@ -150,8 +149,7 @@ class SqlDeployment(SimulatedDeployment):
             if tp.topic in expiring_topics and offsets.get(tp, 0) < end:
                 yield f"no checkpoint covers {tp.topic}[{tp.partition}]"
         ledgers = {TP(state.topic, state.partition): ledger for state, _, ledger in checkpoints}
-        views = read_deployed_catalog(self.settings, self.catalog).views
-        for view in (view for view in views if view.name not in absent_views):
+        for view in (view for view in self.deployment.catalog.views if view.name not in absent_views):
             for tp, end in ends.items():
                 covered = ledgers.get(tp, {}).get(view.name, {}).get("covered", 0)
                 if tp.topic in view.topics.values() and covered < end:

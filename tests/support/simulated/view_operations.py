@@ -23,7 +23,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.run.erasing import wait_for_views
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.views.audit.reference import compare_rows
-from fluvial.stream_apps.views.deployed import record_digests
+from fluvial.stream_apps.views.deployed import read_deployed_catalog, record_digests
 from fluvial.testing.cassandra import python_value
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS
@@ -341,6 +341,7 @@ class UpgradedViews(OperatedViews):
 
     def __init__(self, seed: int, steps: Sequence[str]) -> None:
         super().__init__(seed, steps)
+        self.deployment = Deployment(self.catalog.original)
         settings = self.settings
         with self._simulated_clients():
             ensure_topics(
@@ -353,3 +354,4 @@ class UpgradedViews(OperatedViews):
 
     async def _rebuild_one(self) -> None:
         await self._apply(self._file, PlanOptions(rebuild=("by_region",)))
+        self.deployment = Deployment(read_deployed_catalog(self.settings, self.catalog))
