@@ -21,6 +21,7 @@ import pyarrow.parquet as pq
 from bench import Bench, Result
 from buildings_input import DEVICES, INTERVAL_US, PROBE, draw_probes, draw_readings, list_devices
 from buildings_live import EVENTS_PER_SECOND, SECONDS, LiveTraffic
+from buildings_variants import declare_variants
 from deployments import Deployment, change_settings, compile_kernels, new_deployment
 from stored_bytes import measure_checkpoints
 
@@ -37,6 +38,8 @@ ROWS_PER_FILE = 500_000
 DISK_SAMPLE_SECONDS = 1.0
 QUERY_RUNS = 7
 WORKERS = 3
+# With those of the file, these are 100.
+ADDED_VIEWS = 88
 LATE_EVENTS = 1_000
 EVENTS_PER_DAY = DEVICES * 86_400_000_000 // INTERVAL_US
 # 50 million events get 500 MB.
@@ -186,6 +189,21 @@ def measure_kills(bench: Bench) -> Result:
     return _measure(bench, WORKERS * SECONDS * EVENTS_PER_SECOND, {}, _run_with_kills)
 
 
+def measure_many_views(bench: Bench) -> Result:
+    """With 100 different views, under live traffic."""
+    return _measure(bench, 10 * DEVICES, {}, _run_live, ADDED_VIEWS)
+
+
+def _run_live(application: _Application, events: int) -> Result:
+    application.publish_devices()
+    application.publish_until(events)
+    backfill = application.catch_up()
+    figures = application.measure_live()
+    application.catch_up()
+    check = f"all {asyncio.run(application.check()):,} rows equal SQL"
+    return Result("", events, backfill.seconds, backfill.cpu_seconds, backfill.peak_mb, check, figures=figures)
+
+
 def _run_with_kills(application: _Application, events: int) -> Result:
     deployment = application.deployment
     catalog = load_catalog(deployment.settings)
@@ -220,13 +238,17 @@ def _run_with_kills(application: _Application, events: int) -> Result:
         )
 
 
-def _measure(bench: Bench, events: int, limits: dict[str, int], run: Callable[[_Application, int], Result]) -> Result:
+def _measure(
+    bench: Bench, events: int, limits: dict[str, int], run: Callable[[_Application, int], Result], added_views: int = 0
+) -> Result:
     with tempfile.TemporaryDirectory(dir=bench.build) as name:
         folder = Path(name)
         for part in ("cache", "storage"):
             (folder / part).mkdir()
+        declarations = folder / DECLARATIONS.name
+        declarations.write_text(DECLARATIONS.read_text() + declare_variants(added_views))
         worker = {
-            "declarations": str(DECLARATIONS),
+            "declarations": str(declarations),
             "shipped": False,
             "view_cache_dir": str(folder / "cache"),
             **limits,

@@ -70,6 +70,7 @@ class LiveTraffic:
                 *(_watch(service, read_count, counts) for read_count in counters.values()),
             )
         figures = {"cores when idle": idle_cores, f"cores at {EVENTS_PER_SECOND} events/s": busy_cores}
+        figures["peak MB under traffic"] = service.peak_mb()
         for view, times in zip(counters, seen_at, strict=True):
             figures[f"median delay of {view}"] = statistics.median(
                 at - began - second for second, at in enumerate(times)
