@@ -13,7 +13,14 @@ from fluvial.formats.columnar.columns import double_lists, doubles, longs, repea
 from fluvial.formats.columnar.keys import record_keys
 from fluvial.formats.columnar.records import Column, Spans
 from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.operators.protocol import Copies, EncodedColumns, EncodedRecords, StageOutput, TopicColumns
+from fluvial.stream_apps.operators.protocol import (
+    CollectedRecords,
+    Copies,
+    EncodedColumns,
+    EncodedRecords,
+    StageOutput,
+    TopicColumns,
+)
 from fluvial.transport.deletions import DELETED_HEADER, blank_fields
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import GENERATION_HEADER, TICK_HEADER, UPSTREAM_HEADER
@@ -62,7 +69,9 @@ def encode_output(
     return encoded
 
 
-def _encode_plain(records: TopicColumns, encoder: Encoder) -> EncodedColumns | EncodedRecords:
+def _encode_plain(records: TopicColumns | CollectedRecords, encoder: Encoder) -> EncodedColumns | EncodedRecords:
+    if isinstance(records, CollectedRecords):
+        records = records.as_columns()
     values = encoder.encode(records.columns)
     if records.partitions is None:
         return EncodedColumns(records.topic, records.keys, values)

@@ -78,6 +78,16 @@ class TopicColumns:
     partitions: Sequence[int] | None = None
 
 
+class CollectedRecords(ABC):
+    """Records for one topic, to which several operators add. Making columns of them once is cheaper."""
+
+    topic: str
+
+    @abstractmethod
+    def as_columns(self) -> TopicColumns:
+        """Return all records, after the last operator."""
+
+
 @dataclass(frozen=True, slots=True)
 class EncodedColumns:
     """Encoded records for one topic, as columns."""
@@ -118,7 +128,7 @@ class StageOutput:
     # Rows to delete, as `encoding.encode_deletions` takes them.
     deleted: list[tuple["PlannedPipeline", dict[str, Column]]] = field(default_factory=list)
     # Records for any output topic, encoded with that topic's schema. A new operator usually needs only these.
-    plain: list[TopicColumns] = field(default_factory=list)
+    plain: list[TopicColumns | CollectedRecords] = field(default_factory=list)
     changes: list[ResultChanges] = field(default_factory=list)
     # Increments of counters: the metric, its label values and the amount.
     counts: list[tuple[MetricSpec, tuple[str, ...], int]] = field(default_factory=list)

@@ -82,6 +82,7 @@ class ViewOperator(Operator):
         self._generations = {part.name: context.deployment.generation(part.name) for part in view.parts}
         self._outputs = ViewOutputs(step, context)
         self._counts = Counter[str]()
+        self._newest_event_ms = 0
         self._timer = Flush(FlushReason.TIMER, -np.inf)
         self._update_progress()
 
@@ -162,8 +163,7 @@ class ViewOperator(Operator):
         try:
             with self._naming_lost_files():
                 self._process(flow)
-                self._update_progress()
-                if not flow.is_backlog:
+                if self._parts_with_work and not flow.is_backlog:
                     parts = [part for part in self._unmarked if self._is_rested(part) or part.dataflow.is_behind]
                     self._request_refresh(flow.output, parts)
         except ViewResourceError as error:
@@ -185,6 +185,10 @@ class ViewOperator(Operator):
         for part in self.parts:
             self._outputs.add(flow.output, part.view, outcomes[part.view.name])
         self.erasures += sum(outcome.erasures for outcome in outcomes.values())
+        if any(outcome.has_new_progress for outcome in outcomes.values()):
+            self._update_progress()
+        elif self._newest_event_ms > self.progress.earliest_next_epoch:
+            self.progress = replace(self.progress, earliest_next_epoch=self._newest_event_ms)
 
     def _process_table(self, flow: Flow) -> dict[str, PartOutcome]:
         if self.shares is not None:
@@ -227,6 +231,7 @@ class ViewOperator(Operator):
     def _count_update(self, update: TableUpdate) -> None:
         self._counts.update(ticks=update.part.ticks, filtered=update.part.filtered)
         if update.changes is not None:
+            self._newest_event_ms = max(self._newest_event_ms, update.part.newest_ms)
             events = len(update.part.event_rows)
             aggregated = events if update.table.declared.primary_key else len(update.changes)
             self._counts.update(aggregated=aggregated, duplicates=events - aggregated)
@@ -324,7 +329,9 @@ class ViewOperator(Operator):
             is_bystander=all(part.epochs is not own and part.epochs.is_in_epoch for part in dirty),
             needs_mark=bool(self._parts_with_work),
             rest_seconds=max(part.rest_seconds for part in self.parts),
-            earliest_next_epoch=max([own.newest_change_ms, *(epochs.newest_epoch + 1 for epochs in scanned)]),
+            earliest_next_epoch=max(
+                self._newest_event_ms, own.newest_change_ms, *(epochs.newest_epoch + 1 for epochs in scanned)
+            ),
             newest_epoch=own.newest_epoch,
             finished_epoch=own.finished_epoch,
             left_out_epoch=max(part.epochs.failed_epoch for part in self.parts),

@@ -1,12 +1,11 @@
 """Turns the outcome of a refresh into what a worker publishes: rows, shuffled changes, dead letters and counts."""
 
-import numpy as np
+from collections.abc import Sequence
+
 import pyarrow as pa
 
 from fluvial.diagnostics import metrics
-from fluvial.formats.columnar.columns import longs, repeat_text
-from fluvial.formats.columnar.records import Column
-from fluvial.stream_apps.operators.protocol import OperatorContext, StageOutput, TopicColumns
+from fluvial.stream_apps.operators.protocol import OperatorContext, StageOutput
 from fluvial.stream_apps.views.dataflow import name_results
 from fluvial.stream_apps.views.parts.part import PartOutcome, PartRefresh
 from fluvial.stream_apps.views.plan.nodes import SIGN, Exchange
@@ -15,7 +14,8 @@ from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.views.results.records import ViewChanges
 from fluvial.stream_apps.views.shuffle import (
     Piece,
-    as_columns,
+    Sending,
+    ShuffledRecords,
     cut_pieces,
     list_barrier_pieces,
     list_purge_pieces,
@@ -43,10 +43,11 @@ class ViewOutputs:
             if refreshed.last_changes is not None and part.name == self._view.name:
                 self._add_rows(output, refreshed.last_changes, refresh.offset, refresh.time_ms)
             if not outcome.recipients:
-                outcome.shuffled += self._add_shuffled(output, part, refresh)
+                self._add_shuffled(output, part, refresh, outcome.recipients)
             output.failures.extend(self._as_dead_letter(part, one, refresh) for one in refreshed.failures)
         output.alerts.extend(outcome.alerts)
-        self._address_shuffled(part, outcome)
+        # The views that share a part share its records too. So they can also share the part that reads these.
+        outcome.recipients.append(name_recipient(self._view.name, self._context.generation))
 
     def list_counters(self) -> list[tuple[metrics.MetricSpec, tuple[str, ...]]]:
         """Return the counters that its output can increase, with their labels."""
@@ -61,15 +62,17 @@ class ViewOutputs:
         rows = name_results(self._view, last_changes)
         output.changes.append(ViewChanges(self._view, rows, context.generation, context.partition, offset, time_ms))
 
-    def _add_shuffled(self, output: StageOutput, part: PlannedView, refresh: PartRefresh) -> list[dict[str, Column]]:
-        """Return the columns of the added records, which lack their recipients so far."""
+    def _add_shuffled(
+        self, output: StageOutput, part: PlannedView, refresh: PartRefresh, recipients: Sequence[str]
+    ) -> None:
+        context = self._context
         step = refresh.step
         refreshed = step.refreshed
-        topic = self._view.shuffle_topic
-        origin = {"sender": self._context.partition, "sender_offset": refresh.offset, "event_time": refresh.time_ms}
-        added = []
+        origin = {"sender": context.partition, "sender_offset": refresh.offset, "event_time": refresh.time_ms}
+        if not part.has_shared_shuffle:
+            origin["generation"] = context.generation
         for number in sorted({*refreshed.exchanged, *refreshed.purged, *step.barriers}):
-            partitions = self._context.partitions[topic]
+            partitions = context.partitions[self._view.shuffle_topic]
             pieces: list[Piece] = []
             if number in refreshed.exchanged:
                 exchange = part.nodes[number]
@@ -79,23 +82,17 @@ class ViewOutputs:
                 pieces += list_purge_pieces(partitions)
             if number in step.barriers:
                 pieces += list_barrier_pieces(step.barriers[number], partitions)
-            columns = as_columns(pieces, origin | {"node": number})
-            targets = [piece.partition for piece in pieces]
-            output.plain.append(TopicColumns(topic, repeat_text(None, len(pieces)), columns, targets))
-            added.append(columns)
-        return added
+            sending = Sending(origin | {"node": number}, part.name, recipients, pieces)
+            self._open_shuffled(output).sendings.append(sending)
 
-    def _address_shuffled(self, part: PlannedView, outcome: PartOutcome) -> None:
-        """The views that share a part share its records too. So they can also share the part that reads these."""
-        generation = self._context.generation
-        outcome.recipients.append(name_recipient(self._view.name, generation))
-        for columns in outcome.shuffled:
-            count = len(columns["rows"])
-            if part.has_shared_shuffle:
-                columns["part"] = repeat_text(part.name, count)
-                columns["recipients"] = repeat_text(",".join(outcome.recipients), count)
-            else:
-                columns["generation"] = longs(np.full(count, generation))
+    def _open_shuffled(self, output: StageOutput) -> ShuffledRecords:
+        topic = self._view.shuffle_topic
+        for records in output.plain:
+            if isinstance(records, ShuffledRecords) and records.topic == topic:
+                return records
+        shuffled = ShuffledRecords(topic, self._view.has_shared_shuffle)
+        output.plain.append(shuffled)
+        return shuffled
 
     def _as_dead_letter(self, part: PlannedView, failure: Failure, refresh: PartRefresh) -> DeadLetter:
         describe = part.describe_column

@@ -12,6 +12,7 @@ from fluvial.formats.columnar.records import EARLIEST_MS, I64
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED
 from fluvial.stream_apps.operators.protocol import Flow
 from fluvial.stream_apps.views.marks import ErasureMark, read_erasure_marks
+from fluvial.stream_apps.views.storage.hashing import mix
 from fluvial.transport.record_batches import null_value_longs
 
 # Without a mark, a view is refreshed after so many bytes of records, each of which counts a little more than its value.
@@ -60,17 +61,37 @@ class BatchPart:
 
     Attributes:
         event_rows: the rows of its events in `Flow.batch`.
+        checksum: see `sum_offsets`, of its events.
+        newest_ms: the latest broker time of its events, or 0.
         first_record: the row of its first record in `Flow.records`, and ``last_record`` that of the last.
         erasure: the last record, if it is one.
     """
 
     event_rows: I64
+    checksum: int
+    newest_ms: int
     ticks: int
     filtered: int
     first_record: int
     last_record: int
     erasure: ErasureMark | None
     refreshes: Mapping[RefreshSchedule, RefreshCause]
+
+
+def sum_offsets(offsets: I64) -> int:
+    """Return a checksum. That of several batches is the sum of theirs, so it does not depend on how the log was fetched."""
+    return int(mix(offsets, 0).sum())
+
+
+def list_refreshes(flow: Flow, schedule: RefreshSchedule, own_rows: I64 | None) -> dict[int, RefreshCause]:
+    """Like `cut_batch` for one view, but return only its refreshes, by their rows in `Flow.records`."""
+    if own_rows is not None and len(flow.batch) == len(flow.records) and (flow.batch.kind == EVENT).all():
+        size = int(flow.records.value.length[own_rows].sum()) + RECORD_OVERHEAD_BYTES * len(own_rows)
+        if schedule.unrefreshed_bytes + size < REFRESH_BYTES:  # as in most batches of the shuffle topic
+            schedule.unrefreshed_bytes += size
+            return {}
+    parts = cut_batch(flow, [schedule], own_rows)
+    return {part.last_record: cause for part in parts for cause in part.refreshes.values()}
 
 
 def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | None = None) -> list[BatchPart]:
@@ -107,6 +128,8 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
         filtered = int((batch.kind[begin:end] == FILTERED).sum())
         part = BatchPart(
             event_rows,
+            checksum=sum_offsets(batch.offset[event_rows]),
+            newest_ms=int(records.timestamp[record_rows[event_rows]].max(initial=0)),
             ticks=end - begin - len(event_rows) - filtered,
             filtered=filtered,
             first_record=int(record_rows[begin]),

@@ -6,16 +6,16 @@ lost the partition, records are only ever repeated. A record is new if it follow
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.columns import longs, spans_from_strings
+from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import I64, Column, EventColumns
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
-from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.operators.protocol import Arrays, CollectedRecords, TopicColumns
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.segments import serialize_rows
@@ -61,13 +61,41 @@ def list_barrier_pieces(epoch: int, partitions: int) -> list[Piece]:
     return [Piece(partition, epoch.to_bytes(_BARRIER_BYTES), is_last=True) for partition in range(partitions)]
 
 
-def as_columns(pieces: Sequence[Piece], origin: Mapping[str, int]) -> dict[str, Column]:
-    """Return the records of one refresh for one exchange. ``origin`` has the fields in which all of them agree."""
-    columns: dict[str, Column] = {name: longs(np.full(len(pieces), value)) for name, value in origin.items()}
-    columns["sequence"] = longs(np.arange(len(pieces)))
-    columns["rows"] = spans_from_strings([piece.rows for piece in pieces])
-    columns["is_last"] = longs(np.array([piece.is_last for piece in pieces], np.int64))
-    return columns
+@dataclass(frozen=True, slots=True)
+class Sending:
+    """The records of one refresh for one exchange.
+
+    Attributes:
+        origin: the numeric fields in which all of them agree.
+        recipients: further views that share the part add themselves, until the batch ends.
+    """
+
+    origin: Mapping[str, int]
+    part: str
+    recipients: Sequence[str]
+    pieces: Sequence[Piece]
+
+
+@dataclass
+class ShuffledRecords(CollectedRecords):
+    """What the views of a partition send for one batch."""
+
+    topic: str
+    is_shared: bool
+    sendings: list[Sending] = field(default_factory=list)
+
+    def as_columns(self) -> TopicColumns:
+        sendings = [sending for sending in self.sendings for _ in sending.pieces]
+        pieces = [piece for sending in self.sendings for piece in sending.pieces]
+        numbers = {name: [sending.origin[name] for sending in sendings] for name in sendings[0].origin}
+        numbers["sequence"] = [number for sending in self.sendings for number in range(len(sending.pieces))]
+        numbers["is_last"] = [piece.is_last for piece in pieces]
+        columns: dict[str, Column] = {name: longs(np.array(values, np.int64)) for name, values in numbers.items()}
+        columns["rows"] = spans_from_strings([piece.rows for piece in pieces])
+        if self.is_shared:
+            columns["part"] = spans_from_strings([sending.part for sending in sendings])
+            columns["recipients"] = spans_from_strings([",".join(sending.recipients) for sending in sendings])
+        return TopicColumns(self.topic, repeat_text(None, len(pieces)), columns, [piece.partition for piece in pieces])
 
 
 def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterator[Piece]:

@@ -22,7 +22,6 @@ from fluvial.stream_apps.operators.protocol import EncodedColumns
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.epochs.pacing import EpochPacer
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.rebuild.plan_versions import choose_versions
 from fluvial.testing.memory import Deployment
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -54,8 +53,9 @@ def read_recordings(release):
 
 
 @cache
-def deploy(sql):
-    return Deployment(Catalog([Declaration.from_sql(sql)]))
+def deploy(sql, digest=""):
+    catalog = Catalog([Declaration.from_sql(sql)])
+    return Deployment(catalog.with_versions({view.name: digest for view in catalog.views}))
 
 
 def as_reader(pairs):
@@ -80,8 +80,7 @@ class ViewWorker:
     """All stages of one view, with their logs. A *place* is a topic and a partition."""
 
     def __init__(self, sql, recorded_schemas=None, digest=""):
-        self._digest = digest
-        self.deployment = deploy(sql)
+        self.deployment = deploy(sql, digest)
         [self.view] = self.deployment.catalog.views
         self._recorded_schemas = recorded_schemas or self.deployment.schemas
         self._partitions = dict.fromkeys(self.deployment.plans, PARTITIONS)
@@ -96,7 +95,7 @@ class ViewWorker:
             {self.deployment.ids[topic]: schema, RECORDED_SCHEMA_ID: self._recorded_schemas[topic]}
         )
         return PartitionStage(
-            choose_versions(self.deployment.plans[topic], {self.view.name: self._digest}),
+            self.deployment.plans[topic],
             partition,
             Decoder(schema, registry),
             limit=DeadLetterLimit(ratio=0.5, run=5),

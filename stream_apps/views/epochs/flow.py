@@ -148,7 +148,7 @@ class EpochFlow:
 
     @property
     def newest_change_ms(self) -> int:
-        """The latest broker time of a change of its table."""
+        """The latest broker time of a change of its table, as of the last refresh or checkpoint."""
         return self._recent.newest_ms
 
     def read_published(self, last_node: Node, max_bytes: int) -> Iterator[pa.Table] | None:
@@ -167,16 +167,16 @@ class EpochFlow:
     def receive_rows(self, changes: pa.Table) -> None:
         """Take changes of the table, with the offsets and times of their records."""
         if len(changes):
-            self._recent.note_arrived(changes)
-            self._collected.append(changes.select(self._recent.names))
+            self._collected.append(changes)
         if sum(map(len, self._collected)) >= COLLECTED_ROWS:
             self._store_collected()
 
     def _store_collected(self) -> None:
         if not self._collected:
             return
-        changes = pa.concat_tables(self._collected).combine_chunks()
+        changes = pa.concat_tables(rows.select(self._recent.names) for rows in self._collected).combine_chunks()
         self._collected = []
+        self._recent.note_arrived(changes)
         if self.has_epochs and (not self.is_local or self._is_blocked(_TABLE_LANE) or self._recent):
             self._recent.append(changes)
         else:

@@ -65,7 +65,8 @@ class EpochPacer:
         """
         by_view = defaultdict[_Generation, list[ViewProgress]](list)
         for progress in list_progress(stages):
-            by_view[progress.view.name, progress.generations[progress.view.name]].append(progress)
+            if progress.has_barriers:
+                by_view[progress.view.name, progress.generations[progress.view.name]].append(progress)
         due = {view: own for view, own in by_view.items() if self._is_due(self._paces[view], own, request)}
         if not due:
             return []
@@ -82,8 +83,6 @@ class EpochPacer:
         return [self._encode(topic, views, epoch) for topic, views in generations.items()]
 
     def _is_due(self, pace: _Pace, own: Sequence[ViewProgress], request: Flush) -> bool:
-        if not any(progress.has_barriers for progress in own):
-            return False
         now = request.now
         if (newest := max(progress.newest_epoch for progress in own)) > pace.epoch:
             pace.start(newest, now)
@@ -98,7 +97,7 @@ class EpochPacer:
         is_bystander = bool(dirty) and all(progress.is_bystander for progress in dirty)
         if not is_bystander:
             pace.involved_at = now
-        if not dirty or any(progress.needs_mark and progress.has_barriers for progress in own):
+        if not dirty or any(progress.needs_mark for progress in own):
             return False
         if request.reason is not FlushReason.TIMER:
             return True

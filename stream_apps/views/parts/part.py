@@ -19,9 +19,8 @@ from fluvial.stream_apps.views.epochs.flow import EpochFlow, EpochStep
 from fluvial.stream_apps.views.marks import REFRESH_HEADER, AlertMark, read_epoch, read_memory_limit
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.schedule import RefreshCause, RefreshSchedule, cut_batch
+from fluvial.stream_apps.views.schedule import RefreshCause, RefreshSchedule, list_refreshes, sum_offsets
 from fluvial.stream_apps.views.shuffle import Receiver, Stream
-from fluvial.stream_apps.views.storage.hashing import mix
 from fluvial.stream_apps.views.tables.batches import TableUpdate
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
@@ -31,9 +30,6 @@ from fluvial.stream_apps.views.workspace import Workspace
 BUSY_SHARE = 0.1
 IDLE_SHARE = 0.5
 _MAX_GENERATION = 1 << 62
-# What a record is to a part, for its lineage.
-_INPUT = 1
-_REFRESH = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,14 +50,15 @@ class PartOutcome:
         refreshes: by the row of their record. Its offset is the version of the output, so a record causes at most one.
         repeated_records: how many shuffled records it had read before.
         erasures: see `Operator.erasures`.
-        shuffled: its records for the shared topic, once a view has added them to the output for ``recipients``.
+        has_new_progress: False if the batch has at most added to the changes that wait for an epoch.
+        recipients: the views that have added it to the output.
     """
 
     refreshes: dict[int, PartRefresh] = field(default_factory=dict)
     alerts: list[Mapping[str, Column]] = field(default_factory=list)
     repeated_records: int = 0
     erasures: int = 0
-    shuffled: list[dict[str, Column]] = field(default_factory=list)
+    has_new_progress: bool = False
     recipients: list[str] = field(default_factory=list)
 
 
@@ -128,11 +125,11 @@ class ViewPart:
         self, flow: Flow, updates: Sequence[TableUpdate], scanned: Mapping[str, PartOutcome]
     ) -> PartOutcome:
         """Process a batch of a table. ``scanned`` has what the views that it scans have made of the same batch."""
-        outcome = PartOutcome()
+        outcome = PartOutcome(has_new_progress=self.dirty_since_ms is None)
         for update in updates:
             self.dataflow.table = update.table
             if update.changes is not None:
-                self._extend_lineage(flow.batch.offset[update.part.event_rows], _INPUT)
+                self._extend_lineage(update.part.checksum)
                 self.epochs.receive_rows(update.changes)
             if update.erased is not None:
                 self.epochs.receive_erasure(update.erased)
@@ -149,14 +146,14 @@ class ViewPart:
         causes = {}
         streams = {}
         if len(rows) or not self.view.has_shared_shuffle or (batch.kind != EVENT).any():
-            cuts = cut_batch(flow, [self.schedule], rows if self.view.has_shared_shuffle else None)
-            causes = {cut.last_record: cause for cut in cuts for cause in cut.refreshes.values()}
+            causes = list_refreshes(flow, self.schedule, rows if self.view.has_shared_shuffle else None)
             received, outcome.repeated_records = self._receiver.receive(batch.events, rows)
             offsets = batch.offset[[stream.row for stream in received]]
             streams = dict(zip(flow.records.offset.searchsorted(offsets).tolist(), received, strict=True))
-            self._extend_lineage(batch.offset[rows], _INPUT)
+            self._extend_lineage(sum_offsets(batch.offset[rows]))
         scanned_rows = (row for scan in self.epochs.view_scans.values() for row in scanned[scan.view_name].refreshes)
         for record_row in sorted({*causes, *streams, *scanned_rows}):
+            outcome.has_new_progress = True
             is_triggered = self._receive_scanned(scanned, record_row)
             if record_row in streams:
                 is_triggered |= self._receive_stream(streams[record_row], int(flow.records.offset[record_row]))
@@ -189,9 +186,8 @@ class ViewPart:
                 is_triggered |= self.epochs.receive_barrier(lane, refresh.ended_epoch, step.finished_before - 1)
         return is_triggered
 
-    def _extend_lineage(self, offsets: I64, role: int) -> None:
-        # A sum, because it must not depend on how the log was fetched.
-        self.lineage = (self.lineage + int(mix(offsets, role).sum())) % (1 << 63)
+    def _extend_lineage(self, checksum: int) -> None:
+        self.lineage = (self.lineage + checksum) % (1 << 63)
 
     def _note_dirty(self, flow: Flow, record_row: int) -> None:
         if self.dirty_since_ms is None and self.epochs.is_dirty:
@@ -230,12 +226,13 @@ class ViewPart:
         epochs = self.epochs
         offset = int(flow.records.offset[record_row])
         time_ms = int(flow.records.timestamp[record_row])
-        self._extend_lineage(np.array([offset], np.int64), _REFRESH)
+        self._extend_lineage(sum_offsets(np.array([~offset], np.int64)))
         started = self._workspace.cpu_seconds
         step = epochs.refresh(is_backlog=is_backlog)
         self._statement_seconds = self._workspace.cpu_seconds - started
         ended_epoch = 0 if step.finished_before is None or epochs.is_local else epochs.finished_epoch
         refresh = outcome.refreshes[record_row] = PartRefresh(step, offset, time_ms, ended_epoch)
+        outcome.has_new_progress = True
         outcome.erasures += epochs.has_purged or step.ends_purge
         if self.alerts is not None and step.refreshed.last_changes is not None:
             self.alerts.observe(step.refreshed.last_changes, offset)

@@ -5,16 +5,12 @@ a partition that has lost its checkpoint computes the same rows again.
 """
 
 import logging
-from collections.abc import Mapping
-from dataclasses import replace
 
 from fluvial.operations.rebuild.deployed import Deployed, read_deployed
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import TopicPlan
 from fluvial.settings.services import Settings
 from fluvial.stream_apps.views.deployed import read_recorded_digests, record_digests
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic
 
@@ -45,14 +41,3 @@ def settle_versions(settings: Settings, catalog: Catalog, deployment: Deployment
 def _find_version(view: PlannedView, deployed: Deployed) -> PlannedView:
     """Return the version of a view that its checkpoints have; the newest if there are none."""
     return view.as_deployed({state.fingerprint for state in deployed.current(view.name, view.name)})
-
-
-def choose_versions(plan: TopicPlan, digests: Mapping[str, str]) -> TopicPlan:
-    """Return a plan whose views have the versions with these digests, which are by the names of the views."""
-    steps = (
-        replace(step, view=step.view.as_deployed([digests[step.name]]))
-        if isinstance(step, ViewStep) and step.name in digests
-        else step
-        for step in plan.steps
-    )
-    return replace(plan, steps=tuple(steps))

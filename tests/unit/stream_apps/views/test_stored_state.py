@@ -18,7 +18,6 @@ from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.views.plan.nodes import Access
-from fluvial.stream_apps.views.rebuild.plan_versions import choose_versions
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.changes import measure_rows
 from fluvial.stream_apps.views.storage.hashing import hash_rows, positions_of
@@ -67,8 +66,7 @@ class Sales:
 
     def __init__(self, sql=SQL):
         stages = Stages(Declaration.from_sql(sql))
-        released = {view.name: view.original.digest for view in stages.deployment.catalog.views}
-        stages.deployment.plans["sales"] = choose_versions(stages.deployment.plans["sales"], released)
+        stages.deployment.plans["sales"] = stages.deployment.catalog.original.plans()["sales"]
         self.stage = stages.new("sales")
         self._writer = stages.deployment.writer("sales")
 

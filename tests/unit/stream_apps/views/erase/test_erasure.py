@@ -68,8 +68,9 @@ class Worker(MemoryWorker):
         self._stages[place].restore(snapshot)
 
 
-def start(select: str, without: str = "") -> Worker:
-    worker = Worker(Deployment(Catalog([Declaration.from_sql(f"{TABLES} CREATE MATERIALIZED VIEW v AS {select}")])))
+def start(select: str, without: str = "", *, has_first_plans: bool = False) -> Worker:
+    catalog = Catalog([Declaration.from_sql(f"{TABLES} CREATE MATERIALIZED VIEW v AS {select}")])
+    worker = Worker(Deployment(catalog.original if has_first_plans else catalog))
     for table, records in RECORDS.items():
         worker.publish_events(table, [record for record in records if record["person"] != without])
     return worker
@@ -121,7 +122,8 @@ def test_a_mark_of_version_0_3_only_concerns_the_views_that_read_its_column():
     mark = ErasureMark.of("person", [ERASED])
     fields = {name: asdict(mark)[name] for name in ("column", "salt", "hashes", "buckets")}
     worker = start(
-        "SELECT count(*) AS n FROM pages; CREATE MATERIALIZED VIEW w AS SELECT count(person) AS n FROM pages"
+        "SELECT count(*) AS n FROM pages; CREATE MATERIALIZED VIEW w AS SELECT count(person) AS n FROM pages",
+        has_first_plans=True,
     )
     worker.publish_events("pages", [{"page": "own", "person": ERASED, "removed": False}])
     worker.mark(lambda plan, partition: mark_record(plan, partition, ERASURE_HEADER, json.dumps(fields).encode()))
