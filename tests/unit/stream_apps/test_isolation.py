@@ -169,6 +169,7 @@ async def test_a_paused_view_whose_records_are_deleted_asks_for_a_rebuild(partit
     partition.log_start = 1
     partition.before_roots = mock.Mock(side_effect=MemoryError)
     await partition.sell()
+    await partition.run_until(partition.list_frozen)  # an earlier snapshot would not need the deleted record
     await partition.run_until(lambda: "apply --rebuild" in partition.list_paused().get("roots", ""))
     await partition.sell()
 
