@@ -200,10 +200,11 @@ class Lane:
         self.is_computing = True
         try:
             return await asyncio.get_running_loop().run_in_executor(pool, self._compute, batch, self._home.live_offset)
-        except PartitionDroppedError:
-            self.end()
-            return _Outcome(self.branches, StageOutput(), [])
         except Exception as error:
+            # The files, topics and schemas of an abandoned lane may be gone.
+            if isinstance(error, PartitionDroppedError) or not self.is_current:
+                self.end()
+                return _Outcome(self.branches, StageOutput(), [])
             if isinstance(error, RegistryUnavailableError) or not can_pause(error):
                 raise
             return self._pause_all(error)
