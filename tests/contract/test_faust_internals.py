@@ -192,6 +192,7 @@ async def test_other_consumers_of_the_process_are_not_changed() -> None:
         "_fetch_max_bytes",
         "_fetch_max_wait_ms",
         "_retry_backoff_ms",
+        "_consumer_timeout",
     ],
 )
 def test_consumer_options_are_read_at_start(name: str) -> None:
@@ -200,7 +201,17 @@ def test_consumer_options_are_read_at_start(name: str) -> None:
 
 
 def test_wait_of_fetches_is_read_for_each_request() -> None:
-    assert "_fetch_max_wait_ms" in fetcher.Fetcher._get_actions_per_node.__code__.co_names
+    plan_fetches = fetcher.Fetcher._get_actions_per_node
+    assert parameters(plan_fetches) == ["self", "assignment"]
+    assert {
+        "_fetch_max_wait_ms",
+        "_fetch_min_bytes",
+        "_fetcher_timeout",
+        "_records",
+        "has_valid_position",
+        "paused",
+    } <= set(plan_fetches.__code__.co_names)
+    assert "_get_actions_per_node" in fetcher.Fetcher._fetch_requests_routine.__code__.co_names
 
 
 def test_backoff_of_fetches_is_read_for_each_response() -> None:

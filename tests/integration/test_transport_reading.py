@@ -214,6 +214,32 @@ async def test_busy_app_gets_fewer_batches_of_continuous_traffic(
 
 
 @pytest.mark.extended
+async def test_long_fetch_of_an_idle_app_ends_at_the_first_record(
+    kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    idle_wait_ms = 25_000
+    monkeypatch.setattr("fluvial.transport.thread.IDLE_WAIT_MS", idle_wait_ms)
+    with fresh_topic(kafka) as topic:
+        produce(kafka, topic, [b"first"])
+        app = app_for(kafka, topic, group_id())
+        seen = []
+
+        @app.agent(app.batch_topic(topic))
+        async def collect(stream):
+            async for batch in stream:
+                seen.extend(rows(batch.columns()))
+
+        async with running(app):
+            await eventually(lambda: bool(seen))
+            fetcher = app.consumer._thread._consumer._fetcher
+            await eventually(lambda: fetcher._fetch_max_wait_ms == idle_wait_ms)
+            produce(kafka, topic, [b"second"])
+            async with asyncio.timeout(idle_wait_ms / 1000 / 2):
+                await eventually(lambda: len(seen) == 2)
+    assert seen == [(0, b"first"), (1, b"second")]
+
+
+@pytest.mark.extended
 async def test_restore_that_makes_progress_outlasts_the_time_limit(kafka: KafkaSettings) -> None:
     async def positions(tps):
         calls.append(tps)

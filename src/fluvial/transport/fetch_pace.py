@@ -6,6 +6,8 @@ a core. So while records keep arriving, the wait is proportional to the CPU usag
 
 In a backlog, fetches hardly wait at all. A broker has one fetch at a time, and one without the partitions whose buffers are full
 would keep them waiting when they have room again.
+
+Empty fetches would be most of the work of an idle process. It waits longer, and asks the broker to answer at the first record.
 """
 
 import math
@@ -21,6 +23,8 @@ CONTINUOUS_WAITS, REQUEST_SECONDS = 1.5, 0.1
 PAUSE_WAITS = 3
 # The wait after a batch that has left records unread, and for how long it applies.
 BACKLOG_WAIT_MS, BACKLOG_SECONDS = 20, 0.5
+# The wait after some time without records. It delays other requests to that broker, such as those of a rebalance.
+IDLE_WAIT_MS, IDLE_AFTER_SECONDS = 500, 1.0
 
 
 class FetchPace:
@@ -38,6 +42,7 @@ class FetchPace:
         self._clock = clock
         self._cpu_clock = cpu_clock
         self._continuous_at = self._measured_from = clock()
+        self._last_batch_at = clock()
         self._fetched_at: dict[Hashable, float] = {}
         self._cpu_seconds = cpu_clock()
         self._backlog_until = -math.inf
@@ -47,12 +52,19 @@ class FetchPace:
         """The wait of the next fetch."""
         return min(BACKLOG_WAIT_MS, self._live_ms) if self._clock() < self._backlog_until else self._live_ms
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no partition has had records for a while."""
+        return self._clock() - self._last_batch_at >= IDLE_AFTER_SECONDS
+
     def note_fetch(self, partitions: Collection[Hashable], unread_offsets: int = 0) -> None:
         """Adapt the wait after a round of fetches that has returned batches of some partitions, and left offsets after them."""
         now = self._clock()
         recently = now - CONTINUOUS_WAITS * self._live_ms / 1000 - REQUEST_SECONDS
         is_continuous = any(self._fetched_at.get(partition, -math.inf) >= recently for partition in partitions)
         self._fetched_at |= dict.fromkeys(partitions, now)
+        if partitions:
+            self._last_batch_at = now
         if unread_offsets:
             self._backlog_until = now + BACKLOG_SECONDS
         if now - self._continuous_at > PAUSE_WAITS * self._live_ms / 1000:

@@ -21,7 +21,7 @@ from faust.types import TP
 from fluvial.errors import TransportError
 from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.fetch import enable_batches
-from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS, FetchPace
+from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS, IDLE_WAIT_MS, FetchPace
 from fluvial.transport.topic_creation import forbid_topic_creation
 
 CLOSE_SECONDS = 10.0
@@ -138,12 +138,30 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         enable_batches(consumer._fetcher, self.app.batch_topic_names)
         # After each response, aiokafka fetches nothing from that broker for up to this time, until all partitions are taken.
         consumer._fetcher._prefetch_backoff = BACKLOG_WAIT_MS / 1000
+        consumer._fetcher._get_actions_per_node = partial(
+            self._plan_fetches, consumer, consumer._fetcher._get_actions_per_node
+        )
         coordinator = consumer._coordinator
         coordinator._push_error_to_user = partial(self._on_not_in_group, coordinator._push_error_to_user)
         coordinator._send_req = partial(self._ask_coordinator, coordinator._send_req)
         coordinator._on_join_complete = partial(self._take_assignment, coordinator._on_join_complete)
         coordinator._do_rejoin_group = partial(self._try_joining, coordinator._do_rejoin_group)
         correct_committed_offsets(coordinator)
+
+    def _plan_fetches(self, consumer: AIOKafkaConsumer, plan: Callable[[Any], Any], assignment: Any) -> Any:
+        """Set how long the next fetches wait. A long one must have all partitions, or it would delay the others."""
+        fetcher = consumer._fetcher
+        states = map(assignment.state_value, assignment.tps)
+        is_idle = self._pace.is_idle and not fetcher._records
+        if is_idle and all(state.has_valid_position and not state.paused for state in states):
+            fetcher._fetch_min_bytes = 1
+            fetcher._fetch_max_wait_ms = IDLE_WAIT_MS
+            fetcher._fetcher_timeout = 2 * IDLE_WAIT_MS / 1000  # after which it plans again without a response
+        else:
+            fetcher._fetch_min_bytes = consumer._fetch_min_bytes
+            fetcher._fetch_max_wait_ms = self._pace.wait_ms
+            fetcher._fetcher_timeout = consumer._consumer_timeout
+        return plan(assignment)
 
     async def _commit_with_metadata(self, commit: Callable[[Any], Awaitable[None]], offsets: Mapping[Any, Any]) -> None:
         """Faust commits none."""
@@ -272,7 +290,6 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
             self._fetch_deadline = None
         batches = [record.value for tp in found if tp.topic in self.app.batch_topic_names for record in found[tp]]
         self._pace.note_fetch(found.keys(), sum(max(batch.log_end - batch.next_offset, 0) for batch in batches))
-        consumer._fetcher._fetch_max_wait_ms = self._pace.wait_ms
         return found
 
     async def ends(self, tps: Iterable[TP]) -> dict[TP, int]:

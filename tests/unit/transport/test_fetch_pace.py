@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from fluvial.transport.fetch_pace import FetchPace
+from fluvial.transport.fetch_pace import IDLE_AFTER_SECONDS, FetchPace
 
 
 @dataclass
@@ -45,6 +45,15 @@ def test_ticks_that_pass_through_the_topics_once_a_second_do_not_wait_longer() -
         process.cpu += 0.08
         process.pace.note_fetch([f"topic-{step % 5}"])
     assert process.pace.wait_ms == 100
+
+
+def test_process_is_idle_from_a_pause_until_the_next_batch() -> None:
+    process = Process()
+    process.now += IDLE_AFTER_SECONDS
+    process.pace.note_fetch([])
+    assert process.pace.is_idle
+    process.fetch(1, cpu_per_round=0.0)
+    assert not process.pace.is_idle
 
 
 def test_wait_is_short_again_when_records_stop() -> None:
