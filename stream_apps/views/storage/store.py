@@ -210,8 +210,8 @@ class Store:
         # The nearest rows are usually in the first pages of this order. Pages beyond the limits so far are not opened.
         for page, numbers in _search(self._list_pages(regions)[::direction], shortened):
             rows, begins, ends = page.look_up(shortened[numbers])
-            is_long = ends - begins > changes
-            positions = rows.keys[1][(begins + changes if direction > 0 else ends - 1 - changes)[is_long]]
+            is_long = ends - begins >= changes
+            positions = rows.keys[1][(begins + changes - 1 if direction > 0 else ends - changes)[is_long]]
             limits[numbers[is_long]] = positions
         return shortened
 

@@ -99,7 +99,9 @@ def start(select: str, without: str = "", *, has_first_plans: bool = False) -> W
 )
 def test_rows_and_checkpoints_lose_the_id(select, monkeypatch):
     # Otherwise, such small stores would be merged anyway.
-    monkeypatch.setattr("fluvial.stream_apps.views.storage.store.Store._choose_merge", lambda store: 1_000)
+    monkeypatch.setattr(
+        "fluvial.stream_apps.views.storage.store.Store._choose_merge", lambda store, _newest: len(store.runs)
+    )
     worker = start(select)
     assert ERASED in str(worker.run().rows)
     assert ERASED.encode() in worker.checkpoint_bytes()

@@ -123,6 +123,14 @@ def test_takeover_fetches_only_what_it_reads(tmp_path):
     assert successor.cache.misses == 2
 
 
+def test_single_recent_neighbour_spares_the_history(tmp_path):
+    successor = Process(tmp_path, LARGE)
+    successor.store.restore(Process(tmp_path, LARGE).fill(2))
+    successor.store.write(page_rows(2)[:1])
+    assert successor.store.read(successor.store.shorten(region(-LAST, LAST), 1, -1)) == page_rows(2)[:1]
+    assert not successor.cache.misses
+
+
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_restart_keeps_the_files_of_the_state_and_no_others(tmp_path, is_killed):
     first = Process(tmp_path, LARGE)
