@@ -18,7 +18,7 @@ from fluvial.diagnostics.traces import NO_TRACING, Tracer
 from fluvial.errors import FluvialError, SinkError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import RegistryUnavailableError
-from fluvial.formats.columnar.records import I64, RecordColumns, RowError, Spans
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns, RowError, Spans
 from fluvial.formats.parsing.timestamps import readable_utc
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.bulk.loader import BulkLoader
@@ -66,6 +66,11 @@ class SinkTopic:
     """The target of a topic; ``dead_letters`` wraps records that are invalid or that Cassandra rejects.
 
     Erased records and rows are skipped. Their deletion only protects them in the table that had them, and only for some days.
+
+    Attributes:
+        select_rows: returns which records to write; None: all.
+        generation: that of the rows for which the table is laid out.
+        is_held: no offsets are committed, so that the rows of the next generation can be read again.
     """
 
     name: str
@@ -75,6 +80,9 @@ class SinkTopic:
     erased_offsets: ErasedOffsets = field(default_factory=dict)
     erased_windows: Sequence[ErasedWindows] = ()
     outdated: OffsetBitmaps = field(default_factory=OffsetBitmaps)
+    select_rows: Callable[[RecordColumns], Mask] | None = None
+    generation: int = 0
+    is_held: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +126,7 @@ class Sink:
         *,
         from_available: AcceptedGaps | None = None,
         on_skipped: Callable[[Gap], Awaitable[None]] | None = None,
+        idle_topic: str | None = None,
         traces: Tracer = NO_TRACING,
         wall_ms: Callable[[], int] = lambda: int(time.time() * 1000),
         clients: Clients = DEFAULT_CLIENTS,
@@ -125,6 +134,7 @@ class Sink:
         """Check the tables and prepare their statements. `close` closes the session. Blocking.
 
         ``from_available`` has the gaps in the log that are accepted; ``on_skipped`` is awaited for each.
+        An app needs a topic. So while there are no others, it reads ``idle_topic``, and ignores its records.
 
         Raises:
             SinkError: a table is missing, differs from its declaration, has other columns than its rows, or keeps them for too
@@ -137,14 +147,10 @@ class Sink:
         self._session = session
         self._wall_ms = wall_ms
         self._clients = clients
-        self._topics = {t.name: t for t in topics}
-        self._plans: Mapping[str, InsertPlan] = {
-            t.name: prepare_insert(session, cassandra.keyspace, t.target.table, t.target.time) for t in topics
-        }
-        require_expiry(session, [t.target.table for t in topics], wall_ms())
+        self._cassandra = cassandra
         self._owner: ReplicaOwner | None = replica_owner(session, cassandra.keyspace)
-        for t in topics:
-            self._warm_up(t)
+        self._topics = {t.name: t for t in topics}
+        self._plans = self._prepare_tables(topics)
         self.writer = CassandraWriter(
             session, max_in_flight=settings.max_in_flight, timeout_seconds=cassandra.request_timeout_seconds,
             clock=clients.clock, rng=clients.rng,
@@ -157,11 +163,8 @@ class Sink:
             max_in_flight=settings.max_in_flight,
             timeout_seconds=cassandra.request_timeout_seconds,
         )
-        self._loaders = {
-            name: BulkLoader(session, plan, cassandra.request_timeout_seconds, clients.clock)
-            for name, plan in self._plans.items()
-            if cassandra.bulk_load
-        }
+        self._loaders = self._open_loaders(self._plans)
+        self._idle_topics = [idle_topic] if idle_topic else []
         self.counts = SinkCounts()
         self._publisher: Publisher | None = None
         self._pool = ThreadPoolExecutor(2, "fluvial-rows")
@@ -177,7 +180,7 @@ class Sink:
         self.app: BatchApp = clients.app(
             settings.group,
             kafka,
-            topics=[BatchTopic(name) for name in self._topics],
+            topics=[BatchTopic(name) for name in self._topics or self._idle_topics],
             on_revoked=self._on_revoked,
             gaps=GapPolicy(
                 from_available or AcceptedGaps(), on_skipped, hint=gap_hint, rereads=True, restore=REPLAY_HINT
@@ -190,7 +193,7 @@ class Sink:
         catalogue = self._catalogue.writer if self._catalogue is not None else None
         self.metrics = SinkMetrics(self.writer, tuple(self._topics), catalogue)
         self.group_metrics = GroupMetrics(self.app)
-        for name in self._topics:
+        for name in self._topics or self._idle_topics:
             self.app.agent(self.app.batch_topic(name), name=f"fluvial.sink.{name}")(self._agent)
         self.app.timer(1.0, name="fluvial.sink.pauses")(self._follow_pauses)
         self.app.timer(1.0, name="fluvial.sink.lanes")(self._start_all_lanes)
@@ -198,9 +201,56 @@ class Sink:
         self._early_commit = Trigger(lambda: self.app.consumer.commit(), EARLY_COMMIT_SECONDS)
         self.app.task(self._early_commit.serve)
 
-    def _warm_up(self, topic: SinkTopic) -> None:
+    @property
+    def topics(self) -> Mapping[str, SinkTopic]:
+        """The topics whose rows it writes, by name."""
+        return self._topics
+
+    async def reload(self, topics: Sequence[SinkTopic]) -> None:
+        """Continue with other topics. Afterwards, no row is written to a table that they lack.
+
+        Raises:
+            SinkError: as at the start.
+        """
+        generations = {name: topic.generation for name, topic in self._topics.items()}
+        new_topics = [topic for topic in topics if generations.get(topic.name) != topic.generation]
+        by_name = {topic.name: topic for topic in topics}
+        if not new_topics and by_name.keys() == self._topics.keys():
+            self._topics = by_name
+            return
+        await asyncio.to_thread(self._refresh_tables, new_topics)
+        plans = await asyncio.to_thread(self._prepare_tables, new_topics)
+        loaders = self._open_loaders(plans)
+        self.metrics.add_topics(plans)
+
+        def switch() -> None:
+            self._topics = by_name
+            self._plans = {name: plan for name, plan in (self._plans | plans).items() if name in by_name}
+            self._loaders = {name: loader for name, loader in (self._loaders | loaders).items() if name in by_name}
+
+        await self.app.resubscribe([BatchTopic(name) for name in by_name or self._idle_topics], self._agent, switch)
+
+    def _refresh_tables(self, topics: Sequence[SinkTopic]) -> None:
+        """By itself, the driver learns of a change only after some seconds."""
+        for topic in topics:
+            self._session.cluster.refresh_table_metadata(self._keyspace, topic.target.table.name)
+
+    def _prepare_tables(self, topics: Sequence[SinkTopic]) -> dict[str, InsertPlan]:
+        plans = {t.name: prepare_insert(self._session, self._keyspace, t.target.table, t.target.time) for t in topics}
+        require_expiry(self._session, [topic.target.table for topic in topics], self._wall_ms())
+        for topic in topics:
+            self._warm_up(topic, plans[topic.name])
+        return plans
+
+    def _open_loaders(self, plans: Mapping[str, InsertPlan]) -> dict[str, BulkLoader]:
+        return {
+            name: BulkLoader(self._session, plan, self._cassandra.request_timeout_seconds, self._clients.clock)
+            for name, plan in plans.items()
+            if self._cassandra.bulk_load
+        }
+
+    def _warm_up(self, topic: SinkTopic, plan: InsertPlan) -> None:
         """Process an empty batch, which compiles the loops and finds errors before the first row."""
-        plan = self._plans[topic.name]
         none = np.zeros(0, np.int64)
         empty = Spans(np.zeros(0, np.uint8), none, none)
         events = topic.decoder.decode(RecordColumns(topic.name, 0, none, none, empty, empty, none, 0))
@@ -224,6 +274,8 @@ class Sink:
 
     async def _agent(self, stream: Any) -> None:
         async for batch in stream:
+            if batch.topic in self._idle_topics:
+                continue
             batch.hold()
             if await self._wait_for_room(batch.topic):
                 self._waiting.add(batch)
@@ -271,6 +323,8 @@ class Sink:
             if len(records):
                 self.group_metrics.handled(topic.name, records.partition, int(records.timestamp[-1]))
             failpoints.hit("sink.between-write-and-commit")
+            if self._topics[topic.name].is_held:
+                self.app.consumer.prefixes[TP(topic.name, records.partition)].limit_commits(batches[0].first_offset)
             for batch in batches:
                 batch.ack()
         except asyncio.CancelledError:
@@ -388,6 +442,8 @@ class Sink:
 
     def _prepare(self, records: RecordColumns, now_ms: int) -> _PreparedSlice:
         topic, plan = self._topics[records.topic], self._plans[records.topic]
+        if topic.select_rows is not None and not (is_selected := topic.select_rows(records)).all():
+            records = select_records(records, np.flatnonzero(is_selected))
         events = topic.decoder.decode(records)
         if (is_erased := erased_rows(events, topic.erased_windows)).any():
             records = select_records(records, np.flatnonzero(~is_erased))

@@ -1,7 +1,7 @@
 """The metrics of a sink. They are updated per batch, never per row."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -60,8 +60,11 @@ class SinkMetrics:
     _delay: dict[tuple[str, ...], ArrayHistogram] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        self.add_topics(self.topics)
+
+    def add_topics(self, topics: Iterable[str]) -> None:
         """Start counters at 0: Prometheus sees no increase in one that first appears with 3."""
-        for topic in self.topics:
+        for topic in topics:
             self._records.add(0, topic)
             self._dead.add(0, topic)
 

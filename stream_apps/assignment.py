@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -12,11 +12,12 @@ from faust.types import TP
 from fluvial.errors import CheckpointError, StorageUnavailableError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile, arrays_of
 from fluvial.stream_apps.moved_sources import require_same_sources
 from fluvial.stream_apps.operators.protocol import ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import awaits_identity, identify_from
+from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
@@ -27,6 +28,7 @@ from fluvial.transport.reading import LogReader
 
 log = logging.getLogger(__name__)
 _Snapshots = dict[StateId, dict[str, Any] | None]
+_Seeds = dict[str, dict[str, Any]]
 
 STORE_RETRY_SECONDS = 2.0
 # A worker that is told to stop lets a restore run for so long, and then gives it up with an error.
@@ -40,6 +42,7 @@ class Assignment:
     Attributes:
         states: the assigned partitions; `update` changes them.
         check_stores: is called in a thread before a partition starts without a checkpoint, and raises if it must not.
+        unused: the assigned partitions without a state, because nothing runs there any more.
     """
 
     states: dict[TP, PartitionState]
@@ -49,6 +52,7 @@ class Assignment:
     checkpoints: CheckpointWriter
     metrics: WorkerMetrics
     check_stores: Callable[[], None] | None
+    unused: set[TP] = field(default_factory=set)
     # The loads of interrupted updates. Their threads go on, and the next update uses the segments that they download.
     _loads: list[asyncio.Future[_Snapshots]] = field(default_factory=list)
     # These outlast an interrupted update too: converting the copies of 0.3 may take longer than any time limit.
@@ -59,6 +63,7 @@ class Assignment:
 
     def keep_only(self, tps: frozenset[TP]) -> None:
         """Drop the partitions that are no longer assigned."""
+        self.unused.clear()
         for tp in self._restores.keys() - tps:
             self._restores.pop(tp).cancel()
         for tp, state in list(self.states.items()):
@@ -88,8 +93,10 @@ class Assignment:
         if lacks_checkpoints and self.check_stores is not None:
             await asyncio.to_thread(self.check_stores)
         await self._start_identities()
-        for topic in sorted({tp.topic for tp in new}):
-            starts = {tp.partition: self.states[tp].stage.live_offset for tp in new if tp.topic == topic}
+        for topic in sorted({tp.topic for tp in new if tp in self.states}):
+            starts = {
+                tp.partition: self.states[tp].stage.live_offset for tp in self.states.keys() & new if tp.topic == topic
+            }
             log.info("%s: reading %s", topic, ", ".join(f"[{p}] from {at}" for p, at in sorted(starts.items())))
 
     async def _drop_replaced_states(self) -> None:
@@ -150,22 +157,10 @@ class Assignment:
         stage.report_progress = partial(
             self._require_assigned, tp, self._restores.get(tp), self.checkpoints.clients.clock()
         )
-        tables = None
-        if stage.plan.tables:
-            # Only deployments with tables load DuckDB and Arrow.
-            from fluvial.stream_apps.views.tables.starting import TableStarter
-
-            tables = TableStarter(stage, snapshot, self.factory.settings, self.factory.table_logs)
-            snapshot = await asyncio.to_thread(tables.add_listed, self.checkpoints.store, self._shape_of(tp))
-        if seed_names := stage.rebuilds.list_missing_seeds(snapshot):
-            seed_ids = [StateId(name, tp.partition, self.factory.settings.generation) for name in seed_names]
-            seeds = await asyncio.to_thread(self.checkpoints.store.load, seed_ids)
-            snapshot = stage.rebuilds.with_seeds(snapshot, list(seeds.values()))
-        if tables is not None:
-            snapshot = await asyncio.to_thread(tables.add_first_states, snapshot)
-        if snapshot is not None:
-            for name in await asyncio.to_thread(stage.restore, snapshot):
-                log.info("%s[%d]: %s has no checkpoint and reads the log from its start", *tp, name)
+        snapshot = await self._restore_stage(stage, snapshot, {})
+        if not stage.branches:
+            self.unused.add(tp)
+            return
         stage.report_progress = ignore_progress
         is_stored = snapshot is None or snapshot.get("revision", 0) == self.factory.deployment.revision
         # Commands wait until checkpoints show a view at the end of the shuffle topic, and a new one may begin there.
@@ -176,6 +171,75 @@ class Assignment:
             stage, self._topic_id(tp), checkpointed=checkpointed, flushed_at=self.checkpoints.clients.clock()
         )
         self.metrics.assigned(stage)
+
+    async def _restore_stage(
+        self, stage: PartitionStage, snapshot: Mapping[str, Any] | None, loaded_seeds: _Seeds
+    ) -> Mapping[str, Any] | None:
+        """Return the snapshot that a new stage has got, with the first states that were added."""
+        tp = TP(stage.plan.topic, stage.partition)
+        ended_names = stage.rebuilds.list_ended_operators(snapshot)
+        stage.branches = [branch for branch in stage.branches if branch.head.name not in ended_names]
+        tables = None
+        if stage.plan.tables:
+            # Only deployments with tables load DuckDB and Arrow.
+            from fluvial.stream_apps.views.tables.starting import TableStarter
+
+            tables = TableStarter(stage, snapshot, self.factory.settings, self.factory.table_logs)
+            snapshot = await asyncio.to_thread(tables.add_listed, self.checkpoints.store, self._shape_of(tp))
+        if seed_names := stage.rebuilds.list_missing_seeds(snapshot):
+            seeds = loaded_seeds | await self._load_seeds(tp, (name for name in seed_names if name not in loaded_seeds))
+            snapshot = stage.rebuilds.with_seeds(snapshot, [seeds[name] for name in seed_names if name in seeds])
+        if tables is not None:
+            snapshot = await asyncio.to_thread(tables.add_first_states, snapshot)
+        if snapshot is not None:
+            for name in await asyncio.to_thread(stage.restore, snapshot):
+                log.info("%s[%d]: %s has no checkpoint and reads the log from its start", *tp, name)
+        return snapshot
+
+    async def _load_seeds(self, tp: TP, names: Iterable[str]) -> _Seeds:
+        places = [StateId(name, tp.partition, self.factory.settings.generation) for name in names]
+        seeds = await asyncio.to_thread(self.checkpoints.store.load, places) if places else {}
+        return {place.topic: seed for place, seed in seeds.items()}
+
+    async def replace_factory(self, factory: StageFactory) -> None:
+        """Create further stages for another revision. The existing ones need a `reload`."""
+        await self._wait_for_restores()
+        self.factory = factory
+
+    async def reload(self, state: PartitionState) -> None:
+        """Give a partition a stage of the present factory, between two batches.
+
+        Tables and views are restored from a snapshot, which shares their files. Pipelines move over as they are.
+        """
+        former = state.stage
+        stage = await asyncio.to_thread(self.factory.new_stage, *state.tp)
+        stage.branches = [branch for branch in stage.branches if branch.step.name in stage.plan.erasing_steps]
+        seeds = await self._load_seeds(state.tp, stage.rebuilds.list_seeds_since(former.rebuilds))
+        async with state.checkpointing, state.lock:
+            if state.broken:
+                return
+            snapshot = await asyncio.to_thread(former.state)
+            snapshot["read_offset"] = former.live_offset  # all operators may be new, and so behind the consumer
+            for component in snapshot["components"].values():
+                component["arrays"] = arrays_of(component["arrays"])
+            await self._restore_stage(stage, snapshot, seeds)
+            stage.branches[:0] = [one for one in former.branches if one.step.name not in former.plan.erasing_steps]
+            stage.repairs = former.repairs
+            stage.unread_offsets = former.unread_offsets
+            stage.newest_record_ms = former.newest_record_ms
+            if stage.branches:
+                state.replace_stage(stage)
+                self.metrics.assigned(stage)
+
+    def list_outdated(self) -> list[PartitionState]:
+        """Return the partitions whose stages are not of the present factory."""
+        return [one for one in self.states.values() if one.stage.rebuilds.deployment is not self.factory.deployment]
+
+    def drop_outdated(self) -> None:
+        """Drop those, after their hand-over."""
+        for state in self.list_outdated():
+            del self.states[state.tp]
+            self.metrics.revoked(state.tp)
 
     async def _start_identities(self) -> None:
         """Let pipelines that have got an identity use it after all records whose rows earlier workers may have written."""

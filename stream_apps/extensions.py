@@ -12,7 +12,7 @@ class WorkerExtension:
     """The hooks that a worker calls, in its event loop. A subclass is created with the worker, and registers its timers then."""
 
     async def on_assigned(self) -> None:
-        """Start what needs partitions. Called after each assignment, before anything is fetched."""
+        """Start what needs partitions. Called after each assignment, before anything is fetched, and after a reload."""
 
     def wake_for(self, stage: PartitionStage) -> None:
         """Start the work that is due in a stage which was assigned or flushed, or has processed a batch."""

@@ -6,7 +6,7 @@ import importlib.util
 import logging
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
@@ -38,7 +38,7 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.
         PipelineError, SchemaError: a declaration is invalid.
     """
-    catalog = _build_catalog(settings, given, cache(partial(_list_subjects, settings)))
+    catalog = _build_catalog(settings, given, cache(partial(_list_subjects, settings)), _load_declaration)
     for notice in catalog.notices:
         log.warning("%s", notice)
     return catalog
@@ -46,7 +46,36 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
 
 def load_undeployed_catalog(settings: Settings) -> Catalog:
     """Like `load_catalog` for servers that have nothing yet, so without contacting any."""
-    return _build_catalog(settings, (), frozenset)
+    return _build_catalog(settings, (), frozenset, _load_declaration)
+
+
+def reload_sql_files(settings: Settings, catalog: Catalog) -> Catalog:
+    """Return a result of `load_catalog` with the present SQL files; itself if these have the same statements.
+
+    Python modules are not executed again. Raises like `load_catalog`.
+    """
+    loaded = _name_declarations(settings, catalog)
+    current = loaded | {name: _load_declaration(name) for name in loaded if _is_sql_file(name)}
+    if current == loaded:
+        return catalog
+    return _build_catalog(settings, (), cache(partial(_list_subjects, settings)), current.__getitem__)
+
+
+def declares_sql_in_python(settings: Settings, catalog: Catalog) -> bool:
+    """Return whether a result of `load_catalog` has tables or views that `reload_sql_files` would not update."""
+    declarations = _name_declarations(settings, catalog)
+    return any(one.tables or one.views for name, one in declarations.items() if not _is_sql_file(name))
+
+
+def _name_declarations(settings: Settings, catalog: Catalog) -> dict[str, Declaration]:
+    # The shipped declaration may precede the named ones.
+    return dict(zip(reversed(_list_names(settings)), reversed(catalog.declarations), strict=False))
+
+
+def list_python_files(settings: Settings) -> list[Path]:
+    """Return the Python files among the loaded declarations."""
+    names = [name for name in _list_names(settings) if not _is_sql_file(name)]
+    return [Path(getattr(sys.modules.get(name), "__file__", None) or name) for name in names]
 
 
 def list_sql_files(settings: Settings) -> list[Path]:
@@ -58,7 +87,9 @@ def _list_names(settings: Settings) -> list[str]:
     return [name.strip() for name in settings.worker.declarations.split(",") if name.strip()]
 
 
-def _build_catalog(settings: Settings, given: Sequence[Declaration], list_subjects: ListSubjects) -> Catalog:
+def _build_catalog(
+    settings: Settings, given: Sequence[Declaration], list_subjects: ListSubjects, load: Callable[[str], Declaration]
+) -> Catalog:
     if settings.sink.raw_readings and not settings.worker.shipped:
         raise SettingsError(
             "sink.raw_readings writes a shipped table, but worker.shipped is false", hint="change one of them"
@@ -66,7 +97,7 @@ def _build_catalog(settings: Settings, given: Sequence[Declaration], list_subjec
     names = _list_names(settings)
     declarations = list(given)
     for name in names:
-        loaded = _load_declaration(name)
+        loaded = load(name)
         if not _is_given(loaded, name, given):
             declarations.append(loaded)
     has_shipped = bool(settings.worker.shipped)

@@ -45,9 +45,20 @@ class PartitionState:
         """The topic and the number of the partition."""
         return TP(self.stage.plan.topic, self.stage.partition)
 
+    def replace_stage(self, stage: PartitionStage) -> None:
+        """Continue with a stage that was restored from the present one. The caller holds both locks."""
+        self.checkpointed_erasures += _count_erasures(stage) - _count_erasures(self.stage)
+        self.checkpointed = -1
+        self.stage = stage
+        self.silent_keys = SilentKeys(stage)
+
     def can_join(self, batch: FetchedBatch, most_bytes: int) -> bool:
         """Return whether a batch may be added to the waiting ones. Those of a backlog are as large as they should be."""
         return can_join(self.waiting, batch, most_bytes) and self.waiting[-1].log_end <= batch.first_offset
+
+
+def _count_erasures(stage: PartitionStage) -> int:
+    return sum(operator.erasures for branch in stage.branches for operator in branch.operators)
 
 
 def start_task(work: Coroutine[Any, Any, T], running: set[asyncio.Task[Any]]) -> asyncio.Task[T]:

@@ -10,13 +10,15 @@ from fluvial.errors import CheckpointError
 from fluvial.formats.columnar.records import Mask
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.first_offsets import FirstOffsets
-from fluvial.stream_apps.left_out import add_owners, repetition_name
+from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED, add_owners, repetition_name
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.shared_state import attach_sources
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets
 from fluvial.transport.gaps import MissingOffsetsError
 
+# Followed by the name of a view: that of its former version, which runs while the view is rebuilt.
+FORMER_PREFIX = "former:"
 _NO_OFFSETS = np.zeros(0, np.int64)
 
 
@@ -87,6 +89,7 @@ class StageRebuilds:
             if rebuild is not None and rebuild.seed and step.source in self._skipped_by_views:
                 # Its first rows are the table's. Like the table, it removes erased ones when it reads their mark.
                 self._skipped_by_views[step.name] = self._skipped_by_views[step.source]
+        self._seeded = {owner: one for owner, one in self._seeded.items() if not owner.startswith(FORMER_PREFIX)}
         self._first_offsets = {
             owner: by_topic[plan.topic][partition]
             for owner, by_topic in (first_offsets or {}).items()
@@ -123,6 +126,12 @@ class StageRebuilds:
         components = {}
         for name, component in add_owners(attach_sources(snapshot["components"])).items():
             stored = component.get("generation", snapshot["generation"])
+            former = FORMER_PREFIX + name.removeprefix(FORMER_PREFIX)
+            is_running = not component.get(IS_LEFT_OUT) and PAUSED not in component
+            if is_running and former in self._owners and stored == self.generation(former):
+                components[former] = {**component, "owner": former, "head": former}
+            if name == former:
+                continue
             current = self.deployment.generation(self._owners.get(name, component["owner"]))
             if stored > current and name in self._owners:
                 raise CheckpointError(
@@ -138,6 +147,17 @@ class StageRebuilds:
         """Return the seeds of the rebuilds of which a checkpoint has no state, the newest first."""
         names = {seed_name(rebuild.topic, rebuild.seed) for rebuild in self._find_unseeded(snapshot).values()}
         return sorted(names, reverse=True)
+
+    def list_seeds_since(self, earlier: "StageRebuilds") -> list[str]:
+        """Return the seeds of the unfinished rebuilds that an earlier stage of the partition does not run."""
+        running = {(owner, earlier.generation(name)) for name, owner in earlier._owners.items()}
+        rebuilds = [one for owner, one in self._seeded.items() if (owner, self.generation(owner)) not in running]
+        return sorted({seed_name(rebuild.topic, rebuild.seed) for rebuild in rebuilds if rebuild.is_unfinished})
+
+    def list_ended_operators(self, snapshot: Mapping[str, Any] | None) -> set[str]:
+        """Return the former versions of views of which a checkpoint has no state."""
+        names = {name for name in self._owners if name.startswith(FORMER_PREFIX)}
+        return names.difference(self.current_components(snapshot) if snapshot and names else ())
 
     def with_seeds(
         self, snapshot: Mapping[str, Any] | None, seeds: Sequence[Mapping[str, Any]]

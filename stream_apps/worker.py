@@ -20,6 +20,7 @@ from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
 from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.formats.columnar.records import Longs, RecordColumns
+from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.admission import Admission
@@ -57,7 +58,7 @@ from fluvial.transport.publisher import LINGER_MS, MAX_IN_FLIGHT_RECORDS, Delive
 
 log = logging.getLogger(__name__)
 # `PartitionStage.process` or `PartitionStage.catch_up`.
-_Process = Callable[[RecordColumns, int], StageOutput]
+_Process = Callable[[PartitionStage, RecordColumns, int], StageOutput]
 _Extension = TypeVar("_Extension", bound=WorkerExtension)
 
 # The batches that wait for their admission.
@@ -73,6 +74,8 @@ LONG_BATCH_SHARE = 0.1
 # How often dirty rows are flushed; in a backlog, later records replace most of them within moments.
 FLUSH_SECONDS = 1.0
 BACKLOG_FLUSH_SECONDS = 60.0
+# `fluvial apply` follows a rebuild by its checkpoints, while the tables wait. Expensive ones are still written less often.
+PROGRESS_SECONDS = 2.0
 # A batch whose records have arrived over more than this time shows that the worker is behind, for twice as long.
 BEHIND_SECONDS = 1.0
 
@@ -126,7 +129,7 @@ class Worker:
         """Create a worker; it does not connect before the app starts. ``from_available`` are accepted gaps in the log."""
         settings = factory.settings
         plans = factory.plans
-        partitions = factory.partitions
+        partitions = dict(factory.partitions)
         self._kafka = kafka
         self.factory = factory
         self._guard = services.guard
@@ -135,7 +138,11 @@ class Worker:
         self._traces = traces
         self._erased = services.erased
         self.deployment = factory.deployment
-        self._partitions = partitions
+        #: These also have the topics of earlier revisions, whose stages go on during a `reload`.
+        self.plans = dict(plans)
+        self.partitions = partitions
+        self._outdated_writers = writers
+        self._changing_stages = asyncio.Lock()
         self.clients = clients
         checkpoints = kafka.topic(checkpoint_topic(settings.group))
         store = CheckpointStore(
@@ -183,6 +190,7 @@ class Worker:
             fetch_bytes=FETCH_BYTES,
             buffered_batches=BUFFERED_BATCHES,
         )
+        self.app.revision = factory.deployment.revision
         self._catch_up = CatchUpReader(self.app, kafka, self._catch_up_batch, self._list_waiting_in_catch_up, gaps)
         self.metrics = WorkerMetrics()
         self.group_metrics = GroupMetrics(self.app)
@@ -221,6 +229,8 @@ class Worker:
             batch.hold()
             state = self._states.get(TP(batch.topic, batch.partition))
             if state is None:  # revoked meanwhile: its new owner reads it again
+                if TP(batch.topic, batch.partition) in self.assignment.unused:
+                    batch.ack()
                 continue
             if self._guard is not None:
                 self._guard.note_fetched(batch)
@@ -231,7 +241,7 @@ class Worker:
                 self.metrics.unfinished -= 1
             else:
                 state.waiting = [batch]
-                self._start(state, state.waiting, state.stage.process)
+                self._start(state, state.waiting, PartitionStage.process)
 
     async def _admit(self, state: PartitionState, batch: FetchedBatch) -> None:
         await self._wait_for_room(state.stage)
@@ -299,7 +309,7 @@ class Worker:
         if state := self._states.get(TP(batch.topic, batch.partition)):
             await self._admit(state, batch)
             # Not awaited directly: cancelling it would leave the state ahead of the published output.
-            await asyncio.wait([self._start(state, [batch], state.stage.catch_up)])
+            await asyncio.wait([self._start(state, [batch], PartitionStage.catch_up)])
 
     def _start(self, state: PartitionState, batches: list[FetchedBatch], process: _Process) -> asyncio.Task[None]:
         return start_task(self._handle(state, batches, process), state.working)
@@ -325,7 +335,7 @@ class Worker:
         stage.report_progress = partial(self._note_progress, stage, self.clients.clock())
         try:
             with use_waiter(BatchFileWaiter(self.app, stage.report_progress)):
-                out = process(records, batch.log_end)
+                out = process(stage, records, batch.log_end)
             output = self._encode(stage, out)
         except BaseException as e:
             _BatchOutput([], span).done(e)
@@ -347,13 +357,16 @@ class Worker:
             raise PartitionDroppedError
         if self.clients.clock() - began_at > LONG_BATCH_SHARE * self._settings.stall_seconds:
             self._hand_over.progress += 1
-            self.app.advancing_topics.update(self._partitions)  # the batches of all topics may wait for this thread
+            self.app.advancing_topics.update(self.partitions)  # the batches of all topics may wait for this thread
 
     def _parse(self, batch: FetchedBatch) -> RecordColumns:
         return without_erased(batch.columns(), self._erased)
 
     def _encode(self, stage: PartitionStage, output: StageOutput) -> list[EncodedColumns | EncodedRecords]:
-        return encode_output(output, stage.plan, self.writers, self._partitions)
+        is_current = stage.rebuilds.deployment is self.deployment
+        return encode_output(
+            output, stage.plan, self.writers if is_current else self._outdated_writers, self.partitions
+        )
 
     def _start_span(self, batch: FetchedBatch, records: RecordColumns) -> TraceSpan | None:
         return self._traces.processing(
@@ -373,10 +386,20 @@ class Worker:
 
     def _start_timers(self) -> None:
         self.app.timer(self._settings.checkpoint_seconds, name="fluvial.checkpoints")(self._checkpoints.write_if_due)
+        if self._settings.checkpoint_seconds > PROGRESS_SECONDS:
+            self.app.timer(PROGRESS_SECONDS, name="fluvial.progress")(self._checkpoint_rebuilds)
         self.app.timer(SWEEP_SECONDS, name="fluvial.files")(self._checkpoints.tend_files)
         self.app.timer(FLUSH_SECONDS, name="fluvial.flush")(partial(self.visit_partitions, self.flush_if_due))
         if self._guard is not None:
-            self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(self._stop_on_error, self._guard.check))
+            self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(self._stop_on_error, self._check_topics))
+
+    async def _checkpoint_rebuilds(self) -> None:
+        if any(map(self.deployment.is_held, self.deployment.rebuilds)):
+            await self._checkpoints.write_if_due()
+
+    async def _check_topics(self) -> None:
+        if self._guard is not None:
+            await self._guard.check()
 
     @property
     def _is_flowing(self) -> bool:
@@ -484,6 +507,44 @@ class Worker:
         """Write a checkpoint of every partition that has advanced."""
         await self._checkpoints.write_each(self._states.values())
 
+    # --- revisions
+
+    async def reload(self, factory: StageFactory, writers: TopicEncoders, guard: TopicGuard | None) -> None:
+        """Continue with other tables and views, and the same pipelines. Afterwards, those that have ended publish nothing.
+
+        Raises:
+            FluvialError: a stage cannot be restored, or a topic has changed. The worker must then be stopped.
+        """
+        await self._check_topics()
+        former_plans = self.factory.plans
+        async with self._changing_stages:
+            await self.assignment.replace_factory(factory)
+            self._outdated_writers = self.writers
+            self.factory = factory
+            self.deployment = factory.deployment
+            self.writers = writers
+            self._guard = guard
+            self.plans.update(factory.plans)
+            self.partitions.update(factory.partitions)
+            await self._reload_stages()
+        if self.assignment.unused or self.assignment.list_outdated() or factory.plans.keys() != former_plans.keys():
+            topics = [BatchTopic(topic, factory.partitions[topic]) for topic in factory.plans]
+            await self.app.resubscribe(topics, self._agent, self.assignment.drop_outdated)
+        if self._publisher is not None:
+            await self._publisher.flush()
+            if _list_outputs(former_plans) - _list_outputs(factory.plans):
+                self._publisher.forget_topics()
+        self.app.revision = factory.deployment.revision
+
+    async def _reload_stages(self) -> None:
+        await self._catch_up.stop()
+        for state in self.list_states():
+            if state.tp.topic in self.factory.plans:
+                # Cancelling it must not release the lock while a thread uses the stage.
+                await asyncio.shield(start_task(self.assignment.reload(state), state.working))
+        if self._states:
+            await self._start_background_work()
+
     # --- rebalances
 
     async def _positions(self, tps: frozenset[TP]) -> Mapping[TP, StartPosition]:
@@ -492,17 +553,21 @@ class Worker:
         if not self.assigned.is_set():
             await self.app.add_async_context(self._closing_pool())
             await self.app.add_async_context(self._hand_over)  # after the publishers, so that it ends before them
-        self.assignment.keep_only(tps)
-        await self._hand_over.resume(list(self._states.values()))
-        await self.assignment.update(tps)
+        async with self._changing_stages:
+            self.assignment.keep_only(tps)
+            await self._hand_over.resume(list(self._states.values()))
+            await self.assignment.update(tps)
+            await self._start_background_work()
+        self.assigned.set()
+        return {tp: StartPosition(stage.live_offset, stage.next_offset) for tp, stage in self.stages.items()}
+
+    async def _start_background_work(self) -> None:
         await self.isolation.review_all()
         await self._catch_up.start(self.stages)
         for extension in self._extensions:
             await extension.on_assigned()
         for stage in self.stages.values():
             self._wake_extensions(stage)
-        self.assigned.set()
-        return {tp: StartPosition(stage.live_offset, stage.next_offset) for tp, stage in self.stages.items()}
 
     async def _on_skipped(self, gap: Gap) -> None:
         state = self._states[TP(gap.topic, gap.partition)]
@@ -542,6 +607,10 @@ class Worker:
 
     async def _in_thread(self, call: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)
+
+
+def _list_outputs(plans: Mapping[str, TopicPlan]) -> set[str]:
+    return {topic for plan in plans.values() for topic in plan.output_topics}
 
 
 def _has_final_rows(output: StageOutput) -> bool:

@@ -42,19 +42,18 @@ class ViewTasks(WorkerExtension):
         self._has_views = any(plan.views for plan in worker.factory.plans.values())
         self._cpu_budget = CpuBudget(worker.clients.clock, worker.clients.process_clock)
         self._early_flush = Trigger(self._flush_early, FLUSH_SECONDS)
-        self._pacer = EpochPacer(worker.factory.plans, worker.factory.partitions)
+        self._pacer = EpochPacer(worker.plans, worker.partitions)
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
         self._positions: dict[TP, ConfirmedPositions] = {}
-        if self._has_views:
+        self._cache_tasks = None
+        if any(plan.erasing_steps for plan in worker.plans.values()):  # `fluvial apply` may add the first view
+            from fluvial.stream_apps.views.cache_tasks import CacheTasks  # loads DuckDB and Arrow
+
             partitions = max(worker.factory.partitions.values())
             worker.max_in_flight = min(worker.max_in_flight, RECORDS_IN_FLIGHT_PER_PARTITION * partitions)
             worker.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_WAIT_MS)
             worker.app.task(self._early_flush.serve)
             worker.app.timer(BUSY_FLUSH_SECONDS, name="fluvial.marks")(self._write_marks)
-        self._cache_tasks = None
-        if self._has_views or any(plan.tables for plan in worker.factory.plans.values()):
-            from fluvial.stream_apps.views.cache_tasks import CacheTasks  # loads DuckDB and Arrow
-
             self._cache_tasks = CacheTasks(worker)
             worker.app.describe_commit = self._describe_commit
 

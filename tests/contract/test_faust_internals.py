@@ -341,6 +341,13 @@ def test_overridden_thread_methods_exist_with_the_same_parameters(name: str) -> 
     assert parameters(getattr(thread, name)) == parameters(getattr(ConsumerThread, name))
 
 
+def test_a_later_agent_is_served_from_the_next_assignment_on() -> None:
+    conductor = consumer.BatchConductor.__base__
+    assert {"_topics", "_acking_topics", "_subscription_changed"} <= set(conductor.__init__.__code__.co_names)
+    assert "_topics" in conductor._update_tp_index.__code__.co_names
+    assert "_rebalance_listener" in faust_driver.AIOKafkaConsumerThread.subscribe.__code__.co_names
+
+
 def test_partitions_are_assigned_through_the_consumers_listener() -> None:
     assert "RebalanceListener" in faust_driver.AIOKafkaConsumerThread.__post_init__.__code__.co_names
     assert parameters(faust_driver.ConsumerRebalanceListener.on_partitions_assigned) == ["self", "assigned"]

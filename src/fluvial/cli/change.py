@@ -110,8 +110,8 @@ def apply(
 ) -> None:
     """Make the deployment match the declarations.
 
-    Does what `fluvial plan` shows, and asks first if something would be lost. Running workers and sinks start again by
-    themselves and compute the changed pipelines, while the others continue. If none are running, this command does their work.
+    Does what `fluvial plan` shows, and asks first if something would be lost. Running workers and sinks follow the
+    change and compute the new rows, while other tables stay live. If none are running, this command does their work.
 
     If it is interrupted, run it again. Exit code 3 means that the change has begun, but that it waits for something that the
     message names.

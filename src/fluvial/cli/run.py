@@ -73,7 +73,12 @@ def run(
             typer.echo("Interrupted before all records were processed. Run the command again to continue.", err=True)
             raise typer.Exit(EXIT_INTERRUPTED)
     else:
-        run_deployed(settings, catalog, "run", lambda deployed: run_together(deployed, catalog, accepted))
+        run_deployed(
+            settings,
+            catalog,
+            "run",
+            lambda revision, follow: run_together(revision.settings, revision.catalog, accepted, follow=follow),
+        )
 
 
 def worker(
@@ -109,7 +114,12 @@ def worker(
     )
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
-    run_deployed(settings, catalog, "worker", lambda deployed: run_worker(deployed, catalog, accepted))
+    run_deployed(
+        settings,
+        catalog,
+        "worker",
+        lambda revision, follow: run_worker(revision.settings, revision.catalog, accepted, follow),
+    )
 
 
 def sink(
@@ -147,7 +157,12 @@ def sink(
         }
     )
     accepted = AcceptedGaps(from_available or ())
-    run_deployed(settings, catalog, "sink", lambda deployed: run_sink(deployed, catalog, accepted))
+    run_deployed(
+        settings,
+        catalog,
+        "sink",
+        lambda revision, follow: run_sink(revision.settings, revision.catalog, accepted, follow),
+    )
 
 
 def ticker(

@@ -51,7 +51,7 @@ class TopicPlan:
     @property
     def erasing_steps(self) -> list[str]:
         """The names of the steps that remove erased rows at a mark in the log."""
-        return [step.name for step in self.tables] + [view.name for view in self.views]
+        return [step.name for step in self.steps if isinstance(step, TableStep | ViewStep)]
 
     @property
     def needs_ticks(self) -> bool:

@@ -44,8 +44,9 @@ from fluvial.stream_apps.pipelines.rebuild.replays import EarlierReplay, needs_w
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, plan_steps
 from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
 from fluvial.stream_apps.pipelines.replay.run import ReplayRun
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
+from fluvial.stream_apps.views.rebuild.live_changes import can_reload, list_live_former_views
 from fluvial.stream_apps.views.rebuild.own_shuffles import delete_own_shuffles
 from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import RebuildInput, Status, deployment_topic, read_deployment, store_deployment
@@ -70,9 +71,11 @@ class Application:
         self._settings = settings
         # An earlier release may have begun a rebuild.
         self._catalog = catalog.with_versions({name: one.digest for name, one in plan.deployment.rebuilds.items()})
-        self._plan = plan
         self._report = report
-        self._deployment = plan.deployment
+        self._can_reload = can_reload(plan, self._catalog)
+        live_former_views = list_live_former_views(plan, self._catalog) if self._can_reload else ()
+        self._plan = replace(plan, deployment=replace(plan.deployment, live_former_views=live_former_views))
+        self._deployment = self._plan.deployment
         self._steps = plan_steps(catalog.select(settings.worker.pipelines))
         self._admin = admin_client(settings.kafka, {"log_level": 4})
         self._services = Services(settings, catalog, report)
@@ -93,7 +96,7 @@ class Application:
             FluvialError: a server or the archive fails, or another run has changed the deployment.
         """
         self._plan.require_applicable()
-        needs_restart = bool(self._plan.notes) or any(
+        needs_revision = bool(self._plan.notes) or any(
             change.action not in ("finish", "configure") for change in self._plan.changes
         )
         self._store_seeds()
@@ -113,8 +116,14 @@ class Application:
         if seeded := self._names_with_status("archive"):
             self._read_archives(seeded)
             self._advance("archive", "log")
-        if seeded or needs_restart:
-            self._record(restarts=1)
+        if seeded or needs_revision or self._deployment.is_altering:
+            self._deployment = replace(self._deployment, is_altering=False)
+            # Producers may use a new column as soon as the command has ended.
+            alters_tables = any(change.action == "alter" for change in self._plan.changes)
+            if alters_tables and self._can_reload:
+                self._announce_and_wait()
+            else:
+                self._announce()
             failpoints.hit("apply.after-start")
 
     def finish(self) -> Applied:
@@ -206,22 +215,34 @@ class Application:
         rebuilds |= {name: replace(rebuilds[name], status=following) for name in self._names_with_status(status)}
         self._deployment = replace(self._deployment, rebuilds=rebuilds)
 
-    def _record(self, restarts: int = 0) -> None:
+    def _record(self, revisions: int = 0) -> None:
         if read_deployment(self._settings).revision != self._deployment.revision:
             raise ChangeError("another `fluvial apply` has changed the deployment meanwhile", hint="run `fluvial plan`")
-        self._deployment = replace(self._deployment, revision=self._deployment.revision + restarts)
+        reloads = self._deployment.reloads + revisions if self._can_reload else 0
+        self._deployment = replace(self._deployment, revision=self._deployment.revision + revisions, reloads=reloads)
         store_deployment(self._settings, self._deployment)
+
+    def _announce(self) -> None:
+        """Store the record as a new revision, which services follow."""
+        self._record(revisions=1)
+
+    def _announce_and_wait(self) -> None:
+        members = self._services.members()
+        self._announce()
+        if self._can_reload:
+            self._services.wait_until_reloaded(members, self._deployment.revision)
+        else:
+            self._services.wait_until_gone(members)
 
     # --- alterations
 
     def _pause(self) -> None:
-        """Return when no service works on the paused or removed pipelines any more."""
+        """Return when no service works on the paused or removed steps any more, apart from live former views."""
         s = self._settings
         topic = s.kafka.topic(deployment_topic(s.worker.group))
         ensure_topics(self._admin, [t for t in topic_specs(self._catalog, s.kafka, s.worker.group) if t.name == topic])
-        members = self._services.members()
-        self._record(restarts=1)
-        self._services.wait_until_gone(members)
+        self._deployment = replace(self._deployment, is_altering=True)
+        self._announce_and_wait()
         for copy in self._new_copies.values():
             copy.suspend()
 
@@ -235,7 +256,8 @@ class Application:
         rekeyed += [view.shuffle_topic for view in views if view.original.shuffle_topic in view.topics.values()]
         results: list[PlannedPipeline | PlannedView] = [*pipelines, *views]
         self._report(ProgressStep("tables", "altering tables, topics and schemas"))
-        delete_checkpoints(s, [*rekeyed, *self._plan.lost_topics])
+        used_topics = [s.kafka.topic(SHARED_SHUFFLE_TOPIC)] if self._deployment.live_former_views else []
+        delete_checkpoints(s, [*rekeyed, *(topic for topic in self._plan.lost_topics if topic not in used_topics)])
         delete_topics(self._admin, [*rekeyed, *self._plan.dropped_topics])
         for copy in self._new_copies.values():
             copy.delete()
@@ -243,13 +265,33 @@ class Application:
             for topic in (*rekeyed, *(result.result_topic for result in results)):
                 replace_schema(registry, f"{topic}-value", catalog.schema_of(topic))
         self._provision([result.name for result in results])  # first, because CQL files may alter the tables
-        with cassandra_errors(), connected(s.cassandra, "write", keyspace=s.cassandra.keyspace) as session:
-            for result in results:
-                spec = catalog.results[result.name].spec
-                alter_table(session, s.cassandra.keyspace, spec, self._deployment.generation(result.name))
-            for table in self._plan.dropped_tables:
-                session.execute(f"DROP TABLE IF EXISTS {protect_name(table)}", timeout=DDL_SECONDS)
+        held_views = self._list_held_views()
+        self._alter_tables([one.name for one in results if one.name not in held_views], self._plan.dropped_tables)
         self._report(ProgressStep("tables", "ready: as declared"))
+
+    def _alter_tables(self, names: Sequence[str], dropped_names: Sequence[str] = ()) -> None:
+        cassandra = self._settings.cassandra
+        with cassandra_errors(), connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
+            for name in names:
+                alter_table(
+                    session, cassandra.keyspace, self._catalog.results[name].spec, self._deployment.generation(name)
+                )
+            for name in dropped_names:
+                session.execute(f"DROP TABLE IF EXISTS {protect_name(name)}", timeout=DDL_SECONDS)
+
+    def _list_held_views(self) -> list[str]:
+        """Return the views whose tables keep their former rows and columns, until `_switch_views`."""
+        return [view.name for view in self._catalog.views if self._deployment.is_held(view.name)]
+
+    def _switch_views(self, names: Sequence[str]) -> None:
+        """End the former versions of views that have caught up, and alter their tables."""
+        if self._can_reload:
+            self._deployment = replace(self._deployment, live_former_views=())
+            self._announce_and_wait()
+        shuffle_topic = self._settings.kafka.topic(SHARED_SHUFFLE_TOPIC)
+        if shuffle_topic not in self._catalog.plans():
+            delete_checkpoints(self._settings, [shuffle_topic])
+        self._alter_tables(names)
 
     def _fill_new_copies(self) -> None:
         for topic, copy in self._new_copies.items():
@@ -264,7 +306,7 @@ class Application:
     def _provision(self, altered: Sequence[str] = ()) -> None:
         s = self._settings
         for finding in provision(s.kafka, s.registry, s.cassandra, s.worker.group, self._catalog).findings:
-            if finding.kind != "table" or finding.name not in altered:
+            if finding.kind != "table" or finding.name not in (*altered, *self._list_held_views()):
                 self._applied.notes += [
                     f"{finding.kind} {finding.name}: {d.setting} is {d.found}, declared {d.declared}; to fix: {d.hint}"
                     for d in finding.differences
@@ -281,13 +323,15 @@ class Application:
 
     def _release(self, names: Sequence[str]) -> None:
         """Let the sinks write the new rows. The corrected ones go first, so that their earlier versions never show."""
+        if views := [name for name in self._list_held_views() if name in names]:
+            self._switch_views(views)
         rebuilds = self._deployment.rebuilds
         released = {name: replace(rebuilds[name], is_held=False) for name in names}
         self._deployment = replace(self._deployment, rebuilds={**rebuilds, **released})
         if pipelines := [pipeline for pipeline in self._catalog.pipelines if pipeline.name in names]:
             asyncio.run(self._write_corrected_rows(pipelines))
         failpoints.hit("apply.after-corrected-rows")
-        self._record(restarts=1)
+        self._announce()
 
     async def _write_corrected_rows(self, pipelines: Sequence[PlannedPipeline]) -> None:
         s, catalog = self._settings, self._catalog

@@ -10,7 +10,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.plan.graph import Catalog
 from fluvial.run.lifecycle import digest_files
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import list_sql_files, load_catalog
+from fluvial.stream_apps.loading import list_sql_files, reload_sql_files
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.freshness.positions import decode_table_digest
 from fluvial.stream_apps.views.plan.step import TableStep
@@ -46,7 +46,7 @@ class _Follower:
         self._settings = settings
         self._switch = switch
         self._files = list_sql_files(settings)
-        self._loaded_digest = digest_files(self._files)
+        self._loaded_digest = b""  # they may have been edited since the catalog was loaded
         self._current = catalog
         self._edited: Catalog | None = None
         self._logged_reason = ""
@@ -67,7 +67,8 @@ class _Follower:
             self._loaded_digest = digest
             self._logged_reason = ""
             self._edited = None  # also if the new text is invalid
-            self._edited = await asyncio.to_thread(load_catalog, self._settings)
+            catalog = await asyncio.to_thread(reload_sql_files, self._settings, self._current)
+            self._edited = None if catalog is self._current else catalog
         if self._edited is not None:
             await self._switch(self._current, self._edited)
             self._current = self._edited

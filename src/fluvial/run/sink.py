@@ -1,8 +1,11 @@
 """``fluvial sink`` as a process: codecs, topics and a Cassandra session."""
 
+import asyncio
 import logging
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from threading import Lock
 from typing import Any
 
@@ -17,19 +20,22 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import DatumWriter, load_schema
 from fluvial.formats.columnar.records import RecordColumns, RowError
 from fluvial.operations.monitoring.health import monitored
-from fluvial.operations.rebuild.former_rows import skipping_former_rows
+from fluvial.operations.rebuild.former_rows import select_versions, skipping_former_rows
 from fluvial.operations.rebuild.services import require_deployed
 from fluvial.operations.stores.losses import StoreCheck
 from fluvial.operations.stores.watch import StoreWatch
 from fluvial.plan.graph import DEAD_LETTER, Catalog
+from fluvial.plan.results import ResultTable
 from fluvial.run.lifecycle import run_apps, service_metrics
+from fluvial.run.reloading import FollowRevisions, Revision, ignore_revisions
 from fluvial.settings import Settings
-from fluvial.sinks.app import Sink, SinkTopic
+from fluvial.sinks.app import MakeDeadLetters, Sink, SinkTopic
 from fluvial.sinks.tables import READINGS_TOPIC, declared_target, readings_target, result_target
 from fluvial.storage.cassandra import DRIVER_ERRORS, CassandraError, close, connect
+from fluvial.storage.log.versions import last_version, version_of
 from fluvial.transport.app import BatchApp
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
-from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
 from fluvial.transport.erased import read_erased_rows, read_outdated
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import ProducerRecord
@@ -44,7 +50,9 @@ ALERTS_TABLE = Table("alerts", ("rule",), bucket="day", clustering=("key",))
 READ_STAGES = frozenset({"decode", "validate"})
 
 
-async def run_sink(settings: Settings, catalog: Catalog, from_available: AcceptedGaps) -> None:
+async def run_sink(
+    settings: Settings, catalog: Catalog, from_available: AcceptedGaps, follow: FollowRevisions = ignore_revisions
+) -> None:
     """Run a sink until SIGINT or SIGTERM.
 
     Raises:
@@ -55,24 +63,47 @@ async def run_sink(settings: Settings, catalog: Catalog, from_available: Accepte
             sink = build_sink(settings, catalog, registry, from_available, traces=tracing)
             try:
                 collectors = (*service_metrics(sink), sink.stores.collect)
-                async with monitored(settings.watch, "sink", sink.not_ready_reason, *collectors):
+                async with (
+                    monitored(settings.watch, "sink", sink.not_ready_reason, *collectors),
+                    follow(settings, [partial(sink.follow, registry)]),
+                ):
                     await run_apps(sink.apps)
             finally:
                 sink.close()
 
 
 class WatchedSink(Sink):
-    """A sink that notices lost stores."""
+    """A sink that notices lost stores, and follows changes of views."""
 
     stores: StoreWatch
+    #: By result topic.
+    view_generations: dict[str, int]
 
     @property
     def apps(self) -> list[BatchApp]:
-        """What there is to run: nothing with only tables, or while rebuilds hold all rows back. An app needs a topic."""
+        """What there is to run: nothing while rebuilds of pipelines hold all rows back. An app needs a topic."""
         return [self.app] if self.app.batch_topics else []
 
     def not_ready_reason(self) -> str | None:
-        return super().not_ready_reason() if self.apps else None
+        return super().not_ready_reason() if self.topics else None
+
+    async def follow(self, registry: Registry, revision: Revision) -> None:
+        """Continue with the views of a revision. Raises like `build_sink`."""
+        settings, catalog, deployment = revision
+        topics = await asyncio.to_thread(_list_topics, revision, registry)
+        for name in deployment.live_former_views:
+            if name in catalog.results and (topic := self.topics.get(catalog.results[name].result_topic)):
+                versions = range(version_of(topic.generation, 0), version_of(topic.generation + 1, 0))
+                select_rows = select_versions(catalog.schema_of(topic.name), versions, registry)
+                topics.append(replace(topic, select_rows=select_rows, is_held=True))
+        alerts = self.topics.get(settings.kafka.topic(ALERTS_TOPIC))
+        if alerts is not None and all(topic.name != alerts.name for topic in topics):
+            topics.append(alerts)  # former versions may still publish some
+        self.view_generations = _list_view_generations(catalog, deployment)
+        await self.reload(topics)
+        check = await asyncio.to_thread(StoreCheck, settings, catalog, deployment, self._session, registry)
+        await asyncio.to_thread(self.stores.replace_check, check)
+        self.app.revision = deployment.revision
 
     def watch(self, stores: StoreWatch) -> None:
         """Check the stores now, and regularly while the app runs. Blocking.
@@ -143,26 +174,56 @@ def build_sink(
         PipelineError: the settings name an unknown pipeline.
         StoreLostError: the tables have rows of another log.
     """
-    pipelines = catalog.select_results(settings.worker.pipelines)
     deployment = deployment or read_deployment(settings)
     require_deployed(settings, catalog, deployment)
-    if held_names := [pipeline.name for pipeline in pipelines if deployment.is_held(pipeline.name)]:
+    results = catalog.select_results(settings.worker.pipelines)
+    if held_names := [result.name for result in results if deployment.is_held(result.name)]:
         log.warning("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held_names))
+    topics = _list_topics(Revision(settings, catalog, deployment), registry)
+    session: Any = connect(settings.cassandra, "write")
+    try:
+        sink: WatchedSink = WatchedSink(
+            settings.kafka,
+            settings.sink,
+            settings.cassandra,
+            session,
+            topics,
+            from_available=from_available,
+            on_skipped=lambda gap: record_sink_gap(settings, sink.view_generations, gap.topic),
+            idle_topic=settings.kafka.topic(deployment_topic(settings.worker.group)) if catalog.tables else None,
+            traces=traces,
+        )
+        sink.view_generations = _list_view_generations(catalog, deployment)
+        sink.app.revision = deployment.revision
+        sink.watch(StoreWatch(StoreCheck(settings, catalog, deployment, session, registry)))
+    except FluvialError:
+        close(session)
+        raise
+    except DRIVER_ERRORS as e:  # connected, but Cassandra is still starting or overloaded
+        close(session)
+        raise CassandraError(
+            f"Cassandra does not answer the sink: {type(e).__name__}: {e}",
+            hint="check Cassandra with `fluvial status`, then restart the sink",
+        ) from None
+    return sink
+
+
+def _list_view_generations(catalog: Catalog, deployment: DeploymentRecord) -> dict[str, int]:
+    return {view.result_topic: deployment.generation(view.name) for view in catalog.views}
+
+
+def _list_topics(revision: Revision, registry: Registry) -> list[SinkTopic]:
+    """Return all but the held topics. Blocking."""
+    settings, catalog, deployment = revision
+    pipelines = catalog.select_results(settings.worker.pipelines)
     any_topic = pipelines[0].result_topic if pipelines else catalog.topics[0].name
     writer = _dead_letter_writer(registry, any_topic)
     ratio, run = settings.worker.dead_letter_ratio, settings.worker.dead_letter_run
     write_dead_letters = DeadLetterWriter(writer, ratio=ratio, run=run)
     topics = [
-        SinkTopic(
-            p.result_topic,
-            declared_target(p),
-            Decoder(catalog.schema_of(p.result_topic), registry),
-            skipping_former_rows(
-                write_dead_letters, catalog.schema_of(p.result_topic), deployment.generation(p.name), registry
-            ),
-        )
-        for p in pipelines
-        if p.name not in held_names
+        _describe_result_topic(result, revision, registry, write_dead_letters)
+        for result in pipelines
+        if not deployment.is_held(result.name)
     ]
     if any(pipeline.name in catalog.alert_sources.values() for pipeline in pipelines):
         topics.append(
@@ -180,31 +241,28 @@ def build_sink(
     erased_offsets, erased_windows = read_erased_rows(settings.kafka, [topic.name for topic in topics])
     topics = [replace(t, erased_offsets=erased_offsets, erased_windows=erased_windows.get(t.name, ())) for t in topics]
     outdated = read_outdated(settings.kafka, [topic.name for topic in topics])
-    topics = [replace(topic, outdated=outdated) for topic in topics]
-    view_generations = {view.result_topic: deployment.generation(view.name) for view in catalog.views}
-    session: Any = connect(settings.cassandra, "write")
-    try:
-        sink = WatchedSink(
-            settings.kafka,
-            settings.sink,
-            settings.cassandra,
-            session,
-            topics,
-            from_available=from_available,
-            on_skipped=lambda gap: record_sink_gap(settings, view_generations, gap.topic),
-            traces=traces,
-        )
-        sink.watch(StoreWatch(StoreCheck(settings, catalog, deployment, session, registry)))
-    except FluvialError:
-        close(session)
-        raise
-    except DRIVER_ERRORS as e:  # connected, but Cassandra is still starting or overloaded
-        close(session)
-        raise CassandraError(
-            f"Cassandra does not answer the sink: {type(e).__name__}: {e}",
-            hint="check Cassandra with `fluvial status`, then restart the sink",
-        ) from None
-    return sink
+    return [replace(topic, outdated=outdated) for topic in topics]
+
+
+def _describe_result_topic(
+    result: ResultTable, revision: Revision, registry: Registry, write_dead_letters: MakeDeadLetters
+) -> SinkTopic:
+    deployment = revision.deployment
+    schema = revision.catalog.schema_of(result.result_topic)
+    generation = deployment.recorded_generation + deployment.raised_by(result.name)
+    rebuild = deployment.rebuilds.get(result.name)
+    select_rows = None
+    if rebuild is not None and rebuild.tables and rebuild.raised_by and rebuild.is_unfinished:
+        # The former rows of a view may not fit its table. Their final deletions have the last version of their generation.
+        select_rows = select_versions(schema, range(last_version(generation - 1), sys.maxsize), registry)
+    return SinkTopic(
+        result.result_topic,
+        declared_target(result),
+        Decoder(schema, registry),
+        skipping_former_rows(write_dead_letters, schema, deployment.generation(result.name), registry),
+        select_rows=select_rows,
+        generation=generation,
+    )
 
 
 def _dead_letter_writer(registry: Registry, topic: str) -> DatumWriter:

@@ -17,10 +17,11 @@ from fluvial.producers.ticks import Ticker
 from fluvial.run.external import Copiers, open_copiers
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.overtaken import run_without_overtaken
+from fluvial.run.reloading import FollowRevisions, ignore_revisions
 from fluvial.run.sink import WatchedSink, build_sink
 from fluvial.run.ticker import live_topics, new_ticker
 from fluvial.run.under_traffic import catch_up_under_traffic
-from fluvial.run.worker import building_worker
+from fluvial.run.worker import building_worker, reload_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
@@ -48,6 +49,7 @@ async def run_together(
     from_available: AcceptedGaps | None = None,
     *,
     started: Callable[[], object] = lambda: None,
+    follow: FollowRevisions = ignore_revisions,
 ) -> None:
     """Run worker, sink, ticker and copiers until SIGINT or SIGTERM. ``from_available`` are gaps that may be skipped.
 
@@ -57,16 +59,20 @@ async def run_together(
         FluvialError: one of them failed.
     """
     await run_without_overtaken(
-        settings, catalog, lambda remaining: _run_together(remaining, catalog, from_available, started)
+        settings, catalog, lambda remaining: _run_together(remaining, catalog, from_available, started, follow)
     )
 
 
 async def _run_together(
-    settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None, started: Callable[[], object]
+    settings: Settings,
+    catalog: Catalog,
+    from_available: AcceptedGaps | None,
+    started: Callable[[], object],
+    follow: FollowRevisions,
 ) -> None:
     async with (
         open_copiers(settings, catalog, from_available) as copiers,
-        _worker_and_sink(settings, catalog, from_available) as (worker, sink),
+        _worker_and_sink(settings, catalog, from_available, follow) as (worker, sink),
         Publisher(settings.kafka) as publisher,
     ):
         ticker = new_ticker(settings, live_topics(settings, catalog), publisher)
@@ -125,13 +131,16 @@ async def _run_bounded(
             await catch_up_under_traffic(settings, catalog, worker, sink)
 
         endings = [asyncio.create_task(catch_up()), asyncio.create_task(outlast_traffic())]
-        await run_apps([worker.app, *sink.apps], *endings)
+        await run_apps([worker.app, *(sink.apps if sink.topics else ())], *endings)
     return any(ending.done() and not ending.cancelled() for ending in endings)
 
 
 @asynccontextmanager
 async def _worker_and_sink(
-    settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None
+    settings: Settings,
+    catalog: Catalog,
+    from_available: AcceptedGaps | None,
+    follow: FollowRevisions = ignore_revisions,
 ) -> AsyncIterator[tuple[Worker, WatchedSink]]:
     async with traced(settings.traces, "run") as tracing:
         with Registry(settings.registry) as registry, ExitStack() as clients:
@@ -142,7 +151,8 @@ async def _worker_and_sink(
                 clients.callback(sink.close)
             worker.assignment.check_stores = None  # the sink has just made this check, and repeats it
             sink.expects_more = partial(_should_collect, worker, {p.result_topic: p for p in catalog.pipelines})
-            yield worker, sink
+            async with follow(settings, [partial(sink.follow, registry), partial(reload_worker, worker, registry)]):
+                yield worker, sink
 
 
 def _should_collect(worker: Worker, pipelines: Mapping[str, PlannedPipeline], result_topic: str) -> bool:
@@ -207,9 +217,9 @@ async def _caught_up(
         await wait_for_worker()
         has_dirty_views = await worker.extension(ViewTasks).mark_dirty_views()
     await worker.checkpoint_at_end()  # for the ledger: a stop may leave out large states
-    if sink.app.batch_topic_names:
+    if sink.topics:
         await _wait_for_no_lag(
-            partial(progress.positions, settings.sink.group, sink.app.batch_topic_names),
+            partial(progress.positions, settings.sink.group, sink.topics),
             lambda: {tp: prefix.position for tp, prefix in sink.app.consumer.prefixes.items()},
             "sink",
             report,

@@ -50,7 +50,7 @@ async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: W
         await worker.checkpoint()
     await worker.publish_open_rows()
     await worker.checkpoint_at_end()
-    await GroupProgress(settings.kafka).wait_for_sink(settings.sink.group, sink.app.batch_topic_names, Patience())
+    await GroupProgress(settings.kafka).wait_for_sink(settings.sink.group, sink.topics, Patience())
 
 
 async def _wait_for_traffic(settings: Settings, worker: Worker, topics: Collection[str]) -> None:

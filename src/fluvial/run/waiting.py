@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from functools import partial
 
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
@@ -44,7 +44,7 @@ class _Stall:
 
 
 class Services:
-    """The workers and sinks of a deployment. Create it before they are told to start again. Methods block.
+    """The workers and sinks of a deployment. Create it before they are told of a change. Methods block.
 
     They raise `UnfinishedError` if the services do not get there, and `KeyboardInterrupt` after a signal.
     """
@@ -69,18 +69,29 @@ class Services:
 
     def wait_until_gone(self, members: Mapping[str, str]) -> None:
         """Return when these services have stopped."""
+        self._wait_for_members(members, lambda: self.members().keys())
+
+    def wait_until_reloaded(self, members: Mapping[str, str], revision: int) -> None:
+        """Return when these services follow a revision, or have stopped."""
+        progress = GroupProgress(self._settings.kafka)
+        groups = (self._settings.worker.group, self._settings.sink.group)
+        self._wait_for_members(
+            members, lambda: {member for group in groups for member in progress.list_members_without(group, revision)}
+        )
+
+    def _wait_for_members(self, members: Mapping[str, str], list_outdated: Callable[[], Set[str]]) -> None:
         deadline = time.monotonic() + STOP_SECONDS
-        while running := sorted(members[member] for member in members.keys() & self.members().keys()):
+        while running := sorted(members[member] for member in members.keys() & list_outdated()):
             if time.monotonic() > deadline:
                 raise UnfinishedError(
                     f"services do not notice the change: {', '.join(running)}",
                     hint=f"stop those of an earlier version, and those started with `faust`; {_AGAIN}",
                 )
-            self._report(ProgressStep("services", "waiting until they leave the changed pipelines out"))
+            self._report(ProgressStep("services", "waiting until they follow the change"))
             time.sleep(POLL_SECONDS)
         self._outdated_patience_seconds = 0.0  # only checkpoints of the new revision count
         if members:
-            self._report(ProgressStep("services", "ready: they start again with the other pipelines"))
+            self._report(ProgressStep("services", "ready: they follow the change"))
 
     def wait_for_workers(self, progress: RebuildProgress, title: str = "rebuild") -> None:
         """Return when a rebuild has caught up."""
@@ -101,6 +112,8 @@ class Services:
             activity = f"{backlog.repairs:,} repairs to go" if backlog.done == backlog.total else "records"
             if backlog.is_outdated:
                 activity = "waiting for workers with the current declarations"
+            elif backlog.pause:
+                activity = f"paused: {backlog.pause}"
             self._report(ProgressStep(title, f"{backlog.name}: {activity}", backlog.done, backlog.total))
             time.sleep(POLL_SECONDS)
         self._report(ProgressStep(title, "ready: the workers have caught up"))
@@ -146,7 +159,8 @@ class Services:
                 progress.skip()
             elif seconds > STUCK_SECONDS:
                 raise UnfinishedError(
-                    f"the workers make no progress with {backlog.name}",
+                    f"the workers make no progress with {backlog.name}"
+                    + (f": {backlog.pause}" if backlog.pause else ""),
                     hint=f"check their logs and declarations; {_AGAIN}",
                 )
             else:

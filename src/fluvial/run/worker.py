@@ -1,5 +1,6 @@
 """``fluvial worker`` as a process: codecs and topics; and the app that ``faust -A fluvial.stream_apps worker`` finds."""
 
+import asyncio
 import logging
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -25,6 +26,7 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.memory import reuse_batch_memory
 from fluvial.run.overtaken import run_without_overtaken
+from fluvial.run.reloading import FollowRevisions, Revision, ignore_revisions
 from fluvial.run.repair import DeferredLog
 from fluvial.settings import Settings, load_settings, secrets_of
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
@@ -41,6 +43,7 @@ from fluvial.stream_apps.rebuilds import view_generations
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
+from fluvial.stream_apps.views.former import add_former_encoders, add_former_views
 from fluvial.stream_apps.views.rebuild.plan_versions import settle_versions
 from fluvial.stream_apps.views.shuffle_starts import settle_shuffle_starts
 from fluvial.stream_apps.views.tasks import ViewTasks
@@ -57,25 +60,30 @@ log = logging.getLogger(__name__)
 
 # Final rows wait for a description of the topics, but no longer than this.
 DESCRIBE_SECONDS = 2.0
-# `fluvial apply` follows a rebuild by its checkpoints, while the tables wait. Expensive ones are still written less often.
-PROGRESS_SECONDS = 2.0
 
 
-async def run_worker(settings: Settings, catalog: Catalog, from_available: AcceptedGaps) -> None:
+async def run_worker(
+    settings: Settings, catalog: Catalog, from_available: AcceptedGaps, follow: FollowRevisions = ignore_revisions
+) -> None:
     """Run a worker until SIGINT or SIGTERM.
 
     Raises:
         FluvialError: the worker could not start, or failed.
     """
-    await run_without_overtaken(settings, catalog, lambda remaining: _run_worker(remaining, catalog, from_available))
+    await run_without_overtaken(
+        settings, catalog, lambda remaining: _run_worker(remaining, catalog, from_available, follow)
+    )
 
 
-async def _run_worker(settings: Settings, catalog: Catalog, from_available: AcceptedGaps) -> None:
+async def _run_worker(
+    settings: Settings, catalog: Catalog, from_available: AcceptedGaps, follow: FollowRevisions
+) -> None:
     async with traced(settings.traces, "worker") as tracing:
         with Registry(settings.registry) as registry:
             worker = build_worker(settings, catalog, registry, from_available, traces=tracing)
-            async with monitored(
-                settings.watch, "worker", worker.group_metrics.not_ready_reason, *service_metrics(worker)
+            async with (
+                monitored(settings.watch, "worker", worker.group_metrics.not_ready_reason, *service_metrics(worker)),
+                follow(settings, [partial(reload_worker, worker, registry)]),
             ):
                 await run_apps([worker.app])
 
@@ -135,12 +143,11 @@ def building_worker(
 
             deployment = record_raised_generation(settings, catalog, registry, deployment)
         require_deployed(settings, catalog, deployment)
-        shuffle_starts = settle_shuffle_starts(settings, plans, deployment)
         factory = _new_factory(settings, catalog, registry, plans, partitions, deployment)
         factory = replace(
             factory,
-            first_offsets={**first_offsets, **shuffle_starts, **settle_table_offsets(settings, plans, deployment)},
-            table_logs=TableLogs(partial(_read_log_start, settings), registry.list_schema_ids),
+            first_offsets={**first_offsets, **factory.first_offsets},
+            lookups=load_started_lookups(settings, registry, catalog.select(settings.worker.pipelines), deployment),
         )
         pipeline_tasks = partial(
             PipelineTasks,
@@ -160,6 +167,34 @@ def building_worker(
         warming_up.result()
 
 
+async def reload_worker(worker: Worker, registry: Registry, revision: Revision) -> None:
+    """Let a running worker continue with the tables and views of a revision. Raises like `build_worker`."""
+    factory, writers = await asyncio.to_thread(_prepare_reload, worker, registry, revision)
+    guard = await asyncio.to_thread(_new_guard, revision.settings, set(factory.partitions))
+    if worker.assignment.check_stores is not None:
+        worker.assignment.check_stores = partial(_check_stores, *revision)
+    await worker.reload(factory, writers, guard)
+
+
+def _prepare_reload(worker: Worker, registry: Registry, revision: Revision) -> tuple[StageFactory, TopicEncoders]:
+    settings, catalog, deployment = revision
+    running = worker.factory
+    catalog = settle_versions(settings, catalog, deployment)
+    # Their operators stay, so the new plans must have the same objects.
+    pipelines = [pipeline for plan in running.plans.values() for pipeline in plan.pipelines]
+    plans = catalog.plans_with(pipelines, settings.worker.pipelines)
+    rekeyed = {topic for plan in plans.values() for topic in plan.rekeyed_topics}
+    checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    partitions = partition_counts(settings.kafka, {*plans, *rekeyed, checkpoints})
+    factory = _new_factory(settings, catalog, registry, plans, partitions, deployment)
+    of_pipelines = {
+        name: running.first_offsets.get(name, {}) for name in plan_steps(catalog.select(settings.worker.pipelines))
+    }
+    factory = replace(factory, first_offsets={**of_pipelines, **factory.first_offsets}, lookups=running.lookups)
+    factory = add_former_views(factory, running)
+    return factory, add_former_encoders(topic_encoders(plans, rekeyed, catalog, registry), worker.writers, factory)
+
+
 def _new_factory(
     settings: Settings,
     catalog: Catalog,
@@ -168,11 +203,8 @@ def _new_factory(
     partitions: dict[str, int],
     deployment: DeploymentRecord,
 ) -> StageFactory:
-    worker = settings.worker
-    if any(map(deployment.is_held, deployment.rebuilds)):
-        worker = worker.model_copy(update={"checkpoint_seconds": min(worker.checkpoint_seconds, PROGRESS_SECONDS)})
     return StageFactory(
-        worker,
+        settings.worker,
         plans,
         {topic: Decoder(catalog.schema_of(topic), registry) for topic in plans},
         partitions,
@@ -180,7 +212,11 @@ def _new_factory(
         key_fields=key_fields(catalog, plans),
         erased_for_rebuilds=read_erased(settings.kafka, plans) if deployment.rebuilds else NOTHING_ERASED,
         skipped_by_views=read_skipped_by_views(settings.kafka, plans, view_generations(plans.values(), deployment)),
-        lookups=load_started_lookups(settings, registry, catalog.select(settings.worker.pipelines), deployment),
+        first_offsets={
+            **settle_shuffle_starts(settings, plans, deployment),
+            **settle_table_offsets(settings, plans, deployment),
+        },
+        table_logs=TableLogs(partial(_read_log_start, settings), registry.list_schema_ids),
     )
 
 

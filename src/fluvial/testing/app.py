@@ -13,7 +13,7 @@ from faust.types import TP
 from fluvial.settings import KafkaSettings
 from fluvial.testing.kafka import HEARTBEAT_SECONDS, FencedError, Group, NotAMemberError, SimulatedKafka
 from fluvial.testing.loop import Process
-from fluvial.transport.app import BatchTopic, Positions, Revoked
+from fluvial.transport.app import BatchAgent, BatchTopic, Positions, Revoked
 from fluvial.transport.fetch import FetchedBatch, FinishedPrefix
 from fluvial.transport.gaps import Gap, GapPolicy, start_offsets
 from fluvial.transport.messages import columns_of
@@ -134,6 +134,9 @@ class SimulatedApp:
         self.flowing = False
         self.rebalancing = False
         self.generation = 0
+        self.revision = 0
+        self._switch_topics: Callable[[], None] | None = None
+        self._running_tasks: list[asyncio.Task[None]] = []
         self.assigned: tuple[TP, ...] = ()
         self.paused: set[TP] = set()
         self.prefixes: dict[TP, FinishedPrefix] = {}
@@ -170,6 +173,25 @@ class SimulatedApp:
     def task(self, function: Callable[[], Awaitable[None]]) -> None:
         self._tasks.append(function)
 
+    async def resubscribe(
+        self, topics: Sequence[BatchTopic], agent: BatchAgent, on_drained: Callable[[], None] = lambda: None
+    ) -> None:
+        has_switched = asyncio.Event()
+
+        def switch() -> None:
+            self._topics = tuple(topic.name for topic in topics)
+            for topic in self._topics:
+                if topic not in dict(self._agents):
+                    self._agents.append((topic, agent))
+                    self._running_tasks.append(asyncio.create_task(self._agent(topic, agent)))
+                    self._kafka.listen(topic, self._process, self.wake)
+            self._switch_topics = None
+            on_drained()
+            has_switched.set()
+
+        self._switch_topics = switch
+        await has_switched.wait()
+
     async def commit(self) -> None:
         if self.flowing and not self.frozen:
             await self._commit()
@@ -189,7 +211,8 @@ class SimulatedApp:
 
     async def run(self) -> None:
         """Run until stopped. Raise the error that stopped the app, if any."""
-        tasks = [asyncio.create_task(self._agent(topic, f)) for topic, f in self._agents]
+        tasks = self._running_tasks
+        tasks += [asyncio.create_task(self._agent(topic, f)) for topic, f in self._agents]
         tasks += [asyncio.create_task(self._timer(s, f)) for s, f in self._timers]
         tasks += [asyncio.create_task(self._task(function)) for function in self._tasks]
         tasks += [asyncio.create_task(self._task(self._fetch)), asyncio.create_task(self._commits())]
@@ -214,6 +237,8 @@ class SimulatedApp:
     async def _run_generation(self) -> None:
         """Join the group, process one generation and revoke all partitions."""
         self.rebalancing = True
+        if self._switch_topics is not None:
+            self._switch_topics()
         await asyncio.sleep(self._kafka.latency())
         previous = self.generation
         self.generation, self.assigned = await self._group.join(self._member_id, self._instance_id, self._topics)
@@ -254,7 +279,7 @@ class SimulatedApp:
         while True:
             await asyncio.sleep(HEARTBEAT_SECONDS)
             try:
-                if self._group.heartbeat(self._member_id, self.generation):
+                if self._group.heartbeat(self._member_id, self.generation) or self._switch_topics is not None:
                     return
             except FencedError as e:
                 await self.fail_stop(e)
@@ -345,11 +370,13 @@ class SimulatedApp:
             await self.commit()
 
     async def _commit(self) -> None:
-        offsets = {tp: prefix.position for tp, prefix in self.prefixes.items()}
+        offsets = {tp: prefix.committable for tp, prefix in self.prefixes.items()}
+        revisions = dict.fromkeys(offsets, self.revision)
         generation = self.generation
         await asyncio.sleep(self._kafka.latency())
         with contextlib.suppress(NotAMemberError):
             self._group.commit(self._member_id, generation, offsets)
+            self._group.revisions |= revisions
 
     # --- agents and timers
 

@@ -209,6 +209,9 @@ class SimulatedPublisher:
             self._kafka.produce(self._process, topic, partition, batch, done, self._gaps)
         return delivery
 
+    def forget_topics(self) -> None:
+        return None
+
     async def flush(self) -> None:
         return None
 
@@ -241,6 +244,8 @@ class Group:
     partitions: dict[str, int]
     members: dict[str, _Member] = field(default_factory=dict)
     committed: dict[TP, int] = field(default_factory=dict)
+    #: The revisions of the deployment that were committed with the offsets.
+    revisions: dict[TP, int] = field(default_factory=dict)
     generation: int = 0
     rebalancing_since: float | None = None
     fenced: set[str] = field(default_factory=set)
@@ -269,6 +274,8 @@ class Group:
                 previous.pending_join.set_exception(FencedError(previous.name))
             member = _Member(name, instance_id, topics, self.loop.time(), None, previous.assigned, previous.generation)
             self.members[name] = member
+            if set(topics) != set(previous.topics):
+                self._start_rebalance()
             if self.rebalancing_since is None:
                 future.set_result((member.generation, member.assigned))
                 return future

@@ -94,10 +94,11 @@ class TopicShape:
 
 @dataclass(frozen=True, slots=True)
 class GroupDescription:
-    """Kafka's name of a consumer group's state, or ``missing``; and the host of each member, by member id."""
+    """Kafka's name of a consumer group's state, or ``missing``; and the host and partitions of each member, by member id."""
 
     state: str
     members: Mapping[str, str]
+    assignments: Mapping[str, set[PartitionId]] = field(default_factory=dict)
 
 
 MISSING_GROUP = GroupDescription("missing", {})
@@ -240,7 +241,12 @@ class KafkaAdmin:
                 self._coordinated_groups.add(group)
             answer = self.client.describe_consumer_groups([group], request_timeout=self.timeout_seconds)[group].result()
             if (state := answer.state.name.lower()) != "dead":
-                return GroupDescription(state, {member.member_id: member.host.lstrip("/") for member in answer.members})
+                hosts = {member.member_id: member.host.lstrip("/") for member in answer.members}
+                assignments = {
+                    member.member_id: {(place.topic, place.partition) for place in member.assignment.topic_partitions}
+                    for member in answer.members
+                }
+                return GroupDescription(state, hosts, assignments)
         return MISSING_GROUP
 
     def _describe_topics(self, topics: Collection[str]) -> Mapping[str, Future[Any]]:

@@ -59,7 +59,15 @@ from fluvial.transport.connection import (
     oauth_tokens,
     ssl_context,
 )
-from fluvial.transport.consumer import AckOnResume, BatchesTopic, BatchSchema, FailStopAgent, StrictEvent, StrictTopic
+from fluvial.transport.consumer import (
+    REJOIN_SECONDS,
+    AckOnResume,
+    BatchesTopic,
+    BatchSchema,
+    FailStopAgent,
+    StrictEvent,
+    StrictTopic,
+)
 from fluvial.transport.fetch import compile_kernels
 from fluvial.transport.gaps import GapPolicy, StartPosition
 from fluvial.transport.lag import Watchdog
@@ -73,6 +81,7 @@ mode_imports.entry_points = cache(mode_imports.entry_points)
 
 Positions = Callable[[frozenset[TP]], Awaitable[Mapping[TP, int | StartPosition]]]
 Revoked = Callable[[frozenset[TP]], Awaitable[None]]
+BatchAgent = Callable[[Any], Awaitable[None]]
 
 AUTO = "auto"
 # How long a stop waits for services that are starting.
@@ -177,11 +186,13 @@ class BatchApp(faust.App):  # type: ignore[misc]
 
     # Set by `batch_app`; read by the transport.
     batch_topics: tuple[BatchTopic, ...] = ()
-    batch_topic_names: frozenset[str] = frozenset()
+    batch_topic_names: set[str]
     positions: Positions | None = None
     on_revoked: Revoked | None = None
     #: Returns the metadata that is committed with the offset of a partition.
     describe_commit: Callable[[TP], str] | None = None
+    #: That of the deployment which the service follows. It is committed too, and `fluvial apply` waits for it.
+    revision: int = 0
     gaps: GapPolicy = GapPolicy()
     kafka: KafkaSettings = KafkaSettings()
     drain_seconds: float = 30.0
@@ -331,9 +342,35 @@ class BatchApp(faust.App):  # type: ignore[misc]
             ProvisioningError: a topic does not exist, or has another partition count than declared.
             TransportError: Kafka is unavailable.
         """
-        agents = {name for agent in self.agents.values() for name in agent.get_topic_names()}
-        expected = dict.fromkeys(agents) | {t.name: t.partitions for t in self.batch_topics}
+        expected = dict.fromkeys(self.list_subscribed_topics()) | {t.name: t.partitions for t in self.batch_topics}
         self.topic_ids = await asyncio.to_thread(verify_topics, self.admin_config, expected)
+
+    def list_subscribed_topics(self) -> set[str]:
+        """Return the batch topics, and those of per-event agents."""
+        agents = [agent for agent in self.agents.values() if not isinstance(agent.channel, BatchesTopic)]
+        return {topic.name for topic in self.batch_topics}.union(*(agent.get_topic_names() for agent in agents))
+
+    async def resubscribe(
+        self, topics: Sequence[BatchTopic], agent: BatchAgent, on_drained: Callable[[], None] = lambda: None
+    ) -> None:
+        """Continue with other batch topics, in a rebalance. ``agent`` reads the new ones. All partitions are sought again.
+
+        It returns after ``on_drained``, which is called when the partitions are handed over and no batch is in progress.
+        """
+        while self._consumer is None or not self._consumer.has_joined:  # noqa: ASYNC110 — the app is still starting
+            await asyncio.sleep(REJOIN_SECONDS)
+        names = {topic.name for topic in topics}
+        self.batch_topic_names.update(names)
+        # The agent of a removed topic stays, without any batches.
+        for name in sorted(names.difference(*(running.get_topic_names() for running in self.agents.values()))):
+            await self.agent(self.batch_topic(name), name=f"fluvial.{name}")(agent).maybe_start()
+
+        def switch() -> None:
+            self.batch_topics = tuple(topics)
+            self.batch_topic_names.intersection_update(names)
+            on_drained()
+
+        await self.consumer.rejoin(switch)
 
 
 def batch_app(
@@ -431,7 +468,7 @@ def batch_app(
         Topic=StrictTopic,
     )
     app.batch_topics = tuple(topics)
-    app.batch_topic_names = frozenset(t.name for t in topics)
+    app.batch_topic_names = {t.name for t in topics}
     app.positions = positions
     app.on_revoked = on_revoked
     app.instance_id = instance_id

@@ -17,6 +17,7 @@ from typing import Any
 
 import faust
 from aiokafka.errors import IllegalStateError, KafkaError, OffsetOutOfRangeError
+from faust.transport.conductor import Conductor
 from faust.transport.consumer import ensure_TP, ensure_TPset
 from faust.transport.drivers import aiokafka as stock
 from faust.types import TP, ConsumerMessage, EventT, Message
@@ -33,6 +34,7 @@ from fluvial.transport.gaps import (
     report_new_group,
     start_offsets,
 )
+from fluvial.transport.groups import add_revision
 from fluvial.transport.lag import PartitionStatus
 from fluvial.transport.thread import ConsumerThread, RebalanceListener
 from fluvial.transport.timeouts import running_timeout
@@ -40,6 +42,7 @@ from fluvial.transport.timeouts import running_timeout
 # The time limit of the last commit in a drain. If positions come from checkpoints, only lag tools need the commit.
 COMMIT_SECONDS = 10.0
 FULL_BUFFER_SECONDS = 0.02
+REJOIN_SECONDS = 0.2
 _SKIPPED = object()
 
 
@@ -64,10 +67,27 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         #: The group generation that this member was last in, and whether it is joining the next one.
         self._generation: int | None = None
         self._joining = False
+        self._switch_topics: Callable[[], None] | None = None
         super().__init__(*args, **kwargs)
 
     def _new_consumer_thread(self) -> ConsumerThread:
         return ConsumerThread(self, loop=self.loop, beacon=self.beacon)
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether it has got its first assignment."""
+        return self._generation is not None
+
+    async def rejoin(self, switch_topics: Callable[[], None]) -> None:
+        """Start a rebalance, and return when ``switch_topics`` has been called after its drain.
+
+        A new subscription would start one too, but aiokafka would drop the partitions before their hand-over.
+        """
+        self._switch_topics = switch_topics
+        while self._switch_topics is not None:
+            if not self._joining:
+                self._thread.request_rejoin()
+            await asyncio.sleep(REJOIN_SECONDS)
 
     # --- positions
 
@@ -192,10 +212,10 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         return (tp for tp in list(self.prefixes) if topics is None or tp in topics or tp.topic in topics)
 
     def _new_offset(self, tp: TP) -> int | None:
-        return self.prefixes[tp].position
+        return self.prefixes[tp].committable
 
     def _should_commit(self, tp: TP, offset: int) -> bool:
-        metadata = self.app.describe_commit(tp) if self.app.describe_commit else ""
+        metadata = add_revision(self.app.describe_commit(tp) if self.app.describe_commit else "", self.app.revision)
         if metadata != self.commit_metadata.get(tp, ""):
             self.commit_metadata[tp] = metadata
             self._committed_offset[tp] = None
@@ -335,6 +355,10 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
                 self.prefixes.pop(tp, None)
                 self._read_offset.pop(tp, None)
                 self._committed_offset.pop(tp, None)
+        if self._switch_topics is not None:
+            self._switch_topics()
+            self._switch_topics = None
+            self._thread.next_topics = self.app.list_subscribed_topics()
 
     async def wait_empty(self) -> None:
         """Wait until no agent is processing an unheld event, let the app hand over its state, and commit."""
@@ -554,8 +578,21 @@ class FailStopAgent(faust.Agent):  # type: ignore[misc]
             raise error from e
 
 
+class BatchConductor(Conductor):  # type: ignore[misc]
+    """Leaves later batch topics to `Consumer.rejoin`. Faust would hold up all assignments for 45 s, and then subscribe."""
+
+    def add(self, topic: Any) -> None:
+        """Register the channel of an agent."""
+        if self._subscription_changed is None or not isinstance(topic, BatchesTopic):
+            super().add(topic)
+            return
+        self._topics.add(topic)
+        self._acking_topics.update(topic.topics)
+
+
 class Transport(stock.Transport):  # type: ignore[misc]
     """``kafka+batch://host:port``; give the producer a ``kafka://`` URL."""
 
     Consumer = Consumer
+    Conductor = BatchConductor
     driver_version = f"fluvial on {stock.Transport.driver_version}"

@@ -1,7 +1,7 @@
 """The record of what `fluvial apply` has changed: which pipelines were rebuilt, in which generation, and from where.
 
-It is one JSON value in a compacted topic of the worker group. Services read it when they start. Without it, every pipeline has
-the generation of the settings.
+It is one JSON value in a compacted topic of the worker group. Services read it at their start and at each revision.
+Without it, every pipeline has the generation of the settings.
 """
 
 import json
@@ -160,13 +160,24 @@ class DeploymentRecord:
         worker_generation: the setting of the process that has read the record.
         rebuilds: by the name of the pipeline or rekeyed topic.
         recorded_generation: the setting ``worker.generation`` to which the rebuilds refer.
-        revision: grows whenever services have to start again.
+        revision: grows whenever services have to follow a change.
+        reloads: how many of the last revisions they can follow without a restart.
+        live_former_views: the held views whose former versions go on updating their tables.
+        is_altering: the topics, schemas and tables of the new declarations may not exist yet.
     """
 
     worker_generation: int = 0
     rebuilds: Mapping[str, Rebuild] = field(default_factory=dict)
     recorded_generation: int = 0
     revision: int = 0
+    reloads: int = 0
+    live_former_views: tuple[str, ...] = ()
+    is_altering: bool = False
+
+    def can_reload_from(self, earlier: "DeploymentRecord") -> bool:
+        """Return whether only views and the columns of tables have changed since an earlier record."""
+        has_same_generation = self.recorded_generation == earlier.recorded_generation
+        return has_same_generation and 0 <= self.revision - earlier.revision <= self.reloads
 
     def generation(self, pipeline: str) -> int:
         """Return the generation of a pipeline's rows, late events and alerts, and of the copies that it reads."""
@@ -243,7 +254,15 @@ def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
     rebuilds = {name: _unpack_rebuild(rebuild) for name, rebuild in stored["rebuilds"].items()}
     for name, losses in stored.get("losses", {}).items():
         rebuilds[name] = replace(rebuilds[name], losses=tuple(AcceptedLoss(**loss) for loss in losses))
-    return DeploymentRecord(worker_generation, rebuilds, stored["recorded_generation"], stored["revision"])
+    return DeploymentRecord(
+        worker_generation,
+        rebuilds,
+        stored["recorded_generation"],
+        stored["revision"],
+        stored.get("reloads", 0),
+        tuple(stored.get("live_former_views", ())),
+        stored.get("is_altering", False),
+    )
 
 
 def _unpack_rebuild(stored: Mapping[str, Any]) -> Rebuild:

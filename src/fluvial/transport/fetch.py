@@ -8,7 +8,7 @@ keeps the stock classes.
 
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Container, Hashable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from types import FunctionType, MethodType
@@ -141,7 +141,7 @@ class FinishedPrefix:
     prefix ends, ``delivered`` where the deliveries do.
     """
 
-    __slots__ = ("_queue", "_unfinished", "delivered", "position")
+    __slots__ = ("_commit_limit", "_queue", "_unfinished", "delivered", "position")
 
     def __init__(self, position: int) -> None:
         """Start at the first offset to read."""
@@ -149,6 +149,16 @@ class FinishedPrefix:
         self.delivered = position
         self._queue: deque[_Delivery] = deque()
         self._unfinished: dict[Hashable, _Delivery] = {}
+        self._commit_limit = sys.maxsize
+
+    @property
+    def committable(self) -> int:
+        """The offset to commit."""
+        return min(self.position, self._commit_limit)
+
+    def limit_commits(self, offset: int) -> None:
+        """Let the records from an unfinished offset on be read again after the next rebalance, even if they are finished."""
+        self._commit_limit = min(self._commit_limit, offset)
 
     def deliver(self, token: Hashable, end: int) -> None:
         """Add a delivery that covers everything before ``end``; ``token`` identifies it until it is finished."""
@@ -243,7 +253,7 @@ def compile_kernels() -> None:
     parse("", 0, 0, b"", walk(b""), np.zeros(0, np.int64), 0)
 
 
-def enable_batches(fetcher: stock.Fetcher, topics: frozenset[str]) -> None:
+def enable_batches(fetcher: stock.Fetcher, topics: Container[str]) -> None:
     """Make a fetcher return `FetchedBatch` values for ``topics``; other topics are not changed.
 
     The original method that handles fetch responses is bound again with two names replaced. So aiokafka still handles positions,

@@ -63,6 +63,10 @@ class GaplessProducerThread(ProducerThread):
         """Stop, so that no later record overtakes the chunk."""
         self.stop(describe_timeout(chunk.delivery.topic, self._options.timeout_seconds))
 
+    def _renew(self) -> None:
+        super()._renew()
+        self._topics.clear()
+
     def _serve(self) -> None:
         try:
             super()._serve()

@@ -7,6 +7,7 @@ calls it. `CommittedOffsets` therefore uses a consumer that joins no group.
 
 import asyncio
 import math
+import re
 import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
@@ -21,6 +22,7 @@ from fluvial.transport.offsets import PartitionId
 
 POLL_SECONDS = 0.5
 RETRY_SECONDS = 0.2
+_REVISION = re.compile(r"r(\d+);")
 _TRANSIENT = (
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaError.COORDINATOR_NOT_AVAILABLE,
@@ -42,6 +44,8 @@ class GroupPosition:
     end: int
     #: What was committed with the offset.
     metadata: str = ""
+    #: That of the deployment which the committing service has followed.
+    revision: int = 0
 
     @property
     def lag(self) -> int:
@@ -56,6 +60,17 @@ class Patience:
     total_seconds: float = math.inf
     stalled_seconds: float = math.inf
     memberless_seconds: float = math.inf
+
+
+def add_revision(metadata: str, revision: int) -> str:
+    """Return the metadata of a commit, with the revision of the deployment before it."""
+    # confluent-kafka takes metadata for a C string, and would read beyond its end.
+    return f"r{revision};" + (metadata or "\0") if revision else metadata
+
+
+def _split_revision(metadata: str) -> tuple[str, int]:
+    match = _REVISION.match(metadata)
+    return (metadata[match.end() :], int(match[1])) if match else (metadata, 0)
 
 
 class GroupProgress:
@@ -83,6 +98,15 @@ class GroupProgress:
     def lag(self, group: str, topics: Iterable[str]) -> int:
         """Return the number of records in the topics that the group has not committed. Blocking."""
         return sum(position.lag for position in self.positions(group, topics))
+
+    def list_members_without(self, group: str, revision: int) -> set[str]:
+        """Return the members that have not committed a revision in all their partitions; all during a rebalance. Blocking."""
+        description = self._admin.describe_group(group)
+        if description.state != "stable":
+            return set(description.members)
+        topics = {topic for places in description.assignments.values() for topic, _ in places}
+        outdated_places = {(at.topic, at.partition) for at in self.positions(group, topics) if at.revision != revision}
+        return {member for member, places in description.assignments.items() if places & outdated_places}
 
     async def wait_for_sink(
         self, group: str, topics: Collection[str], patience: Patience, report: ReportProgress = no_report
@@ -123,7 +147,7 @@ class GroupProgress:
             self._committed[group] = CommittedOffsets(self._kafka, group)
         commits = dict.fromkeys(places, (-1, "")) | self._committed[group].read_commits(places, self._timeout_seconds)
         return [
-            GroupPosition(*place, offset, firsts[place], ends[place], metadata)
+            GroupPosition(*place, offset, firsts[place], ends[place], *_split_revision(metadata))
             for place, (offset, metadata) in commits.items()
         ]
 

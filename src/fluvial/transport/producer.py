@@ -132,6 +132,17 @@ class ProducerThread:
         # Its sequence numbers may be in use, so a broker could take new records for repetitions.
         self._client = Producer(self._config)
 
+    def renew(self) -> None:
+        """Continue with a new client, when the queued records are acknowledged."""
+        self._enqueue(self._renew)
+
+    def _renew(self) -> None:
+        self._skip_linger()
+        while len(self._client):
+            self._poll()
+        self._client = Producer(self._config)
+        self._is_starting = True
+
     def _enqueue(self, job: Callable[[], None]) -> None:
         self._jobs.put(job)
 

@@ -132,6 +132,10 @@ class Publisher:
         """Pass a few single records to the producer; otherwise like `publish`."""
         return await self._publish(topic, from_records(records))
 
+    def forget_topics(self) -> None:
+        """Let later records find their topics anew: librdkafka would refuse one that was deleted and created again."""
+        self._producer.renew()
+
     async def flush(self) -> None:
         """Wait until everything published so far is acknowledged.
 

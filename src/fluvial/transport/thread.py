@@ -107,6 +107,8 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
 
     #: Ends the fetch that is waiting for records, if there is one.
     _fetch_deadline: asyncio.Timeout | None = None
+    #: The subscription from the next join on, if it has changed since the start.
+    next_topics: set[str] | None = None
 
     def _create_worker_consumer(self, transport: Any) -> AIOKafkaConsumer:
         consumer = super()._create_worker_consumer(transport)
@@ -180,7 +182,14 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
             raise _StaleAssignmentError
         await take(generation, member_id, protocol, encoded)
 
+    def request_rejoin(self) -> None:
+        """Start a rebalance. It may be called in any thread."""
+        self.thread_loop.call_soon_threadsafe(self._ensure_consumer()._coordinator.request_rejoin)
+
     async def _try_joining(self, join: Callable[[Any], Awaitable[bool]], subscription: Any) -> bool:
+        if self.next_topics is not None and self.next_topics != subscription.topics:
+            self._ensure_consumer().subscribe(self.next_topics, listener=self._rebalance_listener)
+            return False
         try:
             return await join(subscription)
         except _StaleAssignmentError:

@@ -250,7 +250,7 @@ class RepairService:
         async with partition.lock:
             stage.repairs[name].settle(job, outcome)
             partition.has_new_repairs = True
-            self._host.settled(stage, corrected_rows)
+            self._host.settled(partition.stage, corrected_rows)
         self.jobs += 1
         _report_unrepairable(job, stage.partition, outcome.unrepairable)
 

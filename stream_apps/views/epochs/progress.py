@@ -62,5 +62,5 @@ def list_progress(stages: "Iterable[PartitionStage]") -> list[ViewProgress]:
 
 def list_positions(stage: "PartitionStage") -> dict[str, ViewPosition]:
     """Return the position of each view, between two batches."""
-    offsets = {branch.step.name: branch.next_offset for branch in stage.branches}
-    return {one.view.name: one.find_position(offsets[one.view.name]) for one in list_progress([stage])}
+    branches = (branch for branch in stage.branches if isinstance(branch.step, ViewStep))
+    return {one.step.name: cast("ViewOperator", one.head).progress.find_position(one.next_offset) for one in branches}

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-# Kafka's default of offset.metadata.max.bytes. It refuses a commit with more.
-MAX_METADATA_BYTES = 4096
+# Kafka refuses a commit with more than offset.metadata.max.bytes. This is its default, less room for `add_revision`.
+MAX_METADATA_BYTES = 4096 - 16
 _PREFIX = "views1:"
 # confluent-kafka takes metadata for a C string, and would read beyond its end.
 _TERMINATOR = "\0"

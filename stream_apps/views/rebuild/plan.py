@@ -77,7 +77,8 @@ class ViewPlanner:
         """Return why it must be rebuilt, apart from what has happened to its topics."""
         name = self.view.name
         reasons = view_changes(self.view, self._deployed)
-        if self._table.alters and not reasons:
+        # The table of a held view is altered when that has caught up.
+        if self._table.alters and not reasons and not self._deployed.deployment.is_held(name):
             reasons.append("its table differs")
         if name in self._options.rebuild:
             reasons.append("--rebuild names it")
@@ -130,7 +131,7 @@ class ViewPlanner:
             if not self._options.waits:
                 losses.append("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
         elif self._table.replaced_because and not self._is_new:
-            losses.append("its rows for a while: the new table is incomplete until the workers have caught up")
+            losses.append("its rows for a while: the new table is incomplete until all its rows are written")
         change = Change(
             name,
             "add" if self._is_new else "rebuild",
@@ -142,7 +143,8 @@ class ViewPlanner:
         )
         if keeps_table and not input_losses:
             input_losses = self._find_former_losses()
-        return replace(rebuild, is_held=keeps_table and self._options.waits, losses=tuple(input_losses)), change
+        is_held = self._options.waits and not (self._is_new or self._table.is_missing)
+        return replace(rebuild, is_held=is_held, losses=tuple(input_losses)), change
 
     def _choose_generation(self, damage: Damage) -> int:
         """Return one above all of its rows and states. Workers may have begun a new view without a checkpoint."""

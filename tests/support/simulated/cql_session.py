@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from fluvial.serving.query.cells import RawPage
-from fluvial.testing.cassandra import SimulatedSession
+from fluvial.testing.cassandra import SimulatedSession, _table_metadata
 from fluvial.testing.loop import current_process
 from support.simulated import blocking
 from support.simulated.cql import PROTOCOL, CqlCassandra, driver_type, encode
@@ -25,14 +25,20 @@ class Statement:
 
 
 class CqlSession(SimulatedSession):
-    """A session of the running process. It has the schema of the time at which it has connected."""
+    """A session of the running process. It has the schema of the time at which it has connected, or has refreshed a table."""
 
     def __init__(self, cassandra: CqlCassandra, settings, purpose, *, keyspace=None) -> None:
         super().__init__(cassandra, current_process(), settings.keyspace)
         self.keyspace = keyspace
-        for name, table in self.cluster.metadata.keyspaces[settings.keyspace].tables.items():
+        self.cluster.refresh_table_metadata = self._refresh_table
+        for name in cassandra.tables:
+            self._refresh_table(settings.keyspace, name)
+
+    def _refresh_table(self, keyspace, name):
+        if stored := self._cassandra.tables.get(name):
+            table = self.cluster.metadata.keyspaces[keyspace].tables[name] = _table_metadata(stored)
             table.name = name
-            table.options = {"comment": cassandra.tables[name].note}
+            table.options = {"comment": stored.note}
 
     def prepare(self, query):
         return Statement(query, self._cassandra.prepare(query) if "USING TIMESTAMP ?" in query else b"")

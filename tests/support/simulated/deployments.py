@@ -28,18 +28,19 @@ from fluvial.errors import CheckpointError, FluvialError
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.rebuild import ChangeError
-from fluvial.operations.rebuild.services import deployed_settings, wait_for_revision
 from fluvial.plan.graph import Catalog
 from fluvial.run.lifecycle import owns_process, run_apps
 from fluvial.run.overtaken import run_without_overtaken
+from fluvial.run.reloading import FollowRevisions, Reload, Reloader, Revision
 from fluvial.run.sink import build_sink
-from fluvial.run.worker import build_worker
+from fluvial.run.worker import build_worker, reload_worker
 from fluvial.serving.query.cells import execute_raw
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import connect
 from fluvial.stream_apps.checkpoints.leases import hold_lease
+from fluvial.stream_apps.loading import reload_sql_files
 from fluvial.stream_apps.views.tables.reader import _run_to_end
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker
@@ -59,13 +60,14 @@ from fluvial.testing.simulation import (
     Simulation,
 )
 from fluvial.transport.clients import Clients
-from fluvial.transport.deployment import read_deployment
 from fluvial.transport.gaps import MissingOffsetsError
 from fluvial.transport.publisher import Publisher
 from fluvial.transport.reading import LogReader
 from support.deployment import configured
 from support.simulated import blocking, cql_session, kafka_clients
 from support.simulated.cql import CqlCassandra
+
+Built = tuple[list[Any], Reload]
 
 MAX_STEPS = 1_000_000
 # How often a command may fail once the faults have ended: their effects last for a while.
@@ -148,39 +150,51 @@ class SimulatedDeployment(Simulation):
         process.kill(SystemExit(0))
 
     async def _worker(self, service: Service, process: Process) -> None:
-        def build_apps(settings: Settings, catalog: Catalog) -> list[Any]:
+        def build_apps(settings: Settings, catalog: Catalog) -> Built:
             worker = build_worker(settings, catalog, self.registry)
             self._workers.append((process, service.generation, worker))
-            return [worker.app]
+            return [worker.app], partial(reload_worker, worker, self.registry)
 
         await self._serve(service, build_apps)
 
     async def _sink(self, service: Service, process: Process) -> None:
-        await self._serve(service, lambda settings, catalog: build_sink(settings, catalog, self.registry).apps)
+        def build_apps(settings: Settings, catalog: Catalog) -> Built:
+            sink = build_sink(settings, catalog, self.registry)
+            return sink.apps, partial(sink.follow, self.registry)
 
-    async def _serve(self, service: Service, build_apps: Callable[[Settings, Catalog], list[Any]]) -> None:
+        await self._serve(service, build_apps)
+
+    async def _serve(self, service: Service, build_apps: Callable[[Settings, Catalog], Built]) -> None:
         """Do what `run_deployed` does, except that the supervisor starts the service again."""
         settings = configured(self.settings, **{service.kind: {"instance_id": self._instance_id(service)}})
-        deployment = read_deployment(settings)
-        catalog = self.catalog
 
-        async def run_once(remaining: Settings) -> None:
+        async def run_once(catalog: Catalog, follow: FollowRevisions, remaining: Settings) -> None:
             try:
-                apps = build_apps(remaining, catalog) if narrowed else []
+                apps, reload = build_apps(remaining, catalog)
             except FluvialError as error:  # a server is down, or a changed declaration is not applied yet
                 self.trace.note(f"{service.name} refuses to start: {error}")
                 return
             service.app = apps[0] if apps else None
-            try:
-                await run_apps(apps, wait_for_revision(settings, deployment.revision))
-            except MissingOffsetsError as error:
-                if not self.is_justified(error):
-                    self.unexpected_exits.append(f"{service.name} lacks records: {error.message}")
-                raise
+            async with follow(remaining, [reload]):
+                try:
+                    await run_apps(apps, reloader.wait_for_restart())
+                except MissingOffsetsError as error:
+                    if not self.is_justified(error):
+                        self.unexpected_exits.append(f"{service.name} lacks records: {error.message}")
+                    raise
+
+        async def serve(revision: Revision, follow: FollowRevisions) -> None:
+            await run_without_overtaken(
+                revision.settings, revision.catalog, partial(run_once, revision.catalog, follow)
+            )
 
         try:
-            narrowed = deployed_settings(settings, catalog, deployment)
-            await run_without_overtaken(narrowed or settings, catalog, run_once)
+            reloader = Reloader(settings, self.catalog)
+            if reloader.is_idle:
+                service.app = None
+                await reloader.wait_for_restart()
+            else:
+                await reloader.run(serve)
         except FluvialError as error:
             if not self.is_justified(error):
                 raise
@@ -210,6 +224,7 @@ class SimulatedDeployment(Simulation):
             CassandraWriter: partial(CassandraWriter, clock=self.loop.time, rng=self.rng),
             time: blocking.VirtualTime(self.kafka),
             _run_to_end: blocking.wait_for,
+            reload_sql_files: lambda settings, catalog: self.catalog,
             owns_process: lambda: False,
             warm_up: lambda *arguments: None,
             hold_lease: lambda *arguments: nullcontext(),  # it needs a real thread

@@ -16,6 +16,7 @@ from fluvial.formats.avro.registry import COMPATIBILITY
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import Group, Log, SimulatedKafka
 from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.groups import add_revision
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.reading import OffsetGoneError
 from support.simulated import blocking
@@ -111,9 +112,15 @@ class SimulatedAdmin:
     def describe_consumer_groups(self, groups, **options):
         def describe(group):
             members = self._brokers.group(group).members
+            is_stable = self._brokers.group(group).rebalancing_since is None
             return SimpleNamespace(
-                state=ConsumerGroupState.STABLE,
-                members=[SimpleNamespace(member_id=name, host=name) for name in members],
+                state=ConsumerGroupState.STABLE if is_stable else ConsumerGroupState.PREPARING_REBALANCING,
+                members=[
+                    SimpleNamespace(
+                        member_id=name, host=name, assignment=SimpleNamespace(topic_partitions=member.assigned)
+                    )
+                    for name, member in members.items()
+                ],
             )
 
         return self._answer_each(groups, describe)
@@ -176,7 +183,9 @@ class SimulatedConsumer:
         self._brokers.wait_for_answer()
         offsets = self._brokers.group(self._group).committed
         partitions = [TP(place.topic, place.partition) for place in places]
-        return [TopicPartition(*tp, offsets.get(tp, OFFSET_INVALID)) for tp in partitions]
+        revisions = self._brokers.group(self._group).revisions
+        metadata = {tp: add_revision("", revisions.get(tp, 0)).rstrip("\0") for tp in partitions}
+        return [TopicPartition(*tp, offsets.get(tp, OFFSET_INVALID), metadata[tp]) for tp in partitions]
 
     def unassign(self):
         self._messages = iter(())

@@ -32,3 +32,19 @@ async def test_invalid_edits_and_failed_switches_are_logged_once_and_outlived(tm
         assert await switches.get() == ("before_edit", "after_edit")
 
     assert sum("a bug" in message for message in caplog.messages) == 1
+
+
+async def test_an_edit_during_the_start_is_followed(tmp_path, monkeypatch):
+    monkeypatch.setattr(following, "POLL_SECONDS", 0.01)
+    file = tmp_path / "views.sql"
+    file.write_text("CREATE TABLE before_edit (id BIGINT PRIMARY KEY)")
+    settings = Settings(worker=WorkerSettings(declarations=str(file), shipped=False))
+    catalog = load_catalog(settings)
+    file.write_text("CREATE TABLE after_edit (id BIGINT PRIMARY KEY)")
+    switches = asyncio.Queue()
+
+    async def switch(current, edited):
+        switches.put_nowait(list(edited.tables))
+
+    async with following.following_declarations(settings, catalog, switch), asyncio.timeout(120):
+        assert await switches.get() == ["after_edit"]

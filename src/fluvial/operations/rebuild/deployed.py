@@ -12,7 +12,7 @@ from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, add_owners
-from fluvial.stream_apps.rebuilds import list_needed_seeds, seed_name
+from fluvial.stream_apps.rebuilds import FORMER_PREFIX, list_needed_seeds, seed_name
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
 from fluvial.stream_apps.views.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.transport.admin import partition_counts
@@ -79,7 +79,8 @@ class Deployed:
         for place, manifest in self.manifests.items():
             for component in add_owners(manifest.values["components"]).values():
                 state = _describe_component(place, component)
-                if state.raised_by == self.deployment.raised_by(component["owner"]):
+                is_former = component["owner"].startswith(FORMER_PREFIX)
+                if not is_former and state.raised_by == self.deployment.raised_by(component["owner"]):
                     states.setdefault(component["owner"], []).append(state)
         return states
 

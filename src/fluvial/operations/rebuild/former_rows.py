@@ -1,13 +1,14 @@
-"""Let sinks skip the rows of a former declaration that the current one cannot decode."""
+"""Let sinks skip the rows of another declaration than the one that their table has."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from fluvial.formats.avro.decode_program import STAGE
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.columnar.records import RecordColumns, RowError
+from fluvial.formats.columnar.records import Mask, RecordColumns, RowError
 from fluvial.sinks.app import MakeDeadLetters
+from fluvial.storage.log.versions import version_of
 from fluvial.transport.publisher import ProducerRecord
 
 
@@ -30,3 +31,19 @@ def skipping_former_rows(
         return dead_letters(records, errors)
 
     return without_former_rows
+
+
+def select_versions(
+    schema: Mapping[str, Any], versions: range, schemas: SchemaSource
+) -> Callable[[RecordColumns], Mask]:
+    """Return a `SinkTopic.select_rows` for some versions. It also selects unreadable records, for their dead letters."""
+    fields = [field for field in schema["fields"] if field["name"] in ("generation", "source_offset")]
+    decoder = Decoder({**schema, "fields": fields}, schemas)
+
+    def select_rows(records: RecordColumns) -> Mask:
+        rows = decoder.decode(records)
+        version = version_of(rows.longs("generation").values, rows.longs("source_offset").values)
+        is_selected: Mask = ~rows.ok | ((version >= versions.start) & (version < versions.stop))
+        return is_selected
+
+    return select_rows

@@ -577,7 +577,7 @@ class _ChangePlanner:
             "log": "wait until the workers have computed its rows",
         }
         of_others = "let the workers continue it" if name.startswith(TABLE_PREFIX) else "copy its records again"
-        writing = ("write these rows: until then, its table gets none",) if rebuild.is_held else ()
+        writing = ("write these rows: until then, its table gets none of them",) if rebuild.is_held else ()
         effects = (pending[rebuild.status], *writing, "delete the rows that no longer follow from the declaration")
         return Change(
             name,

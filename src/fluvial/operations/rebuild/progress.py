@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from fluvial.operations.audit.ledger import has_published
+from fluvial.operations.monitoring.paused_views import find_paused_views
 from fluvial.operations.rebuild.deployed import Deployed
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
@@ -33,6 +34,7 @@ class Backlog:
         repairs: how many corrections of late events are due.
         former_events: how many late events from before it caught up are not repaired yet. Newer ones make up for them.
         is_outdated: whether a worker that knows of the rebuild has left it out.
+        pause: why workers have paused the view, if they have.
     """
 
     name: str
@@ -42,6 +44,7 @@ class Backlog:
     repairs: int = 0
     former_events: int = 0
     is_outdated: bool = False
+    pause: str = ""
 
     @property
     def has_only_new_repairs(self) -> bool:
@@ -123,6 +126,11 @@ class RebuildProgress:
         settled = ledger["repaired"] + ledger["unrepairable"]
         if done == total and self._late_events is None:
             self._late_events = settled + ledger["repair_pending"]
+        manifests = {
+            place: one
+            for place, one in deployed.manifests.items()
+            if one.values.get("revision", 0) == self._deployment.revision
+        }
         return Backlog(
             name,
             operator,
@@ -134,6 +142,7 @@ class RebuildProgress:
                 manifest.values.get("revision") == self._deployment.revision and partition not in reached
                 for partition, manifest in checkpoints.items()
             ),
+            next((paused.reason for paused in find_paused_views(manifests) if paused.view == name), ""),
         )
 
 

@@ -46,6 +46,13 @@ class StoreWatch:
             log.error("%s; %s", cause, APPLY_HINT)
         self._losses = losses
 
+    def replace_check(self, check: StoreCheck) -> None:
+        """Continue with the check of other declarations, and run it. Blocking; raises like `check`."""
+        with self._checking:
+            self._check.close()
+            self._check = check
+        self.check()
+
     def repeat_in(self, app: BatchApp) -> None:
         """Check regularly while an app runs."""
 
