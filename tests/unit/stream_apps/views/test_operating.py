@@ -6,12 +6,14 @@ from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
 from fluvial.operations.provision.rights import service_rights
 from fluvial.operations.provision.topics import topic_specs
+from fluvial.operations.rebuild.changes import Change, ChangePlan
 from fluvial.plan.graph import Catalog
 from fluvial.run.ticker import live_topics
 from fluvial.settings import KafkaSettings, settings_from
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.marks import refresh_mark
+from fluvial.stream_apps.views.rebuild.live_changes import can_reload
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -28,6 +30,13 @@ def test_only_the_shared_shuffle_topic_is_created_although_settings_name_that_of
     specs = topic_specs(Catalog([Declaration.from_sql(SQL)]), kafka, "workers")
     shuffles = {spec.name: spec.partitions for spec in specs if spec.name.endswith(".shuffle")}
     assert shuffles == {"fluvial.all-views.shuffle": 5}
+
+
+def test_services_restart_for_a_lost_shuffle_topic_but_not_when_its_last_view_leaves() -> None:
+    catalog = Catalog([Declaration.from_sql(SQL)])
+    topics = ("fluvial.all-views.shuffle",)
+    assert not can_reload(ChangePlan((Change("items", "rebuild", 1),), lost_topics=topics), catalog)
+    assert can_reload(ChangePlan((Change("other", "remove", 1),), lost_topics=topics), catalog)
 
 
 def test_services_may_write_all_that_a_view_needs() -> None:
