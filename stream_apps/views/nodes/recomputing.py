@@ -60,7 +60,7 @@ from fluvial.stream_apps.views.storage.changes import (
 )
 from fluvial.stream_apps.views.storage.hashing import as_array, hash_contents, hash_rows, mix, positions_of
 from fluvial.stream_apps.views.storage.regions import NO_REGIONS, Regions
-from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, MergePolicy, Store
 from fluvial.stream_apps.views.workspace import MEMORY_HINT, ExpressionError, Workspace, select_list
 
 # In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
@@ -87,8 +87,9 @@ class Recomputer(StatefulNode):
         self._query = f"SELECT {select_list(node.select, types)} {node.clauses}"
         self._isolator = FailureIsolator(node, types, workspace)
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
+        policy = WIDE_ROWS if node.merges_rarely else MergePolicy()
         self.stores = [
-            Store(workspace, workspace.schema_of([*KEY_COLUMNS, *columns], types), is_by_time=is_by_time)
+            Store(workspace, workspace.schema_of([*KEY_COLUMNS, *columns], types), is_by_time=is_by_time, policy=policy)
             for columns in (*(one.columns for one in node.inputs), self._values)
         ]
         self._output = self.stores[-1]

@@ -197,6 +197,7 @@ class Recompute(Node):
         has_rows_without_input: whether it must be computed before any row has arrived, like ``SELECT count(*)``.
         fallback: why it runs a whole query, if it does.
         grouping_sets: the columns of each, if it is an aggregate.
+        merges_rarely: whether its stores put off large merges, because most reads end in the newest run.
         rank_limit: the greatest rank that it keeps, if it is a top N by rank.
     """
 
@@ -205,6 +206,7 @@ class Recompute(Node):
     clauses: str
     accesses: tuple[Access, ...]
     has_rows_without_input: bool = False
+    merges_rarely: bool = False
     fallback: Fallback | None = field(default=None, repr=False)
     grouping_sets: Sequence[Sequence[str]] = field(default=(), repr=False)
     rank_limit: int = field(default=0, repr=False)

@@ -63,7 +63,7 @@ def plan_view(
     last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
     if count_tree_nodes(last) > MAX_STEPS:
         raise PlanTooLargeError(f"its plan has more than {MAX_STEPS:,} steps")
-    nodes, second_plan = map(list_nodes, apply_rules(builder, last, {*result.columns, *alert_columns}, by_name))
+    nodes, *later_plans = map(list_nodes, apply_rules(builder, last, {*result.columns, *alert_columns}, by_name))
     planned = PlannedView(
         declared=view,
         upstream=upstream,
@@ -80,7 +80,7 @@ def plan_view(
         labels=builder.labels,
         alert_columns=tuple(alert_columns),
     )
-    planned = replace(planned, nodes=second_plan, earlier_plans=(nodes, second_plan))
+    planned = replace(planned, nodes=later_plans[-1], earlier_plans=(nodes, *later_plans[:-1]))
     return _plan_with_scans(_add_views(table_planner, upstream, scanned), planned) if scanned else planned
 
 

@@ -21,19 +21,20 @@ from fluvial.stream_apps.views.plan.rules.partial_results import keep_partial_re
 from fluvial.stream_apps.views.plan.rules.running_values import carry_running_values
 from fluvial.stream_apps.views.plan.rules.shared_subplans import share_subplans
 from fluvial.stream_apps.views.plan.rules.summaries import drop_stored_input, summarize
-from fluvial.stream_apps.views.plan.rules.window_limits import filter_in_window, order_top_rows
+from fluvial.stream_apps.views.plan.rules.window_limits import filter_in_window, order_top_rows, put_off_merges
 from fluvial.stream_apps.views.plan.traversal import as_tree, rewrite_nodes
 
 
 def apply_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> list[Node]:
-    """Return the last node of the plan in versions 1 and 2."""
+    """Return the last node of the plan in each version, from version 1 on."""
     tree = as_tree(root)
-    return [plan(builder, tree, outputs, tables) for plan in (_plan_version_1, _plan_version_2)]
+    first, second = (plan(builder, tree, outputs, tables) for plan in (_plan_version_1, _plan_version_2))
+    return [first, second, _add_version_3(second)]
 
 
 def apply_newest_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
-    """Return the last node in version 3. Its rules are those of version 2, but its nodes may scan other views."""
-    return _plan_version_2(builder, as_tree(root), outputs, tables)
+    """Return the last node in the newest version, the only one whose nodes may scan other views."""
+    return _add_version_3(_plan_version_2(builder, as_tree(root), outputs, tables))
 
 
 def _plan_version_1(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
@@ -56,6 +57,10 @@ def _plan_version_2(builder: Builder, root: Node, outputs: Set[str], tables: Map
     )
     root = _plan_version_1(builder, root, outputs, tables)
     return _apply(builder, root, partial(split_distinct_counts, can_merge=is_mergeable), summarize, drop_stored_input)
+
+
+def _add_version_3(root: Node) -> Node:
+    return rewrite_nodes(root, put_off_merges)
 
 
 def _apply(builder: Builder, root: Node, *rules: Callable[[Builder, Node], Node]) -> Node:

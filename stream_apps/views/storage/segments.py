@@ -11,12 +11,7 @@ from numpy.typing import NDArray
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
 from fluvial.stream_apps.views.storage.cache import CacheEntry
-from fluvial.stream_apps.views.storage.file_format import (
-    deserialize_rows,
-    is_parquet,
-    serialize_rows,
-    unpack_rows,
-)
+from fluvial.stream_apps.views.storage.file_format import deserialize_rows, is_parquet, serialize_rows, unpack_rows
 from fluvial.stream_apps.views.workspace import Workspace, open_workspace
 
 __all__ = ["Segment", "cache_segment", "deserialize_rows", "serialize_rows"]

@@ -20,14 +20,7 @@ from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.cache import FREQUENT_SHARE
-from fluvial.stream_apps.views.storage.changes import (
-    ADDED,
-    REMOVED,
-    consolidate,
-    keys_of,
-    numbers_of,
-    take_rows,
-)
+from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, consolidate, keys_of, numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import hash_contents
 from fluvial.stream_apps.views.storage.kernels import expand_ranges, sort_net_changes
 from fluvial.stream_apps.views.storage.page_format import Adapt, PageFormat, match_positions

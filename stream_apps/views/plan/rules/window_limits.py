@@ -44,3 +44,11 @@ def filter_in_window(builder: Builder, node: Node) -> Node:
     )
     filtered = replace(window, clauses=f"{window.clauses} QUALIFY {print_expression(inlined)}")
     return replace(node, inputs=(filtered,), where="")
+
+
+def put_off_merges(node: Node) -> Node:
+    """Spare a window over neighbouring events most merges: copying the events costs more than searching further runs."""
+    if type(node) is not Recompute or node.kind != "window" or node.inputs[0].traits.is_changing:
+        return node
+    [access] = node.accesses
+    return replace(node, merges_rarely=bool(access.before.rows or access.after.rows))
