@@ -5,6 +5,7 @@ import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from datetime import UTC, datetime
 
 import pyarrow as pa
 import pytest
@@ -24,7 +25,6 @@ BEFORE = {
     "total": "SELECT count(*) AS n FROM sales",
     "groups": "SELECT shop, count(*) AS n FROM sales GROUP BY ALL",
     "chosen": "SELECT id, 1 AS n FROM sales WHERE pieces > 0",
-    "dropped": "SELECT max(id) AS n FROM sales",
 }
 AFTER = {
     "total": BEFORE["total"],
@@ -32,6 +32,13 @@ AFTER = {
     "chosen": "SELECT id, shop, 1 AS n FROM sales WHERE pieces < 2",
     "added": "SELECT count(*) AS n FROM chosen",
 }
+EVENTS = "CREATE TABLE sales (shop VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'shop', time = 't');"
+PIPELINE = """
+from fluvial import Count, Declaration, Pipeline, Tumbling
+
+HOURS = Pipeline("sales", key="shop", window=Tumbling(3_600_000), aggregates={"n": Count()}, table="hours", early_ms=1000)
+DECLARATION = Declaration(HOURS)
+"""
 PATIENCE_SECONDS = 120
 
 
@@ -75,10 +82,15 @@ def read_alerts(views):
     return sorted(map(tuple, views.session.execute("SELECT key, state FROM alerts")))
 
 
-def test_views_change_under_traffic(cluster_settings, tmp_path):
-    def read_log():
-        return "".join(path.read_text() for path in tmp_path.glob("fluvial-run-*.log"))
+def read_logs(views):
+    return "".join(path.read_text() for path in views.commands.folder.glob("fluvial-*.log"))
 
+
+def count_starts(views):
+    return read_logs(views).count(f"starting {views.settings.worker.group}")
+
+
+def test_views_change_under_traffic(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, write_sql(TABLE, BEFORE)) as views, views.commands.started("run"):
         with selling(views.settings) as sales:
             wait_until_advancing(views, list(BEFORE))
@@ -86,20 +98,45 @@ def test_views_change_under_traffic(cluster_settings, tmp_path):
 
             (tmp_path / "views.sql").write_text(write_sql(WIDER_TABLES, AFTER))
             interrupted = environment(views.settings, **{failpoints.VARIABLE: "apply.after-start=raise"})
-            Commands(interrupted, tmp_path).run("apply", "--yes", "--drop-removed", code=1)
+            Commands(interrupted, tmp_path).run("apply", "--yes", code=1)
             wait_until_advancing(views, ["added"])
             assert [state for _, state in read_alerts(views)] == ["firing"] * 2
             wait_until_advancing(views, list(AFTER))
             assert views.read("groups").column_names == ["shop", "n"]
             assert all(number % 3 for number in views.read("chosen")["id"].to_pylist())
 
-            (tmp_path / "views.sql").write_text(write_sql(WIDER_TABLES, BEFORE | AFTER))
             assert "finish groups" in views.commands.run("apply", "--yes").out
-            wait_until_advancing(views, list(BEFORE | AFTER))
+            wait_until_advancing(views, list(AFTER))
 
         changed = ViewDeployment(views.settings, views.commands, views.session)
         changed.reference.add_records("sales", pa.Table.from_pylist([sale | {"note": None} for sale in sales]))
         until(lambda: not changed.differences(), PATIENCE_SECONDS)
         assert [state for _, state in read_alerts(views)] == ["firing"] * 3 + ["resolved"] * 2
-        assert read_log().count(f"starting {views.settings.worker.group}") == 1
-        assert "dead-letter" not in read_log()
+        assert count_starts(views) == 1
+        assert "dead-letter" not in read_logs(views)
+
+
+def test_the_only_view_is_dropped_and_added_beside_a_pipeline(cluster_settings, tmp_path):
+    def sell_until(count):
+        views.publish("sales", [{"shop": shop, "t": datetime.now(UTC)} for shop in "abcd"])
+        until(lambda: read_count("total") == read_count("hours") == count, PATIENCE_SECONDS)
+
+    def read_count(table):
+        return sum(row.n for row in views.session.execute(f"SELECT n FROM {table}"))
+
+    (tmp_path / "hours.py").write_text(PIPELINE)
+    with_view = write_sql(EVENTS, {"total": BEFORE["total"]})
+    with (
+        deployed_views(cluster_settings, tmp_path, with_view, str(tmp_path / "hours.py")) as views,
+        views.commands.started("run"),
+        views.commands.started("worker"),
+    ):
+        sell_until(4)
+        until(
+            lambda: count_starts(views) == 2 and len(read_deployed(views.settings, ()).manifests) == 4, PATIENCE_SECONDS
+        )
+        for sql in (EVENTS, with_view):
+            (tmp_path / "views.sql").write_text(sql)
+            views.commands.run("apply", "--yes", "--drop-removed")
+        sell_until(8)
+        assert count_starts(views) == 2

@@ -76,7 +76,8 @@ def deployed_settings(settings: Settings, catalog: Catalog, deployment: Deployme
     """
     reasons = left_out(settings, catalog, deployment)
     for name, reason in reasons.items():
-        log.warning("%s is left out: %s. `fluvial plan` shows the state of the deployment", name, reason)
+        if not (deployment.is_altering and name in deployment.live_former_views):
+            log.warning("%s is left out: %s. `fluvial plan` shows the state of the deployment", name, reason)
     return settings_without(settings, catalog, reasons) if reasons else settings
 
 
