@@ -130,7 +130,7 @@ class Worker:
         settings = factory.settings
         plans = factory.plans
         partitions = dict(factory.partitions)
-        self._kafka = kafka
+        self.kafka = kafka
         self.factory = factory
         self._guard = services.guard
         self._settings = settings
@@ -585,7 +585,7 @@ class Worker:
         if self._publisher is None:
             # Gapless: a tick must not overtake records that failed before it.
             publisher = self.clients.publisher(
-                self._kafka, gapless=True, linger_ms=self.linger_ms, max_in_flight=self.max_in_flight
+                self.kafka, gapless=True, linger_ms=self.linger_ms, max_in_flight=self.max_in_flight
             )
             self._publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
         return self._publisher
@@ -593,7 +593,7 @@ class Worker:
     async def ensure_side_publisher(self) -> Publisher:
         """Return the publisher of checkpoints, ticks and the like. Their failure must not stop that of the results."""
         if self._side_publisher is None:
-            publisher = self.clients.publisher(self._kafka)
+            publisher = self.clients.publisher(self.kafka)
             self._side_publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
         return self._side_publisher
 

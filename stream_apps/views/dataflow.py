@@ -13,6 +13,7 @@ from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.backfill import Backfill
 from fluvial.stream_apps.views.erase.state import Purges
 from fluvial.stream_apps.views.nodes.accumulating import Accumulator
+from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.folding import Folder
 from fluvial.stream_apps.views.nodes.joining import Joiner
 from fluvial.stream_apps.views.nodes.map_queue import MapQueue
@@ -27,6 +28,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     ID,
     SIGN,
     Accumulate,
+    ClockFilter,
     DeltaJoin,
     Distinct,
     Exchange,
@@ -64,6 +66,7 @@ PASSES_PER_REFRESH = 8
 OUTPUT_BYTES = 8 << 20
 _RUNNERS: Mapping[type[Node], Callable[..., StatefulNode]] = {
     Accumulate: Accumulator,
+    ClockFilter: ClockFilterRunner,
     DeltaJoin: Joiner,
     Distinct: Accumulator,
     Fold: Folder,
@@ -125,6 +128,7 @@ class Dataflow:
         #: The limit that decides which groups are too large. Only marks change it, so it follows from the log.
         self.memory_mb = INITIAL_MEMORY_MB
         self._recomputers = [runner for runner in self.stateful.values() if isinstance(runner, Recomputer)]
+        self.clock_filters = [runner for runner in self.stateful.values() if isinstance(runner, ClockFilterRunner)]
         # The oversized rows of nodes that do not notice when such a row is removed.
         self._untracked_oversized = 0
 
@@ -176,6 +180,11 @@ class Dataflow:
         rows = sum(len(queue.oversized_ids) for queue in self._maps.values())
         groups = sum(len(runner.oversized) for runner in self._recomputers)
         return rows + groups + self._untracked_oversized
+
+    def set_clock(self, time_ms: int) -> None:
+        """Set the value of ``now()``."""
+        for runner in self.clock_filters:
+            runner.target_ms = time_ms
 
     def set_memory(self, memory_mb: int) -> None:
         """Apply the memory limit of a mark."""

@@ -33,7 +33,7 @@ from fluvial.stream_apps.views.parts.sharing import SharedBatch
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import ViewStep
+from fluvial.stream_apps.views.plan.step import CLOCK_MS, ViewStep
 from fluvial.stream_apps.views.schedule import BatchPart, cut_batch
 from fluvial.stream_apps.views.shuffle import name_recipient
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
@@ -329,6 +329,9 @@ class ViewOperator(Operator):
             is_bystander=all(part.epochs is not own and part.epochs.is_in_epoch for part in dirty),
             needs_mark=bool(self._parts_with_work),
             rest_seconds=max(part.rest_seconds for part in self.parts),
+            clock_due_ms=min(
+                (runner.due_ms for part in self.parts for runner in part.dataflow.clock_filters), default=np.inf
+            ),
             earliest_next_epoch=max(
                 self._newest_event_ms, own.newest_change_ms, *(epochs.newest_epoch + 1 for epochs in scanned)
             ),
@@ -380,7 +383,8 @@ class ViewOperator(Operator):
         return state
 
     def summarize(self) -> dict[str, Any]:
-        return {} if self.fork is None else {SOURCE_HISTORY: self.fork.history.to_json()}
+        summary: dict[str, Any] = {} if self.fork is None else {SOURCE_HISTORY: self.fork.history.to_json()}
+        return summary | ({CLOCK_MS: self.progress.finished_epoch} if self.view.has_clock else {})
 
     def _fork_state(self) -> State:
         if self.fork is None:

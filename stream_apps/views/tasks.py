@@ -11,9 +11,11 @@ from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.tasks.cpu_budget import CpuBudget
+from fluvial.stream_apps.views.epochs.copier_watch import POLL_SECONDS, CopierWatch, list_clock_sources
 from fluvial.stream_apps.views.epochs.pacing import EpochPacer
 from fluvial.stream_apps.views.epochs.progress import list_positions, list_progress
 from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.worker import FETCH_BYTES, Worker
 from fluvial.transport.app import FetchOptions
@@ -43,6 +45,8 @@ class ViewTasks(WorkerExtension):
         self._cpu_budget = CpuBudget(worker.clients.clock, worker.clients.process_clock)
         self._early_flush = Trigger(self._flush_early, FLUSH_SECONDS)
         self._pacer = EpochPacer(worker.plans, worker.partitions)
+        self._copiers = CopierWatch(worker.kafka, worker.clients.wall_clock)
+        self._started_ms = int(1000 * worker.clients.wall_clock())
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
         self._positions: dict[TP, ConfirmedPositions] = {}
         self._cache_tasks = None
@@ -54,6 +58,8 @@ class ViewTasks(WorkerExtension):
             worker.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_WAIT_MS)
             worker.app.task(self._early_flush.serve)
             worker.app.timer(BUSY_FLUSH_SECONDS, name="fluvial.marks")(self._write_marks)
+            if not worker.clients.is_simulated:  # the simulation has no copiers
+                worker.app.timer(POLL_SECONDS, name="fluvial.copiers")(self._poll_copiers)
             self._cache_tasks = CacheTasks(worker)
             worker.app.describe_commit = self._describe_commit
 
@@ -121,7 +127,7 @@ class ViewTasks(WorkerExtension):
     async def _flush_early(self) -> None:
         worker = self._worker
         states = [state for state in worker.list_states() if _has_live_dirty_views(state.stage)]
-        if not states or not worker.is_following:
+        if not (states or self._is_clock_due_soon()) or not worker.is_following:
             return
         self._early_flush.fire()  # until they are clean: an expensive view lets some flushes pass
         if self._cpu_budget.has_spare_time():
@@ -133,6 +139,8 @@ class ViewTasks(WorkerExtension):
         if not worker.is_following:
             return
         self.write_barriers()
+        if self._is_clock_due_soon():
+            self._early_flush.fire()
         self._visits = {state: visit for state, visit in self._visits.items() if not visit.done()}
         for state in worker.list_states():
             if state not in self._visits and any(progress.needs_mark for progress in list_progress([state.stage])):
@@ -147,7 +155,24 @@ class ViewTasks(WorkerExtension):
         clients = self._worker.clients
         request = Flush(reason, clients.clock(), clients.is_simulated)
         earliest_ms = int(1000 * (clients.wall_clock() - CLOCK_SKEW_SECONDS))
-        return self._pacer.list_barriers(self._worker.stages.values(), request, earliest_ms)
+        held: set[str] = set()
+        if reason is not FlushReason.TIMER:  # a bounded run has not copied what came later, and must end
+            earliest_ms = min(earliest_ms, self._started_ms)
+        elif not clients.is_simulated:
+            held = self._copiers.list_held(self._list_clock_views())
+        return self._pacer.list_barriers(self._worker.stages.values(), request, earliest_ms, held)
+
+    def _list_clock_views(self) -> set[PlannedView]:
+        return {view for plan in self._worker.plans.values() for view in plan.views if view.has_clock}
+
+    def _is_clock_due_soon(self) -> bool:
+        """Return whether a view needs an epoch before the next timer."""
+        soon_ms = 1000 * (self._worker.clients.wall_clock() - CLOCK_SKEW_SECONDS + BUSY_FLUSH_SECONDS)
+        return any(progress.clock_due_ms <= soon_ms for progress in list_progress(self._worker.stages.values()))
+
+    async def _poll_copiers(self) -> None:
+        if sources := list_clock_sources(self._list_clock_views()):
+            await asyncio.to_thread(self._copiers.poll, sources)
 
 
 def _has_live_dirty_views(stage: PartitionStage) -> bool:

@@ -18,7 +18,9 @@ from fluvial.transport.publisher import Publisher
 EVENTS_PER_SECOND = 200
 BATCHES_PER_SECOND = 10
 SECONDS = 30
-IDLE_SECONDS = 10
+# The first checkpoints of a new process are not part of being idle.
+SETTLING_SECONDS = 15
+IDLE_SECONDS = 20
 POLL_SECONDS = 0.1
 PATIENCE_SECONDS = 300
 # By view: the column that counts the readings of the probe.
@@ -62,6 +64,7 @@ class LiveTraffic:
             await self._publish(publisher, probes[:1])
             for read_count in counters.values():
                 await _watch(service, read_count, [first_count])
+            await asyncio.sleep(SETTLING_SECONDS)
             idle_cores = await _measure_cores(service, IDLE_SECONDS)
             began = time.monotonic()
             _, busy_cores, *seen_at = await asyncio.gather(

@@ -11,7 +11,7 @@ from fluvial.stream_apps.views.operator import ViewOperator
 from fluvial.stream_apps.views.parts.part import PartOutcome
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records, use_tiny_thresholds
-from support.random_views import draw_view
+from support.random_views import ClockGrammar, draw_view
 from support.seeds import split_seeds
 
 FIXED_SEEDS = split_seeds(range(1, 17), default=1, unit=0)
@@ -40,6 +40,15 @@ def test_random_view_survives_faults(seed, monkeypatch):
 )
 def test_other_types_and_results(select):
     trace = simulate(declare(select), random_records(random.Random(1), 15)["orders"], seed=2)
+    assert any("end of all faults" in line for line in trace)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("number", range(1, 4))
+def test_random_view_with_a_clock_survives_faults(number):
+    select, earlier = draw_view(number, 1, ClockGrammar)
+    print(earlier, select)
+    trace = simulate(declare(select, **earlier), random_records(random.Random(number), 21), seed=number)
     assert any("end of all faults" in line for line in trace)
 
 

@@ -242,6 +242,14 @@ class IncrementalGrammar(Grammar):
         return f"SELECT {columns} FROM {sides} ON {self._pick('k = k2', 'n = n2', 'n = x2')} GROUP BY 1, 2"
 
 
+class ClockGrammar(Grammar):
+    """Rows of each input come and go every few seconds, so that a short run sees many of these changes."""
+
+    def draw_query(self, depth):
+        comparison = f"{self._pick('minute(t)', 'n')} % 5 {self._pick('<', '>=', '<>')} second(now()) // 12"
+        return f"SELECT * FROM ({super().draw_query(depth)}) WHERE {comparison}{self._pick('', ' OR x > 2')}"
+
+
 def draw_view(seed, depth, grammar_class=Grammar):
     """Return a query with so many nested productions, and the views that it reads."""
     grammar = grammar_class(seed)

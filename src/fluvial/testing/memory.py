@@ -2,6 +2,7 @@
 
 import json
 import sys
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -205,7 +206,7 @@ def run(
             topics, a dict of such events by topic or table. Under the name of an `External` topic, its raw records: each is an
             `ExternalRecord`, or only its value.
         until: how far the time of all keys advances after the last event, which closes windows. Only final rows reach the
-            pipelines that read another pipeline.
+            pipelines that read another pipeline. For views, it is ``now()``, by default the present.
         topic: the topic of the events, instead of a dict.
         lookups: the versions of each lookup by its name: key, fields, and ``valid_from`` (by default 1970) or ``deleted``.
 
@@ -218,7 +219,7 @@ def run(
     for notice in deployment.catalog.notices:
         sys.stderr.write(f"fluvial: {notice}\n")
     with announced_compilation(lambda message: sys.stderr.write(f"fluvial: {message}\n")):
-        worker = MemoryWorker(deployment, lookups_in_memory(deployment, lookups or {}))
+        worker = MemoryWorker(deployment, lookups_in_memory(deployment, lookups or {}), milliseconds(until))
         by_topic, not_copied = deployment.read_inputs(events if isinstance(events, Mapping) else {topic: events})
         for name, some in by_topic.items():
             worker.publish_records(name, some)
@@ -290,8 +291,13 @@ def append_versions(deployment: Deployment, table: LookupTable, versions: Iterab
 class MemoryWorker:
     """All partitions of every topic with their logs, processed like a backlog by ``fluvial run --until-caught-up``."""
 
-    def __init__(self, deployment: Deployment, lookups: Lookups = NO_LOOKUPS) -> None:
+    def __init__(self, deployment: Deployment, lookups: Lookups = NO_LOOKUPS, clock_ms: int | None = None) -> None:
         self._deployment = deployment
+        #: The broker time of the next records. Views read it as ``now()``.
+        self.now_ms = ANY_TIME_MS
+        if any(view.has_clock for view in deployment.catalog.views):
+            self.now_ms = int(1000 * time.time()) if clock_ms is None else clock_ms
+        self._max_ahead_ms = ANY_TIME_MS - self.now_ms
         self._lookups = lookups
         self._stages = {
             (topic, partition): self._new_stage(topic, partition)
@@ -358,7 +364,7 @@ class MemoryWorker:
             partition,
             self._deployment.decoder(topic),
             limit=DeadLetterLimit(ratio=2.0, run=ANY_TIME_MS),
-            max_ahead_ms=0,
+            max_ahead_ms=self._max_ahead_ms,
             upstream_partitions=PARTITIONS * len(plan.upstream_topics),
             lookups=self._lookups,
             partitions=dict.fromkeys(self._deployment.plans, PARTITIONS),
@@ -390,7 +396,7 @@ class MemoryWorker:
     def _mark_views(self) -> bool:
         """Write a mark into each partition in which a view has dirty rows; return whether there was any."""
         pacer = EpochPacer(self._deployment.plans, dict.fromkeys(self._deployment.plans, PARTITIONS))
-        barriers = pacer.list_barriers(self._stages.values(), Flush(FlushReason.END_OF_RUN))
+        barriers = pacer.list_barriers(self._stages.values(), Flush(FlushReason.END_OF_RUN), self.now_ms)
         self._append_copies(barriers)
         has_marked = bool(barriers)
         for stage in self._stages.values():
@@ -493,7 +499,7 @@ class MemoryWorker:
         self, place: tuple[str, int], key: bytes | None, value: bytes | None, headers: Sequence[tuple[str, Any]] = ()
     ) -> None:
         log = self._logs[place]
-        log.append(PlainRecord(len(log), ANY_TIME_MS, key, value, headers))
+        log.append(PlainRecord(len(log), self.now_ms, key, value, headers))
 
     def _write_rows(self, output: StageOutput) -> None:
         """Keep the row with the greatest write timestamp of every primary key, as a table does."""

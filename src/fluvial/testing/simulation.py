@@ -5,6 +5,7 @@
 
 import asyncio
 import contextlib
+import math
 import random
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -269,6 +270,7 @@ class Simulation:
         self.zombies: list[Process] = []
         self.generation = 0
         self.faults_ended = False
+        self._clock_limit_ms = math.inf
         self.acknowledged: list[Message] = []
         self.unexpected_exits: list[str] = []
         self.stuck: str | None = None
@@ -323,6 +325,7 @@ class Simulation:
         await asyncio.gather(faults, operating)
         if self.close_ms is not None:
             self._tick(self.close_ms)
+        self._clock_limit_ms = self.kafka.now_ms  # or a view with a clock might never come to rest
         await self._wait_until_processed()
         for task in background:
             task.cancel()
@@ -511,7 +514,7 @@ class Simulation:
             view_clock=self._read_view_clock,
             read_batch=self._read_batch,
             is_simulated=True,
-            wall_clock=lambda: self.kafka.now_ms / 1000,
+            wall_clock=lambda: min(self.kafka.now_ms, self._clock_limit_ms) / 1000,
             rng=random.Random(self.rng.random()),  # noqa: S311 -- repeatable
         )
 

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import duckdb
 import numpy as np
@@ -25,8 +26,13 @@ from fluvial.transport.messages import PlainRecord, columns_of
 REFERENCE_BYTES = 1 << 30
 # A topic and a partition.
 Place = tuple[str, int]
-# The offset before which records count, by place. Other places have no records.
-Prefix = Mapping[Place, int]
+
+
+class Prefix(NamedTuple):
+    """``ends`` has the offset before which records count, by place. Other places have no records."""
+
+    ends: Mapping[Place, int]
+    clock_ms: int = 0
 
 
 class PrefixQuery:
@@ -41,11 +47,12 @@ class PrefixQuery:
         self._view = view
         topics = {table.topic for table in view.tables.values()}
         self._logs = {place: log for place, log in logs.items() if place[0] in topics}
-        self.whole_logs = {place: log[-1].offset + 1 if log else 0 for place, log in self._logs.items()}
+        ends = {place: log[-1].offset + 1 if log else 0 for place, log in self._logs.items()}
         self._batches = {
-            place: new_stage(*place).validate(columns_of(*place, log, self.whole_logs[place]))[0]
+            place: new_stage(*place).validate(columns_of(*place, log, ends[place]))[0]
             for place, log in self._logs.items()
         }
+        self.whole_logs = Prefix(ends, max(self.list_epochs(0), default=0))
         self._database = open_database(REFERENCE_BYTES)
         self._results: dict[tuple[int, ...], list[Row]] = {}
 
@@ -56,18 +63,20 @@ class PrefixQuery:
     def compute(self, prefix: Prefix) -> list[Row]:
         """Return the rows of the view. Raises DuckDB's error if an expression fails, or a `LimitExceededError`."""
         events = {
-            place: np.flatnonzero((batch.kind == EVENT) & (batch.offset < prefix.get(place, 0)))
+            place: np.flatnonzero((batch.kind == EVENT) & (batch.offset < prefix.ends.get(place, 0)))
             for place, batch in self._batches.items()
         }
-        counts = tuple(map(len, events.values()))
-        if counts not in self._results:
-            self._results[counts] = self._run_query(events)
-        return self._results[counts]
+        inputs = (*map(len, events.values()), prefix.clock_ms if self._view.has_clock else 0)
+        if inputs not in self._results:
+            self._results[inputs] = self._run_query(events, prefix.clock_ms)
+        return self._results[inputs]
 
-    def _run_query(self, events: Mapping[Place, I64]) -> list[Row]:
+    def _run_query(self, events: Mapping[Place, I64], clock_ms: int) -> list[Row]:
         view = self._view
         with self._database.cursor() as cursor:
             reference = ViewReference(cursor, view.tables.values(), (*view.upstream, view.declared))
+            if view.has_clock:
+                reference.set_clock(clock_ms)
             for table in view.tables.values():
                 schema = reference.schema_of(table.name)
                 for (topic, partition), rows in events.items():
@@ -87,14 +96,16 @@ class PrefixQuery:
                 if epoch := int(dict(mark.headers).get(EPOCH_HEADER) or 0):
                     end = next(record.offset for record in log if record is mark or record.timestamp > epoch)
                     prefixes[epoch].setdefault(place, end)
-        return {epoch: prefixes[epoch] for epoch in sorted(prefixes) if len(prefixes[epoch]) == len(logs)}
+        return {
+            epoch: Prefix(prefixes[epoch], epoch) for epoch in sorted(prefixes) if len(prefixes[epoch]) == len(logs)
+        }
 
     def list_local_epochs(self, partition: int, offset: int) -> list[Prefix]:
         """Return the prefixes whose rows a view without barriers may publish at an offset, the latest first."""
         [topic] = self._view.topics.values()
         place = (topic, partition)
         ends = [record.offset + 1 for record in self._logs.get(place, ()) if record.offset <= offset]
-        return [{place: end} for end in reversed(ends)] or [{}]
+        return [Prefix({place: end}) for end in reversed(ends)] or [Prefix({})]
 
     def _list_marks(self, place: Place, generation: int) -> list[PlainRecord]:
         header = REFRESH_HEADER + self._view.name

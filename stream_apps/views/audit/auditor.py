@@ -40,7 +40,7 @@ from fluvial.stream_apps.views.audit.results import AuditedView, ViewDifference
 from fluvial.stream_apps.views.audit.stored_input import StoredInput
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.views.plan.step import CLOCK_MS, TABLE_PREFIX
 from fluvial.stream_apps.views.read.versions import scan_versions
 from fluvial.stream_apps.views.results.rows import fields_to_cells, restore_rows
 from fluvial.transport.admin import KafkaAdmin, partition_counts
@@ -158,8 +158,11 @@ class ViewAuditor:
             inputs[name] = StoredInput(self._settings, self._catalog, view, name, self._report)
         for table in inputs.values():
             table.read_history(comparison.reference)
+        if view.has_clock:
+            doubts += self._wait_for_workers()
+            comparison.reference.set_clock(min(self._read_clocks()))
         comparison.compute_expected()
-        doubts += self._wait_for_workers()
+        doubts = doubts or list(self._wait_for_workers())
         settled_ends = self._read_ends(view.result_topic)
         doubts += self._wait_for_sinks()
         self._report(ProgressStep(view.name, "reading its table"))
@@ -170,13 +173,23 @@ class ViewAuditor:
             return self._summarize(equal, [], {}, doubts)
         unsettled: set[str] = set()
         ambiguous = comparison.find_ambiguous_groups()
-        if sum(table.read_news(comparison.reference) for table in inputs.values()):
+        if view.has_clock:  # running workers may be ahead of their checkpoints
+            is_running = self._admin.describe_group(self._settings.worker.group).members
+            comparison.reference.set_clock(int(1000 * time.time()) if is_running else max(self._read_clocks()))
+        if sum(table.read_news(comparison.reference) for table in inputs.values()) or view.has_clock:
             unsettled |= comparison.find_changed_groups()
             # An event may have undone what the table showed. That is only seen once the workers have published it.
             doubts = doubts or list(self._wait_for_workers())
         unsettled |= asyncio.run(self._find_published_groups(comparison, settled_ends, registry))
         excuses = dict.fromkeys(unsettled, UNSETTLED) | dict.fromkeys(ambiguous, AMBIGUOUS)
         return self._summarize(equal, differences, excuses, [*doubts, *self._find_other_doubts()])
+
+    def _read_clocks(self) -> list[int]:
+        """Return the value of ``now()`` in each partition, as of its checkpoint."""
+        states = (
+            manifest.values["components"].get(self._view.name, {}) for manifest in self._checkpoints.poll().values()
+        )
+        return [state.get(CLOCK_MS, 0) for state in states] or [0]
 
     def _summarize(
         self, equal: int, differences: Sequence[ViewDifference], excuses: Mapping[str, str], doubts: Sequence[str]

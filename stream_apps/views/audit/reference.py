@@ -16,6 +16,7 @@ import pyarrow as pa
 from fluvial.formats.avro.sql_types import IS_SNAPSHOT, IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
 from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
+from fluvial.stream_apps.views.plan.clock import CLOCK_FUNCTIONS
 from fluvial.stream_apps.views.plan.memory_meter import MAX_RESULT_BYTES, Limits, enforce_limits
 from fluvial.stream_apps.views.plan.metering import meter_query
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns
@@ -53,6 +54,14 @@ class ViewReference:
         self._views = {view.name: view for view in views}
         for view in self._views.values():
             self._execute(f"CREATE TEMP VIEW {quote_name(view.name)} AS {view.select}")
+
+    def set_clock(self, time_ms: int) -> None:
+        """Let the views see this time instead of the present. ``ago`` is a macro of DuckDB over one of these functions."""
+        clock = f"epoch_ms({time_ms:d})::TIMESTAMPTZ"
+        for function in CLOCK_FUNCTIONS.keys() - {"ago"}:
+            self._execute(
+                f"CREATE OR REPLACE TEMP MACRO {quote_name(function)}() AS {CLOCK_FUNCTIONS[function].format(clock=clock)}"
+            )
 
     def schema_of(self, table_name: str) -> pa.Schema:
         """Return the schema of a table's records: its columns and `TOMBSTONE`."""

@@ -304,6 +304,7 @@ class EpochFlow:
         if aligner.newest > aligner.finished and (goal := self._choose_goal()) != aligner.goal:
             aligner.goal = goal
             self._ended = set()
+            self._dataflow.set_clock(goal)
         if self._dataflow.backfill is not None:
             return
         admitted_bytes = 0

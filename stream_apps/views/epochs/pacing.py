@@ -5,7 +5,7 @@ A view gets its next barrier when the worker's partitions have finished the last
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from fluvial.plan.plans import TopicPlan
@@ -54,7 +54,7 @@ class EpochPacer:
         self._paces = defaultdict[_Generation, _Pace](_Pace)
 
     def list_barriers(
-        self, stages: Iterable[PartitionStage], request: Flush, earliest_ms: int = 0
+        self, stages: Iterable[PartitionStage], request: Flush, earliest_ms: int = 0, held: Collection[str] = ()
     ) -> list[EncodedRecords]:
         """Return the barriers to publish now: one record for each partition, which names all due views that read it.
 
@@ -62,12 +62,13 @@ class EpochPacer:
             stages: those of the worker. They may be processing records meanwhile.
             request: other than at a timer, the stages have read their logs, so no earlier barrier is on its way.
             earliest_ms: a time that the brokers' clocks have passed. With it, an epoch includes a whole backlog.
+            held: the views whose clocks must not advance now.
         """
         by_view = defaultdict[_Generation, list[ViewProgress]](list)
         for progress in list_progress(stages):
-            if progress.has_barriers:
+            if progress.has_barriers and progress.view.name not in held:
                 by_view[progress.view.name, progress.generations[progress.view.name]].append(progress)
-        due = {view: own for view, own in by_view.items() if self._is_due(self._paces[view], own, request)}
+        due = {view: own for view, own in by_view.items() if self._is_due(self._paces[view], own, request, earliest_ms)}
         if not due:
             return []
         earliest_epoch = max(progress.earliest_next_epoch for own in due.values() for progress in own)
@@ -82,7 +83,7 @@ class EpochPacer:
                     generations[topic][part.name] = min(generation, generations[topic].get(part.name, generation))
         return [self._encode(topic, views, epoch) for topic, views in generations.items()]
 
-    def _is_due(self, pace: _Pace, own: Sequence[ViewProgress], request: Flush) -> bool:
+    def _is_due(self, pace: _Pace, own: Sequence[ViewProgress], request: Flush, earliest_ms: int) -> bool:
         now = request.now
         if (newest := max(progress.newest_epoch for progress in own)) > pace.epoch:
             pace.start(newest, now)
@@ -94,10 +95,11 @@ class EpochPacer:
         if pace.finished_at is None and (is_finished or has_failed):
             pace.finished_at = now
         dirty = [progress for progress in own if progress.is_dirty]
-        is_bystander = bool(dirty) and all(progress.is_bystander for progress in dirty)
+        has_due_rows = any(progress.clock_due_ms <= earliest_ms for progress in own)
+        is_bystander = bool(dirty) and not has_due_rows and all(progress.is_bystander for progress in dirty)
         if not is_bystander:
             pace.involved_at = now
-        if not dirty or any(progress.needs_mark for progress in own):
+        if not (dirty or has_due_rows) or any(progress.needs_mark for progress in own):
             return False
         if request.reason is not FlushReason.TIMER:
             return True

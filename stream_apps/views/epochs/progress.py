@@ -25,6 +25,7 @@ class ViewProgress:
         is_bystander: whether it is only dirty because a view that it reads has an epoch for others.
         needs_mark: whether it can continue with a mark of its own, and so does not wait for a barrier.
         rest_seconds: how far apart its refreshes should be, by the cost of the last.
+        clock_due_ms: from when it needs an epoch even without changes; infinite without a clock.
         earliest_next_epoch: one with all its changes, which none of the views that it reads has passed.
         published_before: while it is dirty, the offset before which it is not.
     """
@@ -38,6 +39,7 @@ class ViewProgress:
     is_bystander: bool
     needs_mark: bool
     rest_seconds: float
+    clock_due_ms: float
     earliest_next_epoch: int
     newest_epoch: int
     finished_epoch: int

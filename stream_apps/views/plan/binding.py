@@ -15,6 +15,8 @@ from fluvial.stream_apps.views.declare.habits import NAME_HABITS, QUERY_HABITS, 
 from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
 from fluvial.stream_apps.views.declare.options import find_column
 from fluvial.stream_apps.views.declare.tokens import tokenize
+from fluvial.stream_apps.views.plan.clock import CLOCK_WORDS
+from fluvial.stream_apps.views.plan.clock_checks import check_clock_places
 from fluvial.stream_apps.views.plan.constants import check_constant_sizes, check_constants
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.literals import check_literals
@@ -36,11 +38,14 @@ def _database() -> Any:
     database = open_database(PLANNING_BYTES)
     for word, function in _FUNCTIONS_BY_WORD.items():
         database.execute(f"CREATE MACRO {quote_name(function)}(__{word}) AS NULL")
+    database.execute("CREATE MACRO ago(age) AS now() - age::INTERVAL")
     return database
 
 
 def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], missing_hints: dict[str, str]) -> View:
-    """Return the view with its key spelled like its columns. ``missing_hints`` explain absent columns, by name.
+    """Return the view with its key spelled like its columns, and calls for the `CLOCK_WORDS`.
+
+    ``missing_hints`` explain absent columns, by name.
 
     Raises:
         PipelineError: the query or the key is invalid.
@@ -57,6 +62,10 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
         except duckdb.Error as error:
             if is_depth_error(str(error)):
                 refuse_nesting(view.select, view.location, f"view {view.name}")
+            if (select := _spell_out_clock(view, str(error))) != view.select:
+                view = replace(view, select=select)
+                check_clock_places(view)
+                return bind_view(view, tables, upstream, missing_hints)
             # Only this function tells the position of the error.
             _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), missing_hints)
         check_constants(view)
@@ -64,6 +73,18 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
     if view.key is None:
         return view
     return replace(view, key=tuple(find_column(name, columns, view.key_location) for name in view.key))
+
+
+def _spell_out_clock(view: View, message: str) -> str:
+    """Return the query with a call for the word that the binder has taken for the clock, if its error is about one."""
+    select = view.select
+    tokens = tokenize(select, view.location)
+    for previous, token, following in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        word = token.text.lower().removeprefix("get_")
+        if word in CLOCK_WORDS and f"(__{word})" in message and previous.word not in (".", "AS"):
+            call = CLOCK_WORDS[word].removesuffix("()" if following.text == "(" else "")
+            select = select[: token.start] + call.ljust(len(token.text)) + select[token.start + len(token.text) :]
+    return select
 
 
 def _serialize_plan(cursor: Any, view: View) -> Tree:

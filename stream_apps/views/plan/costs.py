@@ -13,6 +13,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     UNLIMITED,
     Access,
     Accumulate,
+    ClockFilter,
     DeltaJoin,
     Distinct,
     Exchange,
@@ -66,6 +67,8 @@ def describe_node(view: PlannedView, node: Node) -> str:
         return " and ".join(action for action, applies in actions.items() if applies) or "select"
     if isinstance(node, Exchange):
         return f"repartition by {_list_columns(view, node.key)}" if node.key else "repartition to one partition"
+    if isinstance(node, ClockFilter):
+        return f"compare {view.describe_column(node.accesses[0].position or '')} with the clock"
     if isinstance(node, Distinct):
         return f"distinct {_list_columns(view, node.groups)}"
     if isinstance(node, Fold) and node.mapping is not None:
@@ -80,7 +83,7 @@ def name_strategy(node: Node) -> str:
     """Return how a node finds its changed rows."""
     if isinstance(node, Fold):
         return "compiled"
-    if isinstance(node, Total | Leaders | DeltaJoin | RunningWindow):
+    if isinstance(node, Total | Leaders | DeltaJoin | RunningWindow | ClockFilter):
         return "incremental"
     return "recomputed" if isinstance(node, Recompute) else "per batch"
 
@@ -89,7 +92,7 @@ def name_stored_rows(node: Node) -> str | None:
     """Return which of its rows a node keeps on disk."""
     if isinstance(node, Fold | Accumulate | Leaders | Reduce):
         return "output"
-    if isinstance(node, DeltaJoin):
+    if isinstance(node, DeltaJoin | ClockFilter):
         return "input"
     return "input and output" if isinstance(node, Recompute) else None
 
@@ -100,6 +103,8 @@ def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
         return []
     if isinstance(node, Total):
         return list(_total_costs(view, node))
+    if isinstance(node, ClockFilter):
+        return [Cost("a change reads nothing, and an epoch reads the rows that are due")]
     if node.kind == "merge":
         return [Cost("a change reads one partial result per partition")]
     if node.kind == "merge panes":

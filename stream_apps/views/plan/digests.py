@@ -19,6 +19,7 @@ from fluvial.stream_apps.views.plan.obstacles import Obstacle
 STORED_CLASSES: Mapping[type, str] = {
     nodes.Access: "Access",
     nodes.Accumulate: "Accumulate",
+    nodes.ClockFilter: "ClockFilter",
     nodes.DeltaJoin: "DeltaJoin",
     nodes.Distinct: "Distinct",
     nodes.Exchange: "Exchange",

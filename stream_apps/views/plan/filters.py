@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, columns_of
+from fluvial.stream_apps.views.plan.clock import reads_clock
+from fluvial.stream_apps.views.plan.clock_filters import plan_clock_filter
 from fluvial.stream_apps.views.plan.nodes import Map, Node
 from fluvial.stream_apps.views.plan.syntax import Tree, conjuncts_of, signature
 from fluvial.stream_apps.views.plan.windows import limit_ranking
@@ -18,7 +20,16 @@ def plan_filter(builder: Builder, node: Node, conditions: Sequence[Tree]) -> Nod
         earlier = [condition for condition in conditions if not columns_of(condition) & node.computed.keys()]
         conditions = [condition for condition in conditions if condition not in earlier]
         node = replace(node, inputs=(plan_filter(builder, node.inputs[0], earlier),))
-    return builder.filter(limit_ranking(node, conditions), conditions)
+    timeless = [condition for condition in conditions if not reads_clock(condition)]
+    return filter_here(builder, limit_ranking(node, timeless), conditions)
+
+
+def filter_here(builder: Builder, node: Node, conditions: Sequence[Tree]) -> Node:
+    """Like `plan_filter`, but after the node. The clock comes last, because its filter stores all rows that reach it."""
+    node = builder.filter(node, [condition for condition in conditions if not reads_clock(condition)])
+    for condition in filter(reads_clock, conditions):
+        node = plan_clock_filter(builder, node, condition)
+    return node
 
 
 def split_condition(condition: Tree | None) -> list[Tree]:

@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, columns_of, exchange, measure_interval
-from fluvial.stream_apps.views.plan.filters import plan_filter
+from fluvial.stream_apps.views.plan.clock import reads_clock
+from fluvial.stream_apps.views.plan.filters import filter_here, plan_filter
 from fluvial.stream_apps.views.plan.nodes import (
     ID,
     IDENTITY,
@@ -55,6 +56,9 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
         left, conditions = _filter_side(builder, left, conditions)
     if kind in ("INNER", "LEFT", "SEMI", "ANTI"):
         right, conditions = _filter_side(builder, right, conditions)
+    if kind == "INNER" and (timed := list(filter(reads_clock, conditions))):
+        timeless = [condition for condition in conditions if condition not in timed]
+        return filter_here(builder, plan_join(builder, left, right, kind, timeless), timed)
     sides = _gather_sides(builder, left, right, conditions)
     traits = [node.traits for node in sides.nodes]
     is_unique = [one.is_unique and set(one.key) <= set(key) for one, key in zip(traits, sides.keys, strict=True)]

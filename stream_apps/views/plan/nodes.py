@@ -32,6 +32,7 @@ UNLIMITED = 1 << 62
 # Identifiers, which digests contain. Messages use `Recompute.description`.
 Kind = Literal[
     "aggregate",
+    "clock",
     "constant",
     "except",
     "intersect",
@@ -304,6 +305,17 @@ class RunningWindow(Recompute):
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Leaders(Recompute):
     """A top N by rank that stores only its output. An erasure makes it read its input again."""
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class ClockFilter(Recompute):
+    """Passes on the rows that meet a condition at the time of the epoch. Its position is the value that it compares.
+
+    Its statement returns the ids of these rows. It also reads the columns of ``bounds``, which are expressions of ``clock``.
+    """
+
+    clock: str
+    bounds: Mapping[str, str]
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

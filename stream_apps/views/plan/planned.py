@@ -10,7 +10,17 @@ from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.digests import digest_plan
 from fluvial.stream_apps.views.plan.duckdb_version import add_duckdb_version
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Fold, Map, Node, Recompute, Scan, ViewScan
+from fluvial.stream_apps.views.plan.nodes import (
+    SHUFFLE,
+    ClockFilter,
+    Exchange,
+    Fold,
+    Map,
+    Node,
+    Recompute,
+    Scan,
+    ViewScan,
+)
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns
 from fluvial.stream_apps.views.results.layout import RESERVED_PREFIX, ViewLayout
 
@@ -154,10 +164,15 @@ class PlannedView:
         """`topics` without the shuffle topic."""
         return {place: topic for place, topic in self.topics.items() if place != SHUFFLE}
 
+    @cached_property
+    def has_clock(self) -> bool:
+        """Whether its rows change as time passes."""
+        return any(isinstance(node, ClockFilter) for part in self.parts for node in part.nodes)
+
     @property
     def has_barriers(self) -> bool:
         """Whether its epochs span several partitions of tables."""
-        return len(self.parts) > 1 or (SHUFFLE in self.topics and len(self.topics) > 1)
+        return len(self.parts) > 1 or self.has_clock or (SHUFFLE in self.topics and len(self.topics) > 1)
 
     @property
     def has_transient_rows(self) -> bool:

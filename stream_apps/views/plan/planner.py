@@ -8,6 +8,7 @@ from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.alerts import plan_alert
 from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.clock_checks import check_clock_is_planned
 from fluvial.stream_apps.views.plan.from_clause import tables_in
 from fluvial.stream_apps.views.plan.names import Field, Relation
 from fluvial.stream_apps.views.plan.nodes import Node, Scan, is_time
@@ -63,6 +64,7 @@ def plan_view(
     last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
     if count_tree_nodes(last) > MAX_STEPS:
         raise PlanTooLargeError(f"its plan has more than {MAX_STEPS:,} steps")
+    check_clock_is_planned(view, upstream, list_nodes(last))
     nodes, *later_plans = map(list_nodes, apply_rules(builder, last, {*result.columns, *alert_columns}, by_name))
     planned = PlannedView(
         declared=view,
@@ -101,6 +103,7 @@ def _plan_with_scans(planner: QueryPlanner, view: PlannedView) -> PlannedView:
     result = planner.plan_query(parse_query(view.declared.select))
     alert = view.declared.alert
     last, alert_columns = plan_alert(builder, result, alert, view.key, view.time) if alert else (result.node, [])
+    check_clock_is_planned(view.declared, view.upstream, list_nodes(last))
     sources = dict(zip((*view.outputs, *view.alert_columns), (*result.columns, *alert_columns), strict=True))
     last = apply_newest_rules(builder, last, set(sources.values()), view.tables)
     scanning = replace(view, nodes=list_nodes(rename_outputs(last, sources)))

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.nodes import (
     Accumulate,
+    ClockFilter,
     Exchange,
     Map,
     Node,
@@ -49,6 +50,8 @@ def _prune_node(node: Node, needed: Set[str]) -> tuple[Node, set[str]]:
             node = replace(node, computed=computed)
         case Exchange():
             reads |= set(node.key)
+        case ClockFilter():
+            reads |= columns_in(node.clauses)
         case Accumulate():
             reads = columns_in(*node.groups, repr(node.partials))
         case Recompute():

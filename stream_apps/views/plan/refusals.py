@@ -7,6 +7,8 @@ from functools import cache
 from fluvial.stream_apps.views.declare.definitions import View, check_name
 from fluvial.stream_apps.views.declare.habits import QUERY_HABITS, find_habit
 from fluvial.stream_apps.views.declare.tokens import tokenize
+from fluvial.stream_apps.views.plan.clock import CLOCK_HINT, is_clock
+from fluvial.stream_apps.views.plan.clock_checks import check_clock_places
 from fluvial.stream_apps.views.plan.database import MACRO_PARAMETERS
 from fluvial.stream_apps.views.plan.from_clause import macro_arguments
 from fluvial.stream_apps.views.plan.references import locate
@@ -47,6 +49,7 @@ def check_deterministic(view: View) -> None:
     tokens = tokenize(view.select, view.location)
     for token in tokens:
         check_name(token.name, token.location)
+    check_clock_places(view)
     parts = list(walk(parse_query(view.select)))
     unordered = {id(child) for part in parts for child in _children_whose_order_is_lost(part)}
     for part in parts:
@@ -63,7 +66,7 @@ def check_deterministic(view: View) -> None:
 def explain_outside_state(function: str) -> tuple[str, str] | None:
     """Return what a function depends on besides its arguments, and the way out; None if there is nothing."""
     if _CLOCK.fullmatch(function):
-        return "the clock", "keep the time as a column, and compare it with now() when you read the view"
+        return "the clock", f"write it with now(), and {CLOCK_HINT}"
     if _ENVIRONMENT.fullmatch(function):
         return "the database that runs it", "write the value into the view"
     definition = _volatile_functions_and_macros().get(function, "")
@@ -115,7 +118,7 @@ def _check_call(part: Tree) -> Iterator[_Refusal]:
     # With one argument, age counts from today. In a.age(b), the parser takes the first for a schema.
     if function == "age" and len(arguments_of(part)) + (len(part["qualified_name"]["path"]) > 1) == 2:
         return
-    if function and (cause := explain_outside_state(function)):
+    if function and not is_clock(part) and (cause := explain_outside_state(function)):
         yield part, f"{function}() depends on {cause[0]}", cause[1]
 
 

@@ -11,6 +11,8 @@ from fluvial.stream_apps.views.plan.table_schemas import list_record_key_columns
 
 # Followed by the name of a table: that of its step, its state and its rebuild.
 TABLE_PREFIX = "table:"
+# In the component of a view with a clock: its value in the last finished epoch.
+CLOCK_MS = "clock_ms"
 
 
 def describe_view(view: PlannedView) -> dict[str, str]:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
-from fluvial.stream_apps.views.plan.filters import plan_filter, split_condition
+from fluvial.stream_apps.views.plan.filters import filter_here, plan_filter, split_condition
 from fluvial.stream_apps.views.plan.from_clause import Correlated, Environment, plan_from, tables_in, take_conditions
 from fluvial.stream_apps.views.plan.joins import plan_subquery
 from fluvial.stream_apps.views.plan.names import Namespace, Relation
@@ -96,7 +96,7 @@ class SubqueryPlanner:
         for condition in conditions:
             if condition not in plain:
                 node, columns = self.lift(node, condition)
-                node = self._builder.filter(node, [substitute(condition, columns)])
+                node = filter_here(self._builder, node, [substitute(condition, columns)])
         return node
 
     def lift(self, node: Node, tree: object) -> tuple[Node, dict[str, str]]:

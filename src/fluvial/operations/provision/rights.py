@@ -126,6 +126,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     retained_topics = [spec.name for spec in specs if spec.required_retention]
     copied = catalog.external_topics(settings.worker.pipelines)
     sources, copiers = [t.source.topic for t in copied if t.source], [copier_id(kafka, t.name) for t in copied]
+    copier_progress = (_topics(sources, "Describe"), _groups(copiers, "Describe"))
     observed = (
         _topics(provisioned, "Read", "DescribeConfigs"),
         _topics(sources, "Describe"),
@@ -182,6 +183,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             (
                 _topics([*plans, *joined], "Read"),
                 _topics(worker_output, "Write"),
+                *(copier_progress if any(view.has_clock for view in catalog.views) and copied else ()),
                 *([_topics(retained_topics, "DescribeConfigs")] if retained_topics else []),
                 _topics([checkpoints, *segments, deployment, *starts], "Read", "Write"),
                 _groups([worker], "Read"),

@@ -28,7 +28,7 @@ def test_recipes_have_the_documented_rows(section: str) -> None:
     documented_rows = dict(re.findall(r"CREATE MATERIALIZED VIEW (\w+).*?```text\n(.*?)```", section, re.S))
     assert len(documented_rows) == section.count("\n### ")
 
-    result = testing.run(declaration, samples)
+    result = testing.run(declaration, samples, until="2026-03-02T00:00:00Z")
 
     assert {view: format_sorted(rows) for view, rows in result.tables.items()} == documented_rows
     assert result.dead_letters == []
