@@ -193,7 +193,7 @@ class Assignment:
             snapshot = await asyncio.to_thread(tables.add_first_states, snapshot)
         if snapshot is not None:
             for name in await asyncio.to_thread(stage.restore, snapshot):
-                log.info("%s[%d]: %s has no checkpoint and reads the log from its start", *tp, name)
+                log.info("%s[%d]: %s has no checkpoint and begins at its first offset", *tp, name)
         return snapshot
 
     async def _load_seeds(self, tp: TP, names: Iterable[str]) -> _Seeds:

@@ -118,9 +118,8 @@ class Application:
             self._advance("archive", "log")
         if seeded or needs_revision or self._deployment.is_altering:
             self._deployment = replace(self._deployment, is_altering=False)
-            # Producers may use a new column as soon as the command has ended.
-            alters_tables = any(change.action == "alter" for change in self._plan.changes)
-            if alters_tables and self._can_reload:
+            # As soon as the command has ended, producers may use a new column, and the user may edit the files again.
+            if self._can_reload:
                 self._announce_and_wait()
             else:
                 self._announce()

@@ -225,6 +225,9 @@ class SimulatedApp:
                 await self._revoke()
                 await asyncio.sleep(self._kafka.latency())
                 self._group.leave(self._member_id)
+        except Exception as error:
+            await self.fail_stop(error)
+            raise
         finally:
             for task in tasks:
                 task.cancel()

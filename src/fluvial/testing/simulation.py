@@ -374,7 +374,10 @@ class Simulation:
     def _unfinished_repairs(self) -> list[str]:
         """Describe the partitions whose worker is still catching up, or has rows or alerts to correct or refresh."""
         workers = [w for process, generation, w in self._workers if process.alive and generation == self.generation]
-        stages = [(tp, stage) for worker in workers for tp, stage in worker.stages.items()]
+        # A process may have replaced a failed worker.
+        stages = [
+            (tp, stage) for worker in workers if worker.app.failure is None for tp, stage in worker.stages.items()
+        ]
         unfinished = [
             f"{view.name} has dirty rows in {tp.topic}[{tp.partition}]"
             for view in self.deployment.catalog.views

@@ -119,9 +119,17 @@ class SqlDeployment(SimulatedDeployment):
         # No pause lasts as long as the retention, so zombies learn first that they have lost their partitions.
         await self._wait_until_none(lambda: [one.name for one in self.processes if one.alive and one.paused])
         await asyncio.sleep(HEARTBEAT_SECONDS)
+        await self._wait_until_none(lambda: self._find_unread(ends))
         for tp, end in ends.items():
             written = self.group(SINKS_GROUP).committed.get(tp, 0) if tp.topic in self._result_topics else end
             self.expired_records[tp.topic] += self.brokers.expire(*tp, min(end, written))
+
+    def _find_unread(self, ends: dict[TP, int]) -> Iterator[str]:
+        """The newest checkpoint may be that of a zombie, which the partition's owner has not reached."""
+        for process, _, worker in self._workers:
+            for tp, stage in worker.stages.items() if process.alive and worker.app.failure is None else ():
+                if stage.live_offset < ends.get(tp, 0):
+                    yield f"{process.name} has not read {tp.topic}[{tp.partition}]"
 
     async def _wait_until_none(self, find_problems: Callable[[], Iterable[str]], poll_seconds: float = 2) -> None:
         deadline = max(self.loop.time(), self.plan.duration) + PATIENCE_SECONDS
