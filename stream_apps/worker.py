@@ -389,7 +389,8 @@ class Worker:
         if self._settings.checkpoint_seconds > PROGRESS_SECONDS:
             self.app.timer(PROGRESS_SECONDS, name="fluvial.progress")(self._checkpoint_rebuilds)
         self.app.timer(SWEEP_SECONDS, name="fluvial.files")(self._checkpoints.tend_files)
-        self.app.timer(FLUSH_SECONDS, name="fluvial.flush")(partial(self.visit_partitions, self.flush_if_due))
+        flush = partial(self.flush_if_due, starts_epochs=False)
+        self.app.timer(FLUSH_SECONDS, name="fluvial.flush")(partial(self.visit_partitions, flush))
         if self._guard is not None:
             self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(self._stop_on_error, self._check_topics))
 
@@ -423,7 +424,9 @@ class Worker:
         # In a task of its own: cancelling a timer must not release the lock while a thread uses the stage.
         return start_task(self._stop_on_error(partial(visit, state)), state.working)
 
-    async def flush_if_due(self, state: PartitionState, kind: type[Step] | None = None) -> None:
+    async def flush_if_due(
+        self, state: PartitionState, kind: type[Step] | None = None, *, starts_epochs: bool = True
+    ) -> None:
         """Publish the dirty rows of all steps, or those of one class."""
         stage = state.stage
         if stage.is_backlog and self.clients.clock() < state.flushed_at + BACKLOG_FLUSH_SECONDS:
@@ -432,7 +435,7 @@ class Worker:
             if state.broken or self.app.failure is not None:
                 return
             now = state.flushed_at = self.clients.clock()
-            request = Flush(FlushReason.TIMER, now, self.clients.is_simulated)
+            request = Flush(FlushReason.TIMER, now, self.clients.is_simulated, starts_epochs)
             if any(step.flushes_rows and isinstance(step, kind or Step) for step in stage.plan.steps):
                 output = await self._in_thread(lambda: self._encode(stage, stage.flush(request, kind)))
             else:  # waiting for a thread would take far longer

@@ -25,6 +25,8 @@ class Flush:
     now: float = 0.0
     #: Then no measured time may decide what is due, or a seed would not repeat its run.
     is_simulated: bool = False
+    #: If not, views only continue the work that they have begun.
+    starts_epochs: bool = True
 
 
 @dataclass(frozen=True, slots=True)

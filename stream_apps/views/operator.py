@@ -53,6 +53,7 @@ class ViewOperator(Operator):
     """Runs the `parts` of a view on one partition of a table, or of its shuffle topic."""
 
     lag_metric = metrics.VIEW_LAG
+    progress: ViewProgress
 
     @classmethod
     def from_step(cls, step: ViewStep, context: OperatorContext) -> Self:
@@ -277,6 +278,8 @@ class ViewOperator(Operator):
 
     def _is_rested(self, part: ViewPart) -> bool:
         """Return whether the timer has fired since its last mark, and late enough for the cost of its last refresh."""
+        if not self._timer.starts_epochs and part.epochs.is_local and not part.can_continue:
+            return False
         return self._timer.now > part.marked_at + (0.0 if self._timer.is_simulated else part.rest_seconds)
 
     def _needs_mark(self, part: ViewPart) -> bool:

@@ -14,6 +14,7 @@ from fluvial.stream_apps.tasks.cpu_budget import CpuBudget
 from fluvial.stream_apps.views.epochs.copier_watch import POLL_SECONDS, CopierWatch, list_clock_sources
 from fluvial.stream_apps.views.epochs.pacing import EpochPacer
 from fluvial.stream_apps.views.epochs.progress import list_positions, list_progress
+from fluvial.stream_apps.views.epochs.rounds import Round
 from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import ViewStep
@@ -47,6 +48,8 @@ class ViewTasks(WorkerExtension):
         self._pacer = EpochPacer(worker.plans, worker.partitions)
         self._copiers = CopierWatch(worker.kafka, worker.clients.wall_clock)
         self._started_ms = int(1000 * worker.clients.wall_clock())
+        self._round = Round()
+        self._is_round_overdue = False
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
         self._positions: dict[TP, ConfirmedPositions] = {}
         self._cache_tasks = None
@@ -130,7 +133,7 @@ class ViewTasks(WorkerExtension):
         if not (states or self._is_clock_due_soon()) or not worker.is_following:
             return
         self._early_flush.fire()  # until they are clean: an expensive view lets some flushes pass
-        if self._cpu_budget.has_spare_time():
+        if self._cpu_budget.has_spare_time() or self._is_round_overdue:
             await self._write_marks()
 
     async def _write_marks(self) -> None:
@@ -138,13 +141,20 @@ class ViewTasks(WorkerExtension):
         worker = self._worker
         if not worker.is_following:
             return
-        self.write_barriers()
+        now = worker.clients.clock()
+        starts_round = self._round.has_ended(worker.list_states(), now)
+        self._is_round_overdue = not starts_round and now >= self._round.started_at + BUSY_FLUSH_SECONDS / 2
+        if starts_round:
+            self.write_barriers()
+            self._round = Round(now, self._pacer.list_started(now))
         if self._is_clock_due_soon():
             self._early_flush.fire()
         self._visits = {state: visit for state, visit in self._visits.items() if not visit.done()}
         for state in worker.list_states():
-            if state not in self._visits and any(progress.needs_mark for progress in list_progress([state.stage])):
-                self._visits[state] = worker.start_visit(state, partial(worker.flush_if_due, kind=ViewStep))
+            unmarked = (progress for progress in list_progress([state.stage]) if progress.needs_mark)
+            if state not in self._visits and any(starts_round or progress.has_barriers for progress in unmarked):
+                flush = partial(worker.flush_if_due, kind=ViewStep, starts_epochs=starts_round)
+                self._visits[state] = worker.start_visit(state, flush)
 
     def write_barriers(self) -> None:
         """Begin to publish the barriers that are due. An error stops the worker."""

@@ -83,6 +83,10 @@ class EpochPacer:
                     generations[topic][part.name] = min(generation, generations[topic].get(part.name, generation))
         return [self._encode(topic, views, epoch) for topic, views in generations.items()]
 
+    def list_started(self, since: float) -> dict[str, int]:
+        """Return the epochs that have begun since a time, by the name of the view."""
+        return {name: pace.epoch for (name, _), pace in self._paces.items() if pace.started_at >= since}
+
     def _is_due(self, pace: _Pace, own: Sequence[ViewProgress], request: Flush, earliest_ms: int) -> bool:
         now = request.now
         if (newest := max(progress.newest_epoch for progress in own)) > pace.epoch:

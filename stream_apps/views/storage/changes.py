@@ -87,10 +87,11 @@ def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
     if chosen.dtype == np.bool_:
         is_all = np.count_nonzero(chosen) == len(chosen)
         return rows if is_all else pc.call_function("filter", [rows, pa.array(chosen)])
-    if len(chosen) == len(rows) and is_ascending(chosen):
+    numbers = chosen.astype(np.int64, copy=False)
+    if len(numbers) == len(rows) and is_ascending(numbers):
         return rows.combine_chunks()
     # Arrow would check the bounds for each column, which takes longer than copying numbers.
-    is_outside = chosen.astype(np.int64, copy=False).view(np.uint64) >= len(rows)
+    is_outside = numbers.view(np.uint64) >= len(rows)
     options = None if np.count_nonzero(is_outside) else _UNCHECKED
     return pc.call_function("take", [rows, _to_arrow(chosen)], options)
 
