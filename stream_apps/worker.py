@@ -46,6 +46,7 @@ from fluvial.stream_apps.tasks.catch_up import CatchUpReader
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
 from fluvial.stream_apps.tasks.file_retries import BatchFileWaiter
 from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard
+from fluvial.stream_apps.tasks.turns import Turns
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
@@ -167,6 +168,7 @@ class Worker:
         #: False in a bounded run: it has no timed flushes and no ticks, so that its output follows from the log alone.
         self.is_live = True
         self.assigned = asyncio.Event()
+        self._turns = Turns()
         self._pool = ThreadPoolExecutor(2, "fluvial-stage")
         advisor = GapAdvisor(lambda: self.stages)
         gaps = GapPolicy(
@@ -317,7 +319,7 @@ class Worker:
     async def _process_batch(self, stage: PartitionStage, batch: FetchedBatch, process: _Process) -> _BatchOutput:
         while True:
             try:
-                output: _BatchOutput = await self._in_thread(self._run_stage, stage, batch, process)
+                output: _BatchOutput = await self._in_thread(self._run_in_turn, stage, batch, process)
                 return output
             except RegistryUnavailableError as e:  # raised before the state changes
                 if not self.app.flow_control.is_active():  # a rebalance or a stop waits for this batch
@@ -325,6 +327,13 @@ class Worker:
                 log.warning("%s: retrying in %.0f s", e, REGISTRY_RETRY_SECONDS)
                 with self.app.expected_wait("the schema registry is unavailable"):
                     await asyncio.sleep(REGISTRY_RETRY_SECONDS)
+
+    def _run_in_turn(self, stage: PartitionStage, batch: FetchedBatch, process: _Process) -> _BatchOutput:
+        # The marks of a bounded run are small batches too, but each stands for much work.
+        if not self.is_live or not stage.plan.views:
+            return self._run_stage(stage, batch, process)
+        with self._turns.taking_turn(batch.size_bytes):
+            return self._run_stage(stage, batch, process)
 
     def _run_stage(self, stage: PartitionStage, batch: FetchedBatch, process: _Process) -> _BatchOutput:
         if batch.next_offset <= stage.next_offset:

@@ -8,8 +8,10 @@ import pytest
 from fluvial import Declaration
 from fluvial.settings.services import WorkerSettings
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.views.audit.reference import compare_rows
 from fluvial.stream_apps.views.epochs import pacing
+from fluvial.stream_apps.views.epochs.rounds import Round
 from fluvial.stream_apps.views.marks import REFRESH_HEADER
 from fluvial.stream_apps.views.operator import ViewOperator
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
@@ -164,3 +166,23 @@ def test_memory_limit_reaches_partitions_that_otherwise_only_read_barriers(monke
     cluster.run()
     operators = [one for stage in cluster._stages.values() for one in stage.operators_of(ViewOperator)]
     assert {one.parts[-1].dataflow.memory_mb for one in operators if one.name == "total"} == {256}
+
+
+def begin_round(books):
+    books._append_copies(books.ask_pacer(0.0))
+    return Round(0.0, books.pacer.list_started(0.0)), [PartitionState(stage, "") for stage in books._stages.values()]
+
+
+def test_round_ends_with_the_epochs_of_all_its_views(books):
+    current, states = begin_round(books)
+    while places := books.list_unread():
+        assert not current.has_ended(states, 0.1)
+        books._process(places[0])
+    assert current.has_ended(states, 0.1)
+
+
+async def test_round_does_not_wait_for_other_workers(books):
+    current, states = begin_round(books)
+    async with states[0].lock:
+        assert not current.has_ended(states, 2.0)
+    assert current.has_ended(states, 2.0)
