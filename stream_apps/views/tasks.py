@@ -133,7 +133,8 @@ class ViewTasks(WorkerExtension):
         if not (states or self._is_clock_due_soon()) or not worker.is_following:
             return
         self._early_flush.fire()  # until they are clean: an expensive view lets some flushes pass
-        if self._cpu_budget.has_spare_time() or self._is_round_overdue:
+        is_due = self._cpu_budget.has_spare_time() or self._is_round_overdue
+        if is_due and self._round.is_worth_polling(worker.clients.clock()):
             await self._write_marks()
 
     async def _write_marks(self) -> None:

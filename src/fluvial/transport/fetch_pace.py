@@ -25,6 +25,8 @@ PAUSE_WAITS = 3
 BACKLOG_WAIT_MS, BACKLOG_SECONDS = 20, 0.5
 # The wait after some time without records. It delays other requests to that broker, such as those of a rebalance.
 IDLE_WAIT_MS, IDLE_AFTER_SECONDS = 500, 1.0
+# Even an empty fetch costs time for each of its partitions.
+WAIT_MS_PER_PARTITION = 3
 
 
 class FetchPace:
@@ -46,11 +48,14 @@ class FetchPace:
         self._fetched_at: dict[Hashable, float] = {}
         self._cpu_seconds = cpu_clock()
         self._backlog_until = -math.inf
+        self.assigned_partitions = 0
 
     @property
     def wait_ms(self) -> int:
         """The wait of the next fetch."""
-        return min(BACKLOG_WAIT_MS, self._live_ms) if self._clock() < self._backlog_until else self._live_ms
+        if self._clock() < self._backlog_until:
+            return min(BACKLOG_WAIT_MS, self._live_ms)
+        return max(self._live_ms, min(WAIT_MS_PER_PARTITION * self.assigned_partitions, self._longest_ms))
 
     @property
     def is_idle(self) -> bool:

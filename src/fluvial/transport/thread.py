@@ -153,6 +153,7 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
     def _plan_fetches(self, consumer: AIOKafkaConsumer, plan: Callable[[Any], Any], assignment: Any) -> Any:
         """Set how long the next fetches wait. A long one must have all partitions, or it would delay the others."""
         fetcher = consumer._fetcher
+        self._pace.assigned_partitions = len(assignment.tps)
         states = map(assignment.state_value, assignment.tps)
         is_idle = self._pace.is_idle and not fetcher._records
         if is_idle and all(state.has_valid_position and not state.paused for state in states):

@@ -13,7 +13,9 @@ from fluvial.stream_apps.views.epochs.progress import ViewProgress, list_progres
 
 # A round ends without a view that has not advanced for so long in an idle worker: it waits for another worker.
 QUIET_SECONDS = 0.7
-MAX_SECONDS = 10.0
+MAX_SECONDS = 30.0
+# A long round has many views, which take long to look at. It does so after this share of its age.
+POLL_SHARE = 0.05
 
 
 @dataclass(slots=True)
@@ -23,10 +25,16 @@ class Round:
     started_at: float = -math.inf
     epochs: Mapping[str, int] = field(default_factory=dict)
     _refreshes: int = 0
+    _polled_at: float = -math.inf
     _advanced_at: float = -math.inf
+
+    def is_worth_polling(self, now: float) -> bool:
+        """Return whether enough time has passed since the last `has_ended`."""
+        return not self.epochs or now - self._polled_at >= POLL_SHARE * (now - self.started_at)
 
     def has_ended(self, states: Sequence[PartitionState], now: float) -> bool:
         """Return whether the next round may begin."""
+        self._polled_at = now
         running = self._list_running(states)
         refreshes = sum(progress.refreshes for progress in running)
         if refreshes != self._refreshes:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from fluvial.transport.fetch_pace import IDLE_AFTER_SECONDS, FetchPace
+from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS, IDLE_AFTER_SECONDS, FetchPace
 
 
 @dataclass
@@ -72,3 +72,12 @@ def test_fetches_hardly_wait_while_any_partition_has_a_backlog() -> None:
     assert process.pace.wait_ms == 20
     process.fetch(50, 0.6)
     assert process.pace.wait_ms == 500
+
+
+@pytest.mark.parametrize(("partitions", "wait_ms"), [(8, 100), (100, 300), (400, 500)])
+def test_many_partitions_are_fetched_less_often_except_in_a_backlog(partitions, wait_ms):
+    pace = FetchPace(100, 500, clock=lambda: 0.0)
+    pace.assigned_partitions = partitions
+    assert pace.wait_ms == wait_ms
+    pace.note_fetch([0], unread_offsets=1)
+    assert pace.wait_ms == BACKLOG_WAIT_MS

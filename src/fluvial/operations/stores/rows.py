@@ -52,7 +52,7 @@ class RowSampler:
         from fluvial.serving.query.tables import stored_layouts  # loads Arrow, which the check of a worker does without
 
         spec = self.result.spec
-        stored = stored_layouts(self.session, self.settings.cassandra.keyspace).get(spec.name)
+        stored = stored_layouts(self.session, self.settings.cassandra.keyspace, only=spec.name).get(spec.name)
         if (stored and stored.comment) != (spec.note if spec.owns_comment else None):
             return None  # the table is that of another declaration
         begins = {first, max(first, committed - SAMPLE_RECORDS)} if first < committed else set()

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import threading
+import time
 from collections.abc import Iterator
 
 from fluvial.diagnostics import metrics
@@ -16,6 +17,9 @@ from fluvial.transport.deployment import APPLY_HINT
 log = logging.getLogger(__name__)
 
 CHECK_SECONDS = 20.0
+# A check of many tables would delay their rows. For each so many CPU seconds that one takes, a later one is left out.
+CPU_SECONDS_PER_CHECK = 0.2
+MAX_SKIPPED_CHECKS = 14
 
 
 class StoreWatch:
@@ -26,6 +30,7 @@ class StoreWatch:
         self._checking = threading.Lock()
         self._losses: list[Loss] = []
         self._problem = ""
+        self._checks_to_skip = 0
 
     def check(self) -> None:
         """Look for losses and store the marks. Blocking. If that is not possible, only a warning follows.
@@ -46,6 +51,15 @@ class StoreWatch:
             log.error("%s; %s", cause, APPLY_HINT)
         self._losses = losses
 
+    def check_if_due(self) -> None:
+        """Like `check`, unless the last one was expensive."""
+        if self._checks_to_skip:
+            self._checks_to_skip -= 1
+            return
+        started = time.thread_time()
+        self.check()
+        self._checks_to_skip = min(int((time.thread_time() - started) / CPU_SECONDS_PER_CHECK), MAX_SKIPPED_CHECKS)
+
     def replace_check(self, check: StoreCheck) -> None:
         """Continue with the check of other declarations, and run it. Blocking; raises like `check`."""
         with self._checking:
@@ -58,7 +72,7 @@ class StoreWatch:
 
         async def check_or_stop() -> None:
             try:
-                await asyncio.to_thread(self.check)
+                await asyncio.to_thread(self.check_if_due)
             except StoreLostError as e:
                 await app.fail_stop(e)
 

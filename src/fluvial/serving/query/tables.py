@@ -52,11 +52,12 @@ def describe_tables(session: Any, keyspace: str) -> list[QueryTable]:
     return sorted((t for t in found if t is not None), key=lambda t: t.name)
 
 
-def stored_layouts(session: Any, keyspace: str) -> dict[str, ViewLayout]:
+def stored_layouts(session: Any, keyspace: str, only: str | None = None) -> dict[str, ViewLayout]:
     """Return the layouts of the tables of views by name, also of those that are no longer declared."""
     described = session.cluster.metadata.keyspaces.get(keyspace)
     tables = described.tables if described else {}
-    layouts = {name: ViewLayout.from_comment(table.options.get("comment") or "") for name, table in tables.items()}
+    comments = {name: table.options.get("comment") or "" for name, table in tables.items() if only in (None, name)}
+    layouts = {name: ViewLayout.from_comment(comment) for name, comment in comments.items()}
     return {name: layout for name, layout in layouts.items() if layout is not None}
 
 
