@@ -25,10 +25,10 @@ from fluvial.errors import (
     TransportError,
 )
 from fluvial.formats.avro.schema import DatumWriter, RegistryUnavailableError
+from fluvial.plan.copy_names import copier_id, letter_topic, position_topic
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
-from fluvial.producers.external.names import copier_id, letter_topic, position_topic
 from fluvial.producers.external.positions import Position, read_position
 from fluvial.producers.external.progress import Completeness, CopyCounts, offsets_between
 from fluvial.producers.external.resuming import continue_history, resume

@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 
 from fluvial.errors import CheckpointError
+from fluvial.plan.copy_names import position_topic
 from fluvial.producers.external.history import CopyHistory
-from fluvial.producers.external.names import position_topic
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import existing_topics
 from fluvial.transport.control import ControlTopic

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.plan.copy_names import letter_topic
 from fluvial.producers.external.conversion import Conversion, Converter
-from fluvial.producers.external.names import letter_topic
 from fluvial.producers.external.time_order import Portion
 
 log = logging.getLogger(__name__)

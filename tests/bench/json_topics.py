@@ -20,7 +20,7 @@ from expected_rows import WrongRowsError, describe_differences, query, read_tabl
 from json_pipelines import ORDERS, SOURCE
 
 from fluvial.formats.columnar.arrow_columns import spans_from_arrow
-from fluvial.producers.external.names import copier_id
+from fluvial.plan.copy_names import copier_id
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.storage.cassandra import connected
 from fluvial.transport.groups import GroupProgress

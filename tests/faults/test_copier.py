@@ -16,9 +16,9 @@ from confluent_kafka.admin import OffsetSpec
 
 from fluvial.diagnostics import failpoints
 from fluvial.formats.avro.schema import load_schema, read_datum
+from fluvial.plan.copy_names import position_topic
 from fluvial.plan.graph import DEAD_LETTER
 from fluvial.producers.external import copier
-from fluvial.producers.external.names import position_topic
 from fluvial.producers.external.positions import read_position
 from fluvial.run.external import open_copiers
 from fluvial.settings import Settings

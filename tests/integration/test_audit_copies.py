@@ -16,8 +16,8 @@ from fluvial.formats.avro.schema import DatumWriter
 from fluvial.operations.audit.auditor import Audit
 from fluvial.operations.audit.copies import AuditedCopy, audit_copies
 from fluvial.operations.audit.copy_comparison import CopyOutcome
+from fluvial.plan.copy_names import position_topic
 from fluvial.producers.external.erased_ids import store_erased_ids
-from fluvial.producers.external.names import position_topic
 from fluvial.producers.external.positions import read_positions
 from fluvial.run.external import open_copiers
 from fluvial.settings import Settings

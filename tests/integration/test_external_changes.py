@@ -12,7 +12,7 @@ from confluent_kafka import TopicPartition
 
 from fluvial.diagnostics import failpoints
 from fluvial.operations.provision.topics import delete_topics
-from fluvial.producers.external.names import copier_id, position_topic
+from fluvial.plan.copy_names import copier_id, position_topic
 from fluvial.producers.external.positions import read_position
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin

@@ -106,8 +106,8 @@ def _describe_stored_tables(catalog: "Catalog", topic: str) -> list[dict[str, An
 
 
 def _describe_source(catalog: "Catalog", topic: "Topic") -> dict[str, Any]:
+    from fluvial.plan.copy_names import letter_topic
     from fluvial.producers.external.fields import FieldMapping
-    from fluvial.producers.external.names import letter_topic
 
     assert topic.source is not None
     mapping = FieldMapping(topic, catalog.schema_of(topic.name))

@@ -12,8 +12,8 @@ from fluvial.errors import FluvialError, PipelineError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import DatumWriter, load_schema
 from fluvial.operations.monitoring.health import monitored
+from fluvial.plan.copy_names import letter_topic, position_topic
 from fluvial.plan.graph import DEAD_LETTER, Catalog
-from fluvial.producers.external.names import letter_topic, position_topic
 from fluvial.producers.external.positions import read_position
 from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.run.lifecycle import stop_on_signal

@@ -20,12 +20,12 @@ from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.rebuild import ChangeError, UnfinishedError
 from fluvial.operations.rebuild.copies import NewCopy
 from fluvial.operations.rebuild.reach import now_ms
+from fluvial.plan.copy_names import copier_id, letter_topic, position_topic
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.conversion import Converter, new_converter
 from fluvial.producers.external.copier import FETCH_BYTES, TRANSACTION_SECONDS, announce_copied, publish_portion
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
-from fluvial.producers.external.names import copier_id, letter_topic, position_topic
 from fluvial.producers.external.positions import Position, read_position
 from fluvial.producers.external.progress import CopyCounts, offsets_between
 from fluvial.producers.external.time_order import TimeOrder

@@ -6,8 +6,8 @@ from dataclasses import replace
 from functools import cached_property
 
 from fluvial.errors import FluvialError, PipelineError, StaleViewError
+from fluvial.plan.copy_names import copier_id
 from fluvial.plan.graph import Catalog
-from fluvial.producers.external.names import copier_id
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.deployed import read_deployed_catalog
 from fluvial.stream_apps.views.freshness.tracking import FreshnessTracker, Offsets, ViewFreshness

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 
 from fluvial.errors import FluvialError
-from fluvial.producers.external.names import copier_id
+from fluvial.plan.copy_names import copier_id
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.groups import GroupProgress

@@ -30,12 +30,12 @@ from fluvial.operations.audit.copy_comparison import (
     open_comparison,
 )
 from fluvial.operations.dead_letters.letters import FROM_HEADER, DeadLetterLog
+from fluvial.plan.copy_names import letter_topic
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import PrivacyRules, dry_run_keys, topic_privacy_rules
 from fluvial.producers.external.conversion import Converter, record_format
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
-from fluvial.producers.external.names import letter_topic
 from fluvial.producers.external.positions import Position, read_positions
 from fluvial.producers.external.progress import offsets_between
 from fluvial.producers.external.sampling import read_cleanup_policy

@@ -22,8 +22,8 @@ from fluvial.operations.audit.ledger import LedgerLine
 from fluvial.operations.monitoring.paused_views import PausedView, find_paused_views
 from fluvial.operations.monitoring.servers import unreachable
 from fluvial.operations.monitoring.stored_tables import StoredTableStatus, summarize_table
+from fluvial.plan.copy_names import copier_id, letter_topic
 from fluvial.plan.graph import Catalog
-from fluvial.producers.external.names import copier_id, letter_topic
 from fluvial.serving.freshness import FreshnessObserver
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.sinks.tables import READINGS_TOPIC

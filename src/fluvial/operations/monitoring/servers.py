@@ -431,7 +431,7 @@ def kafka_status(settings: KafkaSettings) -> KafkaStatus:
 
 def _sources(settings: KafkaSettings, topics: Sequence[str]) -> list[str]:
     """Return the external topics that are copied into some of these, which the prefix does not select."""
-    from fluvial.producers.external.names import POSITION_SUFFIX
+    from fluvial.plan.copy_names import POSITION_SUFFIX
 
     copies = [name.removesuffix(POSITION_SUFFIX) for name in topics if name.endswith(POSITION_SUFFIX)]
     if not copies or not settings.topic_prefix:

@@ -19,9 +19,9 @@ from fluvial.errors import ProvisioningError
 from fluvial.formats.quoting import quote_name
 from fluvial.operations.provision.tables import DDL_SECONDS, CqlSession
 from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
+from fluvial.plan.copy_names import copier_id, letter_topic, position_topic
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import DELETIONS
-from fluvial.producers.external.names import copier_id, letter_topic, position_topic
 from fluvial.serving.query.tables import CATALOGUE, FORMER_CATALOGUE
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.storage.cassandra import DRIVER_ERRORS

@@ -13,9 +13,9 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 from fluvial.declare.durations import HOUR_MS
 from fluvial.errors import ProvisioningError, SettingsError
 from fluvial.operations.provision import Finding, SettingDifference, compared_finding
+from fluvial.plan.copy_names import position_topic
 from fluvial.plan.graph import Catalog, Role
 from fluvial.producers.convert.privacy import DELETIONS
-from fluvial.producers.external.names import position_topic
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.pipelines.declare.lookups import starts_topic
 from fluvial.transport.admin import RIGHTS_HINT

@@ -28,13 +28,13 @@ from fluvial.operations.rebuild.copy_surveys import (
 from fluvial.operations.rebuild.deployed import Deployed
 from fluvial.operations.rebuild.reach import Cut, ReachFinder, now_ms
 from fluvial.operations.rebuild.stored_rows import StoredRows
+from fluvial.plan.copy_names import letter_topic
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.external.conversion import Converter, record_format
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
-from fluvial.producers.external.names import letter_topic
 from fluvial.producers.external.positions import Position
 from fluvial.producers.external.progress import offsets_between
 from fluvial.producers.external.sampling import read_cleanup_policy

@@ -13,9 +13,9 @@ import numpy as np
 
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.columnar.records import I64, Mask, RecordColumns, before_offset
+from fluvial.plan.copy_names import letter_topic
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, list_ids
-from fluvial.producers.external.names import letter_topic
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.storage.log.bounds import Log
 from fluvial.storage.log.sources import TopicSource

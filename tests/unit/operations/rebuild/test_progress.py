@@ -11,7 +11,7 @@ from fluvial.transport.deployment import Rebuild
 
 
 def test_rebuild_waits_until_each_partition_has_published_its_dirty_rows_once(monkeypatch):
-    log, deployed = SimpleNamespace(first_offsets=(0, 0), end_offsets=(10, 10)), Mock()
+    log, deployed = SimpleNamespace(first_offsets=(0, 0), end_offsets=(10, 10)), Mock(manifests={})
     deployed.current.return_value = [
         SimpleNamespace(topic="iot.readings", partition=p, is_left_out=False, next_offset=12) for p in (0, 1)
     ]
