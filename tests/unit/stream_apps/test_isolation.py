@@ -21,6 +21,7 @@ from fluvial.stream_apps.isolation import frozen, lane, slowness, supervisor
 from fluvial.stream_apps.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.operators.protocol import EncodedColumns
 from fluvial.stream_apps.partition_state import PartitionState
+from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.tasks import ViewTasks
@@ -86,7 +87,7 @@ class Partition:
             while not condition():
                 if state.stage.live_offset < len(self.log):
                     batch = await self.read_batch(state.tp, state.stage.live_offset)
-                    await self.worker._start(state, [batch], state.stage.process)
+                    await self.worker._start(state, [batch], PartitionStage.process)
                 await self.worker.flush_if_due(state)
                 self.worker.extension(ViewTasks).write_barriers()
                 await asyncio.sleep(0.01)

@@ -169,9 +169,8 @@ async def coordinator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Ba
     app, found = batch_app("g", KafkaSettings(), topics=[BatchTopic("t")]), Coordinator()
     thread = app.consumer._thread
     client = SimpleNamespace(_conns={(1, ConnectionGroup.COORDINATION): found.connection})
-    thread._consumer = SimpleNamespace(
-        _coordinator=found, _client=client, _fetcher=SimpleNamespace(_client=SimpleNamespace(_get_conn=None))
-    )
+    fetcher = SimpleNamespace(_client=SimpleNamespace(_get_conn=None), _get_actions_per_node=None)
+    thread._consumer = SimpleNamespace(_coordinator=found, _client=client, _fetcher=fetcher)
 
     async def start(_: Any) -> None:
         pass

@@ -24,6 +24,6 @@ def test_a_checkpoint_before_the_first_record(is_left_out, committed, is_reporte
     progress = mock.Mock(positions=lambda group, topics: [GroupPosition("sales", 0, committed, begin=10, end=20)])
     monkeypatch.setattr(incomplete, "GroupProgress", lambda kafka: progress)
 
-    lacks = list(incomplete._describe_unread_records(Settings(), view, None, manifests, {("sales", 0): 10}))
+    lacks = list(incomplete._describe_unread_records(Settings(), view, {}, manifests, {("sales", 0): 10}))
 
     assert bool(lacks) == is_reported

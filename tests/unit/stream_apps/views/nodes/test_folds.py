@@ -143,7 +143,7 @@ def test_a_failing_expression_costs_only_its_event_and_is_reported_once():
 @pytest.mark.slow
 def test_other_steps_can_follow():
     hours = f"SELECT meter, {HOUR}, sum(n) AS total FROM readings GROUP BY ALL HAVING count(*) % 2 = 1"
-    view = plan("SELECT bucket, median(total) AS typical FROM hours GROUP BY ALL", hours=hours)
+    view = plan(f"SELECT bucket, median(total) AS typical FROM ({hours}) GROUP BY ALL")
     assert view.fold_of("readings")
     check_view(view, seed=1)
 
