@@ -95,6 +95,8 @@ class PartitionStage:
         self.newest_record_ms: int | None = None
         self._partitioning = partitioning
         self.placement = Placement()
+        #: Whether `share_sources` is due even without a batch, as for a view that was frozen in the checkpoint.
+        self.has_restored_copies = False
         self.report_progress: Callable[[], None] = ignore_progress
         #: With one, a view that fails or is interrupted is frozen, and the others go on.
         self.stopwatch: Stopwatch | None = None
@@ -352,6 +354,7 @@ class PartitionStage:
         self._left_out_declarations = {name: declarations[name] for name in self._left_out if name in declarations}
         missing = [name for branch in list(self.branches) for name in self._restore_branch(branch, components)]
         self._end_repetitions()
+        self.has_restored_copies = any(map(self._find_source, self.branches))
         return missing
 
     # --- frozen branches
@@ -519,6 +522,7 @@ class PartitionStage:
             if branch.head.can_share(source):
                 branch.head.share(source)
             self.report_progress()  # the comparison may have read all rows
+        self.has_restored_copies = False
 
     def _find_source(self, reader: Branch) -> Operator | None:
         """Return the source that a branch does not share yet, if both get the same events from now on."""

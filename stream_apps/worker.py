@@ -7,9 +7,9 @@
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -341,16 +341,13 @@ class Worker:
         since = time.perf_counter()
         records = self._parse(batch)
         span = self._start_span(batch, records) if self._traces.on else None
-        stage.report_progress = partial(self._note_progress, stage, self.clients.clock())
         try:
-            with use_waiter(BatchFileWaiter(self.app, stage.report_progress)):
+            with self._watching(stage):
                 out = process(stage, records, batch.log_end)
             output = self._encode(stage, out)
         except BaseException as e:
             _BatchOutput([], span).done(e)
             raise
-        finally:
-            stage.report_progress = ignore_progress  # a reference cycle would keep a dropped state in memory
         if len(records):
             self.metrics.batch(stage, out, time.perf_counter() - since)
             if records.timestamp[-1] - records.timestamp[0] > 1000 * BEHIND_SECONDS:
@@ -358,6 +355,20 @@ class Worker:
             if batch.next_offset >= stage.live_offset:
                 self.group_metrics.handled(batch.topic, batch.partition, int(records.timestamp[-1]))
         return _BatchOutput(output, span, _has_final_rows(out))
+
+    @contextmanager
+    def _watching(self, stage: PartitionStage) -> Iterator[None]:
+        """Let a stage report its progress, and wait for files, in the calling thread."""
+        stage.report_progress = partial(self._note_progress, stage, self.clients.clock())
+        try:
+            with use_waiter(BatchFileWaiter(self.app, stage.report_progress)):
+                yield
+        finally:
+            stage.report_progress = ignore_progress  # a reference cycle would keep a dropped state in memory
+
+    def _share_sources(self, stage: PartitionStage) -> None:
+        with suppress(PartitionDroppedError), self._watching(stage):
+            stage.share_sources()
 
     def _note_progress(self, stage: PartitionStage, began_at: float) -> None:
         """Keep a long batch from counting as a stall, or end it if it is of no use any more. Called in its thread."""
@@ -437,12 +448,14 @@ class Worker:
         self, state: PartitionState, kind: type[Step] | None = None, *, starts_epochs: bool = True
     ) -> None:
         """Publish the dirty rows of all steps, or those of one class."""
-        stage = state.stage
-        if stage.is_backlog and self.clients.clock() < state.flushed_at + BACKLOG_FLUSH_SECONDS:
+        if state.stage.is_backlog and self.clients.clock() < state.flushed_at + BACKLOG_FLUSH_SECONDS:
             return
         async with state.lock:
             if state.broken or self.app.failure is not None:
                 return
+            stage = state.stage  # a reload may have replaced it meanwhile
+            if stage.has_restored_copies:
+                await self._in_thread(self._share_sources, stage)
             now = state.flushed_at = self.clients.clock()
             request = Flush(FlushReason.TIMER, now, self.clients.is_simulated, starts_epochs)
             if any(step.flushes_rows and isinstance(step, kind or Step) for step in stage.plan.steps):

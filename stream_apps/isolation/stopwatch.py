@@ -72,7 +72,8 @@ class Stopwatch:
 
     def restart_lap(self) -> None:
         """Forget the time of the lap so far."""
-        if self._lap is not None:
+        # A simulated clock is random. Reading it here would make a run depend on which kernels are loaded.
+        if self._lap is not None and not self._clients.is_simulated:
             self._start_lap(self._lap.view)
 
     def _start_lap(self, view: str) -> _Lap:

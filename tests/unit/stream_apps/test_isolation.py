@@ -238,3 +238,20 @@ def test_compiling_a_kernel_is_not_slow():
         stopwatch.interrupt_after(1)
         stopwatch.set_interrupt(None)
     assert not stopwatch.long_laps
+
+
+async def test_a_view_that_was_frozen_in_the_checkpoint_shares_its_table_again_without_a_batch(partition):
+    state = partition.state
+    state.stage.freeze(state.stage.branches[1:])
+    state.stage = partition.stages.restart(state.stage)
+    assert not any(branch.head.shares for branch in state.stage.branches)
+    await partition.worker.flush_if_due(state)
+    assert all(branch.head.shares for branch in state.stage.branches[1:])
+
+
+def test_loading_a_kernel_does_not_advance_a_simulated_clock():
+    clock = mock.Mock(return_value=0.0)
+    stopwatch = Stopwatch(replace(DEFAULT_CLIENTS, view_clock=clock, is_simulated=True))
+    with stopwatch.measuring("view"):
+        stopwatch.restart_lap()
+        assert clock.call_count == 1
