@@ -232,7 +232,7 @@ def test_a_stage_whose_views_are_all_frozen_keeps_its_offset():
 
 def test_compiling_a_kernel_is_not_slow():
     clock = mock.Mock(return_value=0)
-    stopwatch = Stopwatch(SimpleNamespace(view_clock=clock, process_clock=clock, clock=clock))
+    stopwatch = Stopwatch(SimpleNamespace(view_clock=clock, process_clock=clock, clock=clock, is_simulated=False))
     with stopwatch.measuring("view"), global_compiler_lock:
         clock.return_value = 60
         stopwatch.interrupt_after(1)
