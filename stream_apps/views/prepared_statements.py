@@ -24,10 +24,10 @@ _NOTHING_METERED = Limits(value_bytes=0, iterations=0)
 # The bytes of input and result up to which the state of an aggregate is not worth freeing.
 SMALL_EXECUTION_BYTES = 64 << 10
 # Only these operators are known to work more than once: the second execution of an ASOF join invalidates the database.
-# Without input they have no rows, so that `release_memory` works.
+# Without input they have no rows, so that `release_memory` works. It does not free the state of a streaming window.
 _ROW_OPERATORS = {"PYTHON_ARROW_SCAN", "EMPTY_RESULT", "PROJECTION", "FILTER", "UNION"}
 _STATELESS_OPERATORS = _ROW_OPERATORS | {"UNNEST", "STREAMING_LIMIT"}
-_AGGREGATE_OPERATORS = {"HASH_GROUP_BY", "PERFECT_HASH_GROUP_BY", "WINDOW", "STREAMING_WINDOW", "ORDER_BY"}
+_AGGREGATE_OPERATORS = {"HASH_GROUP_BY", "PERFECT_HASH_GROUP_BY", "WINDOW", "ORDER_BY"}
 _REUSABLE_OPERATORS = _STATELESS_OPERATORS | _AGGREGATE_OPERATORS | {"HASH_JOIN", "CTE", "CTE_SCAN"}
 _OPERATOR_NAME = re.compile(r'^ *"name": "(.*)"', re.MULTILINE)
 

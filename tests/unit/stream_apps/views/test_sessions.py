@@ -22,12 +22,12 @@ PLANNED_ONCE = [
     "SELECT a.n, b.name FROM __input0 a FULL JOIN __input1 b ON a.n = b.n + 2",
     "SELECT a.n, b.name FROM __input0 a JOIN __input1 b ON a.n = b.n + 2",
     "SELECT lag(name) OVER (PARTITION BY n % 3 ORDER BY n) AS name FROM __input0",
-    "SELECT row_number() OVER () AS n, lag(name) OVER () AS name, sum(n) OVER (ROWS UNBOUNDED PRECEDING) FROM __input0",
     "SELECT unnest([n, -n]) AS n FROM __input0 UNION ALL SELECT n FROM __input1 ORDER BY n",
     "FROM (WITH parts AS MATERIALIZED (FROM __input0) FROM parts JOIN (SELECT max(n) AS n FROM parts GROUP BY n % 3) USING (n))",
 ]
 QUERIES = [
     *PLANNED_ONCE,
+    "SELECT row_number() OVER () AS n, lag(name) OVER () AS name, sum(n) OVER (ROWS UNBOUNDED PRECEDING) FROM __input0",
     "SELECT n, total FROM __input0, (SELECT sum(n) AS total FROM __input1)",
     "SELECT count(DISTINCT name) AS names, string_agg(name ORDER BY n) AS joined FROM __input0",
     "SELECT a.n, b.name FROM __input0 a ASOF JOIN __input1 b ON a.n > b.n",
