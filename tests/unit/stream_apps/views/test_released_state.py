@@ -30,7 +30,8 @@ CASES = [
     for name, recording in read_recordings(release).items()
 ]
 # The recordings of the next release must have these.
-UNRELEASED_NODES = (nodes.Distinct, nodes.Reduce, nodes.RunningWindow)
+UNRELEASED_NODES = (nodes.ClockFilter, nodes.ViewScan, nodes.Distinct, nodes.Reduce, nodes.RunningWindow)
+UNRELEASED_KINDS = {"clock"}
 COPY_LAYOUTS = ["fold", "fold, no identity", "accumulate", "no identity", "total", "no version", "change data"]
 # These decide what is published at an offset. The recordings were made with smaller values, and would not notice a change.
 THRESHOLDS = {
@@ -152,7 +153,8 @@ def test_recordings_have_every_kind_of_node():
     recorded = [node for recording in recordings for node in deploy(recording["sql"]).catalog.views[0].original.nodes]
     classes = {value for value in vars(nodes).values() if isinstance(value, type) and issubclass(value, nodes.Node)}
     assert set(map(type, recorded)) == classes - {nodes.Node, *UNRELEASED_NODES}
-    assert {node.kind for node in recorded if isinstance(node, nodes.Recompute)} == set(get_args(nodes.Kind))
+    kinds = {node.kind for node in recorded if isinstance(node, nodes.Recompute)}
+    assert kinds == set(get_args(nodes.Kind)) - UNRELEASED_KINDS
 
 
 @pytest.mark.extended
