@@ -24,11 +24,13 @@ _NOTHING_METERED = Limits(value_bytes=0, iterations=0)
 # The bytes of input and result up to which the state of an aggregate is not worth freeing.
 SMALL_EXECUTION_BYTES = 64 << 10
 # Only these operators are known to work more than once: the second execution of an ASOF join invalidates the database.
-# Without input they have no rows, so that `release_memory` works. It does not free the state of a streaming window.
+# Without input they have no rows, so that `release_memory` works.
 _ROW_OPERATORS = {"PYTHON_ARROW_SCAN", "EMPTY_RESULT", "PROJECTION", "FILTER", "UNION"}
 _STATELESS_OPERATORS = _ROW_OPERATORS | {"UNNEST", "STREAMING_LIMIT"}
 _AGGREGATE_OPERATORS = {"HASH_GROUP_BY", "PERFECT_HASH_GROUP_BY", "WINDOW", "ORDER_BY"}
 _REUSABLE_OPERATORS = _STATELESS_OPERATORS | _AGGREGATE_OPERATORS | {"HASH_JOIN", "CTE", "CTE_SCAN"}
+# Such a plan keeps a block of 256 kB even after an execution without input.
+_UNPARTITIONED_WINDOW = re.compile(r"\bOVER \((?!PARTITION BY)")
 _OPERATOR_NAME = re.compile(r'^ *"name": "(.*)"', re.MULTILINE)
 
 
@@ -94,7 +96,7 @@ class PreparedStatements:
             root, *operators = _OPERATOR_NAME.findall(description)
             if root != "EXECUTE":  # DuckDB keeps only the syntax tree
                 return _Plan(name)
-            if _REUSABLE_OPERATORS.issuperset(operators):
+            if _REUSABLE_OPERATORS.issuperset(operators) and not _UNPARTITIONED_WINDOW.search(statement):
                 return _Plan(name, _estimate_state(set(operators)))
         self._cursor.execute(f"DEALLOCATE {name}")
         return _Plan()
