@@ -354,7 +354,7 @@ class Dataflow:
             queue = self._maps[number]
             return None if parts is None or queue.waiting else queue.map_again(parts)
         runner = self.stateful.get(number)
-        if not isinstance(runner, Recomputer | Summary) or isinstance(runner, Joiner):
+        if not isinstance(runner, Recomputer | Summary):
             return None
         output = runner.stores[-1]
         if output.size_bytes > max_bytes:

@@ -166,12 +166,12 @@ class ViewTasks(WorkerExtension):
         clients = self._worker.clients
         request = Flush(reason, clients.clock(), clients.is_simulated)
         earliest_ms = int(1000 * (clients.wall_clock() - CLOCK_SKEW_SECONDS))
-        held: set[str] = set()
+        waiting_views: set[str] = set()
         if reason is not FlushReason.TIMER:  # a bounded run has not copied what came later, and must end
             earliest_ms = min(earliest_ms, self._started_ms)
         elif not clients.is_simulated:
-            held = self._copiers.list_held(self._list_clock_views())
-        return self._pacer.list_barriers(self._worker.stages.values(), request, earliest_ms, held)
+            waiting_views = self._copiers.list_waiting_views(self._list_clock_views())
+        return self._pacer.list_barriers(self._worker.stages.values(), request, earliest_ms, waiting_views)
 
     def _list_clock_views(self) -> set[PlannedView]:
         return {view for plan in self._worker.plans.values() for view in plan.views if view.has_clock}

@@ -55,7 +55,7 @@ class CopierWatch:
                 self._copied_through_ms[topic] = time_ms
                 self._awaited[topic] = newest
 
-    def list_held(self, views: Iterable[PlannedView]) -> set[str]:
+    def list_waiting_views(self, views: Iterable[PlannedView]) -> set[str]:
         """Return the names of the views whose clocks must wait."""
         required_ms = 1000 * self._wall_clock() - MAX_LAG_MS
         return {

@@ -54,7 +54,11 @@ class EpochPacer:
         self._paces = defaultdict[_Generation, _Pace](_Pace)
 
     def list_barriers(
-        self, stages: Iterable[PartitionStage], request: Flush, earliest_ms: int = 0, held: Collection[str] = ()
+        self,
+        stages: Iterable[PartitionStage],
+        request: Flush,
+        earliest_ms: int = 0,
+        waiting_views: Collection[str] = (),
     ) -> list[EncodedRecords]:
         """Return the barriers to publish now: one record for each partition, which names all due views that read it.
 
@@ -62,11 +66,11 @@ class EpochPacer:
             stages: those of the worker. They may be processing records meanwhile.
             request: other than at a timer, the stages have read their logs, so no earlier barrier is on its way.
             earliest_ms: a time that the brokers' clocks have passed. With it, an epoch includes a whole backlog.
-            held: the views whose clocks must not advance now.
+            waiting_views: the views whose clocks must not advance now.
         """
         by_view = defaultdict[_Generation, list[ViewProgress]](list)
         for progress in list_progress(stages):
-            if progress.has_barriers and progress.view.name not in held:
+            if progress.has_barriers and progress.view.name not in waiting_views:
                 by_view[progress.view.name, progress.generations[progress.view.name]].append(progress)
         due = {view: own for view, own in by_view.items() if self._is_due(self._paces[view], own, request, earliest_ms)}
         if not due:
