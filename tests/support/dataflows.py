@@ -66,6 +66,7 @@ TINY_THRESHOLDS = {
     "nodes.reach.MANY_CHANGES": 3,
     "tables.packing.MANY_PACKS": 3,
     "schedule.REFRESH_BYTES": 800,
+    "tables.operator.SHARED_ROWS": 3,
     "nodes.portions.ROWS_PER_REFRESH": 15,
     "nodes.portions.MOST_DIRTY_REGIONS": 10,
     "storage.store.MERGE_STEP_BYTES": 2_000,

@@ -4,7 +4,7 @@ The rows of a view without exchanges depend on one partition each. Its epochs ar
 That changes for good at the first barrier that names it, because a view that reads it needs the same cut in all partitions.
 """
 
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -21,6 +21,7 @@ from fluvial.stream_apps.views.nodes import portions
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Node, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
+from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
 
@@ -164,9 +165,12 @@ class EpochFlow:
         else:
             self._has_begun_epoch = True
 
-    def receive_rows(self, changes: pa.Table) -> None:
-        """Take changes of the table, with the offsets and times of their records."""
-        if len(changes):
+    def receive_rows(self, changes: pa.Table, store_changes: Callable[[], Segment] | None = None) -> None:
+        """Take changes of the table, with the offsets and times of their records; see `TableUpdate`."""
+        if store_changes is not None:
+            self._store_collected()
+            self._keep_rows(changes, store_changes)
+        elif len(changes):
             self._collected.append(changes)
         if sum(map(len, self._collected)) >= COLLECTED_ROWS:
             self._store_collected()
@@ -176,11 +180,17 @@ class EpochFlow:
             return
         changes = pa.concat_tables(rows.select(self._recent.names) for rows in self._collected).combine_chunks()
         self._collected = []
+        self._keep_rows(changes, None)
+
+    def _keep_rows(self, changes: pa.Table, store_changes: Callable[[], Segment] | None) -> None:
         self._recent.note_arrived(changes)
         if self.has_epochs and (not self.is_local or self._is_blocked(_TABLE_LANE) or self._recent):
-            self._recent.append(changes)
+            self._recent.append(store_changes() if store_changes else changes)
+            return
+        self._recent.note_taken(changes)
+        if store_changes and self._dataflow.projection.only_selects:
+            self._dataflow.admit(TABLE, store_changes())
         else:
-            self._recent.note_taken(changes)
             self._dataflow.receive_rows(changes)
 
     def receive_erasure(self, removals: pa.Table) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
+from fluvial.formats.columnar.records import Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
@@ -33,6 +34,8 @@ class RecentChanges:
         self._workspace = workspace
         self.names = [ID, SIGN, RECORD_OFFSET, RECORD_TIME, *fields]
         self._segments = deque[Segment]()
+        # The first segment may still have changes before this offset, which have left.
+        self._taken_before = 0
         self.newest_ms = 0
         self.taken_ms = 0
         self._settled_ms = 0
@@ -43,15 +46,15 @@ class RecentChanges:
     @property
     def first_offset(self) -> int:
         """The offset of the oldest change. There must be one."""
-        return int(numbers_of(self._segments[0].open(), RECORD_OFFSET).min())
+        return int(numbers_of(self._open_first(), RECORD_OFFSET).min())
 
     def note_arrived(self, changes: pa.Table) -> None:
         """Note the changes of the next records."""
         self.newest_ms = max(self.newest_ms, _find_newest(changes))
 
-    def append(self, changes: pa.Table) -> None:
-        """Keep changes that have arrived."""
-        self._segments.append(self._store(changes))
+    def append(self, changes: pa.Table | Segment) -> None:
+        """Keep changes that have arrived. A segment that other views share may have further columns."""
+        self._segments.append(changes if isinstance(changes, Segment) else self._store(changes))
 
     def note_taken(self, changes: pa.Table) -> None:
         """Note changes that the nodes get."""
@@ -62,13 +65,15 @@ class RecentChanges:
         batches = []
         has_later = False
         while self._segments and not has_later:
-            changes = self._segments.popleft().open()
+            changes = self._open_first()
             offsets = numbers_of(changes, RECORD_OFFSET)
             later_offsets = offsets[numbers_of(changes, RECORD_TIME) > time_ms]
             if has_later := bool(len(later_offsets)):
-                is_later = offsets >= later_offsets.min()
-                self._segments.appendleft(self._store(take_rows(changes, is_later)))
-                changes = take_rows(changes, ~is_later)
+                self._taken_before = int(later_offsets.min())
+                changes = _select_rows(changes, offsets < self._taken_before)
+            else:
+                self._segments.popleft()
+                self._taken_before = 0
             if len(changes):
                 self.note_taken(changes)
                 batches.append(changes)
@@ -84,19 +89,36 @@ class RecentChanges:
         """Remove and return all changes."""
         return self.take_through(self.newest_ms)
 
+    def _open_first(self) -> pa.Table:
+        changes = self._segments[0].open().select(self.names)
+        if not self._taken_before:
+            return changes
+        return _select_rows(changes, numbers_of(changes, RECORD_OFFSET) >= self._taken_before)
+
     def _store(self, changes: pa.Table) -> Segment:
         return Segment(self._workspace, serialize_rows(changes), is_brief=True)
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
         segments = {f"changes.{number}": segment.state() for number, segment in enumerate(self._segments)}
-        return {"times": np.array([self.newest_ms, self.taken_ms, self._settled_ms], np.int64), **segments}
+        state: State = {"times": np.array([self.newest_ms, self.taken_ms, self._settled_ms], np.int64), **segments}
+        if self._taken_before:
+            state["taken_before"] = np.array([self._taken_before], np.int64)
+        return state
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
         self.newest_ms, self.taken_ms, self._settled_ms = arrays["times"].tolist()
+        self._taken_before = int(arrays.get("taken_before", [0])[0])
         stored = part_of("changes", arrays)
         self._segments = deque(Segment.of_state(self._workspace, stored[name]) for name in sorted(stored, key=int))
+
+
+def _select_rows(changes: pa.Table, is_selected: Mask) -> pa.Table:
+    """Like `take_rows`, but without a copy of consecutive rows."""
+    first = int(is_selected.argmax())
+    end = first + int(np.count_nonzero(is_selected))
+    return changes[first:end] if is_selected[first:end].all() else take_rows(changes, is_selected)
 
 
 def _find_newest(changes: pa.Table) -> int:

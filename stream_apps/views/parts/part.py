@@ -130,7 +130,7 @@ class ViewPart:
             self.dataflow.table = update.table
             if update.changes is not None:
                 self._extend_lineage(update.part.checksum)
-                self.epochs.receive_rows(update.changes)
+                self.epochs.receive_rows(update.changes, update.store_changes)
             if update.erased is not None:
                 self.epochs.receive_erasure(update.erased)
             record_row = update.part.last_record

@@ -1,10 +1,10 @@
 """Applies a fetched batch to a stored table, part by part."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
-import numpy as np
 import pyarrow as pa
+from numpy.lib.stride_tricks import sliding_window_view
 
 from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.stream_apps.operators.protocol import Flow
@@ -13,6 +13,7 @@ from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.table_schemas import find_event_time
 from fluvial.stream_apps.views.schedule import BatchPart
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
+from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.tables.changing import ChangingTable
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.stream_apps.views.tables.events import EventTable
@@ -21,7 +22,7 @@ from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME, 
 from fluvial.stream_apps.views.workspace import Workspace
 
 # A value begins with a zero and the id of its schema.
-_SCHEMA_ID_BYTES = np.arange(1, 5)
+_SCHEMA_ID_BYTES = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,7 @@ class TableUpdate:
         erased: the removals at its end; None if it does not end with an erasure of one of the table's columns.
         table: a fork after both, because the table has processed the whole batch before a view begins.
         before_erasure: a fork between both, if it ends with an erasure that some views may ignore.
+        store_changes: returns one segment with the changes for all views; None if each view should store its own columns.
     """
 
     part: BatchPart
@@ -40,6 +42,7 @@ class TableUpdate:
     erased: pa.Table | None
     table: StoredTable
     before_erasure: StoredTable | None
+    store_changes: Callable[[], Segment] | None = None
 
 
 def open_table(table: SqlTable, workspace: Workspace, partition: int) -> StoredTable:
@@ -88,6 +91,8 @@ def _apply_events(table: StoredTable, flow: Flow, rows: I64) -> pa.Table:
 
 def _list_schema_ids(records: RecordColumns, rows: I64) -> set[int]:
     values = records.value
-    starts = values.start[rows][values.length[rows] > len(_SCHEMA_ID_BYTES)]  # a tombstone has no value
-    ids = values.buffer[starts[:, None] + _SCHEMA_ID_BYTES].view(">u4").ravel()
+    starts = values.start[rows][values.length[rows] > _SCHEMA_ID_BYTES]  # a tombstone has no value
+    if not len(starts):
+        return set()
+    ids = sliding_window_view(values.buffer[1:], _SCHEMA_ID_BYTES).view(">u4")[:, 0][starts]
     return {*ids[:1].tolist(), *ids[1:][ids[1:] != ids[:-1]].tolist()}

@@ -1,5 +1,7 @@
 """The operator of a table: stores the rows of one partition, and hands their changes to the views that are at its offset."""
 
+from dataclasses import replace
+from functools import cache
 from typing import Any, Self
 
 from fluvial.diagnostics import metrics
@@ -8,11 +10,17 @@ from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext
 from fluvial.stream_apps.views.lost_files import naming_lost_files
 from fluvial.stream_apps.views.parts.part import ViewPart
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.schedule import cut_batch
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
-from fluvial.stream_apps.views.tables.batches import apply_parts, open_table
+from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
+from fluvial.stream_apps.views.tables.batches import TableUpdate, apply_parts, open_table
+from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME
 from fluvial.stream_apps.views.workspace import open_workspace
+
+# From so many changes on, all views keep the same segment until their refreshes. They collect fewer ones themselves.
+SHARED_ROWS = 1_000
 
 
 class TableOperator(Operator):
@@ -28,6 +36,7 @@ class TableOperator(Operator):
         self.name = step.name
         self.fingerprint = Fingerprint(step.digest)
         self.generation = context.generation
+        self._workspace = workspace
         self.table = open_table(step.table, workspace, context.partition)
         self.readers: dict[str, list[ViewPart]] = {}
 
@@ -42,7 +51,7 @@ class TableOperator(Operator):
         try:
             with naming_lost_files(self.name, self.table.declared.topic, self.table.partition):
                 for update in apply_parts(self.table, flow, cut_batch(flow, schedules)):
-                    updates.append(update)
+                    updates.append(self._share_changes(update))
                     self.erasures += update.erased is not None
                     flow.report_progress()
         except ViewResourceError as error:
@@ -51,6 +60,20 @@ class TableOperator(Operator):
             raise ViewResourceError(
                 f"cannot store table {table.name} in {place}: {error.message}", hint=error.hint
             ) from None
+
+    def _share_changes(self, update: TableUpdate) -> TableUpdate:
+        """In a backlog, a copy for each view would flood the cache and the checkpoints."""
+        if update.changes is None or len(update.changes) < SHARED_ROWS or len(self.readers) < 2:
+            return update
+        views = [part.view for parts in self.readers.values() for part in parts if part.dataflow.reads_table]
+        fields = {field for view in views for field in view.fields_of(self.table.declared.name)}
+        changes = update.changes.select([ID, SIGN, RECORD_OFFSET, RECORD_TIME, *sorted(fields)])
+
+        @cache
+        def store_changes() -> Segment:
+            return Segment(self._workspace, serialize_rows(changes), is_brief=True)
+
+        return replace(update, store_changes=store_changes)
 
     def skip(self, offsets: int) -> None:
         self.table.history = self.table.history.with_missing(offsets)

@@ -83,6 +83,8 @@ def open_projection(view: PlannedView, table_name: str) -> Projection:
 class Packer(Projection):
     """A removed pack stands for its whole group, and the packs after it have all that remains of that group."""
 
+    only_selects = False
+
     def __init__(self, view: PlannedView, fold: Fold) -> None:
         table = view.tables[fold.traits.place]
         assert table.time is not None

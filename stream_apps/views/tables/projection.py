@@ -15,7 +15,10 @@ class Projection:
     Attributes:
         names: the columns of its results.
         compared: the columns in which two tables must agree in order to give the same results.
+        only_selects: whether the changes themselves can wait in the place of its results.
     """
+
+    only_selects = True
 
     def __init__(self, fields: Sequence[str]) -> None:
         self.names = [ID, SIGN, *fields]

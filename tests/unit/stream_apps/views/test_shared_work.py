@@ -35,6 +35,10 @@ def cluster():
 def finish_and_check(cluster, records=RECORDS):
     cluster.publish_events("readings", [row for row in RECORDS["readings"][30:] if row in records["readings"]])
     cluster.run()
+    check_views(cluster, records)
+
+
+def check_views(cluster, records=RECORDS):
     for view in cluster.deployment.catalog.views:
         rows = [tuple(row.values()) for row in cluster._views[view.name].list_rows()]
         assert_same_rows(rows, rows_by_sql(view, records))
@@ -109,3 +113,22 @@ def test_epoch_of_one_reader_starts_none_in_another(cluster):
         cluster._process(places[0])
         assert not cluster.ask_pacer(1.0)
     assert not cluster.ask_pacer(100.0)
+
+
+def test_changes_wait_in_one_segment_for_all_views_also_when_a_barrier_cuts_it(cluster, monkeypatch):
+    monkeypatch.setattr("fluvial.stream_apps.views.tables.operator.SHARED_ROWS", 1)
+    cluster.publish_events("readings", RECORDS["readings"][30:40])
+    barrier = cluster.prepare_barrier("v")
+    cluster.publish_events("readings", RECORDS["readings"][40:])
+    cluster._append_copies(barrier)
+    cluster.read_logs()
+    busiest = max((stage for stage in cluster._stages.values() if stage.plan.tables), key=lambda one: one.next_offset)
+    operators = busiest.operators_of(ViewOperator)
+    assert any(operator.parts[-1].epochs._recent._taken_before for operator in operators)
+    waiting = [segment for operator in operators for segment in operator.parts[-1].epochs._recent._segments]
+    assert len(waiting) == len(operators)
+    assert len(set(waiting)) == 1
+    for place in cluster._stages:
+        cluster.restart(place)
+    cluster.run()
+    check_views(cluster)
