@@ -494,10 +494,7 @@ class Sink:
         """Warn once per topic about rows that are too old for their table; `CassandraWriter.counts` has their number."""
         if expired and name not in self._warned_expired:
             self._warned_expired.add(name)
-            table = topic.target.table
-            log.warning(
-                "%s: skipping rows older than the %d days that %s keeps", name, table.retention_days, table.name
-            )
+            log.warning("%s: skipping rows older than the retention of %s", name, topic.target.table.name)
 
     async def _on_revoked(self, tps: frozenset[TP]) -> None:
         self._waiting.discard_waiting()

@@ -15,6 +15,7 @@ from fluvial.compiling import kernel, load_word, non_negative, store_word
 from fluvial.errors import SinkError
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
+from fluvial.plan.results import NEVER_MS
 from fluvial.sinks.text_cells import parse_cells
 from fluvial.storage.log.versions import version_of
 
@@ -340,12 +341,11 @@ class RowBatches:
         return rows + int(np.count_nonzero(self.deletion_bytes[first : first + rows]))
 
     def shorten(self, first: int, rows: int, elapsed_seconds: int) -> None:
-        """Reduce the time to live of rows by the time since they were encoded, but not below one second."""
+        """Reduce the time to live of rows by the time since they were encoded, but not below one second. 0 is unlimited."""
         if self.ttl is None:
             return
-        left = (
-            np.maximum(self.ttl[first : first + rows] - elapsed_seconds, 1).astype(">i4").view(np.uint8).reshape(-1, 4)
-        )
+        ttl = self.ttl[first : first + rows]
+        left = np.where(ttl, np.maximum(ttl - elapsed_seconds, 1), 0).astype(">i4").view(np.uint8).reshape(-1, 4)
         ends = self.starts[first + 1 : first + rows + 1]
         np.frombuffer(self.body, np.uint8)[ends[:, None] + np.arange(-4, 0)] = left
 
@@ -416,6 +416,7 @@ def row_batches(
     if stamps.expires_ms is not None:
         ttl = np.minimum((stamps.expires_ms - now_ms) // 1000, MAX_TTL_SECONDS)
         rows = rows[ttl[rows] > 0]
+        ttl[stamps.expires_ms == NEVER_MS] = 0
     alive = len(rows)
     cell = {name: cql_cells(_column(columns, name, plan), kind) for name, kind in plan.columns}
     partition_cells = [cell[name] for name in plan.partition_key]

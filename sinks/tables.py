@@ -5,6 +5,7 @@ These are the bucket, the write timestamp, the expiry and, for raw readings, the
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from time import time_ns
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Spans
-from fluvial.plan.results import ResultTable
+from fluvial.plan.results import NEVER_MS, ResultTable
 from fluvial.sinks.deletions import prepare_delete
 from fluvial.sinks.flow_control import EXPIRY_HINT
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps, time_buckets
@@ -26,6 +27,8 @@ from fluvial.storage.cassandra.names import protect_name
 _HINT = "`fluvial init` creates missing tables and lists differences"
 
 LAST_EXPIRY_MS = 1000 * (2**31 - 2)
+# Times up to so far in the future are ordinary ones, such as the end of a window.
+_DAYS_AHEAD = 366
 
 Columns = Mapping[str, Column]
 
@@ -182,8 +185,20 @@ def result_target(table: Table) -> TableTarget:
 
 def declared_target(result: ResultTable) -> TableTarget:
     """Return the target of the rows of a view or pipeline."""
-    return replace(
-        result_target(result.table),
+
+    def stamps(columns: Columns) -> RowTimestamps:
+        expires_ms = result.read_expiries(columns)
+        if expires_ms is not None:
+            # One row with a time in the far future must not stop the sink. `require_expiry` covers those of the present.
+            accepted_ms = max(
+                LAST_EXPIRY_MS, time_ns() // 1_000_000 + (result.table.retention_days + _DAYS_AHEAD) * DAY_MS
+            )
+            expires_ms = np.where(expires_ms > accepted_ms, NEVER_MS, expires_ms)
+        return replace(result_timestamps(columns, 0), expires_ms=expires_ms)
+
+    return TableTarget(
+        result.table,
+        stamps=stamps,
         time=result.time,
         complete=result.name_columns,
         has_final_rows=result.has_final_rows,

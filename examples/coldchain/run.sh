@@ -7,3 +7,4 @@ fluvial run --until-caught-up
 fluvial query fridge_day dairy --key fish --key vaccines --from 2026-06-01 --to 2026-06-02
 fluvial query too_warm
 fluvial alerts list
+fluvial query silent fish

@@ -18,3 +18,11 @@ WHERE newest >= event_time + INTERVAL 15 MINUTE;
 CREATE MATERIALIZED VIEW fridge_day AS
 SELECT fridge, event_time::DATE AS day, count(*) AS readings, count(*) FILTER (celsius > max_celsius) AS warm, max(celsius) AS highest
 FROM temperatures JOIN fridges USING (fridge) GROUP BY ALL;
+
+-- A fridge appears here after half an hour without a reading.
+CREATE MATERIALIZED VIEW silent AS
+SELECT fridge, max(event_time) AS seen FROM temperatures GROUP BY fridge HAVING seen < now() - INTERVAL 30 MINUTE;
+
+-- Cassandra keeps the hours for 30 days, and the days for ever.
+CREATE MATERIALIZED VIEW fridge_hour WITH (retention = '30 days') AS
+SELECT fridge, date_trunc('hour', event_time) AS hour, max(celsius) AS highest FROM temperatures GROUP BY ALL;

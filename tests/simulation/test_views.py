@@ -1,6 +1,7 @@
 """Views equal their queries after crashes, zombies and lost disks, and the checks notice if they do not."""
 
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -49,6 +50,16 @@ def test_random_view_with_a_clock_survives_faults(number):
     select, earlier = draw_view(number, 1, ClockGrammar)
     print(earlier, select)
     trace = simulate(declare(select, **earlier), random_records(random.Random(number), 21), seed=number)
+    assert any("end of all faults" in line for line in trace)
+
+
+@pytest.mark.extended
+def test_view_with_a_clock_and_a_retention_survives_faults():
+    latest = "SELECT meter, n, max(t) AS seen FROM readings WHERE t < now() - INTERVAL 5 SECOND GROUP BY ALL"
+    declaration = declare("SELECT count(*) AS c FROM latest", latest=latest)
+    view, reader = declaration.views
+    declaration = replace(declaration, views=(replace(view, time="seen", retention_ms=7_200_000), reader))
+    trace = simulate(declaration, random_records(random.Random(1), 21)["readings"], seed=1)
     assert any("end of all faults" in line for line in trace)
 
 

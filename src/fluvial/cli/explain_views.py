@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from fluvial.declare.durations import format_duration
 from fluvial.serving.output.text_tables import aligned_lines
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.views.plan.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
@@ -43,6 +44,8 @@ def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]
         "result_topic": view.result_topic,
         "partition_key": list(view.layout.partition_key),
         "clustering": list(view.layout.clustering),
+        "time": view.time,
+        "retention_ms": view.layout.retention_ms or None,
     }
 
 
@@ -70,9 +73,16 @@ def format_view(view: dict[str, Any]) -> list[str]:
         "disk": [*stored, f"a cache of up to {view['disk_mb']:,} MB for all views of a worker (worker.view_disk_mb)"],
         "needs its input": ["until a checkpoint covers it; a rebuild reads the stored tables"],
         "table": [f"{view['view']}, primary key ({primary_key})"],
+        "keeps rows": [_format_retention(view)],
     }
     rows = [("" if index else name, line) for name, lines in facts.items() for index, line in enumerate(lines)]
     return [f"view {view['view']}", *(f"   {line}" for line in aligned_lines(rows))]
+
+
+def _format_retention(view: dict[str, Any]) -> str:
+    if not view["retention_ms"]:
+        return "as long as its SELECT has them"
+    return f"in Cassandra for {format_duration(view['retention_ms'])} after their {view['time']}; other views read all"
 
 
 def _format_step(step: dict[str, Any]) -> list[str]:

@@ -8,6 +8,9 @@ from typing import Any, ClassVar
 from fluvial.declare.tables import Table
 from fluvial.formats.columnar.records import I64, Column, EventColumns
 
+# The expiry of a row that stays, in a table whose other rows expire.
+NEVER_MS = 1 << 62
+
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:
@@ -28,7 +31,7 @@ class ResultTable(ABC):
     """A declared table with its result topic. Readers have no declarations, and use `fluvial.serving.query.QueryTable`.
 
     Attributes:
-        table: its primary key, and after how many days its rows expire.
+        table: its primary key, and after how many days its rows expire, rounded up.
         key: the columns by which rows are looked up.
         series_key: those that name a series in the catalogue.
         time: the column with the time of a row; empty if there is none.
@@ -61,6 +64,10 @@ class ResultTable(ABC):
     @abstractmethod
     def read_primary_keys(self, events: EventColumns, rows: I64) -> Mapping[str, Sequence[Any]]:
         """Return the values of each column of the primary key, for some decoded records of the result topic."""
+
+    @abstractmethod
+    def read_expiries(self, fields: Mapping[str, Column]) -> I64 | None:
+        """Return the epoch ms at which the rows of decoded records expire; None if the table keeps all rows."""
 
     def name_columns(self, fields: Mapping[str, Column]) -> Mapping[str, Column]:
         """Return the fields of the result topic under the names of their columns."""

@@ -410,7 +410,7 @@ def new_simulation(
     declaration: Declaration, events: Mapping[Any, TopicInput], seed: int, until: datetime | str | None
 ) -> Simulation:
     """Return the simulation of `simulate`. ``events`` are by topic; None stands for the only one."""
-    # Events may be of any time: their rows must not expire.
+    # Events may be of any time: the rows of pipelines must not expire.
     catalog = Catalog([declaration])
     # The oracle knows no lookups.
     pipelines = [p for p in catalog.pipelines if not any(step.join for step in lineage(p, catalog.pipelines))]

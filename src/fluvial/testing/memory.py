@@ -206,7 +206,8 @@ def run(
             topics, a dict of such events by topic or table. Under the name of an `External` topic, its raw records: each is an
             `ExternalRecord`, or only its value.
         until: how far the time of all keys advances after the last event, which closes windows. Only final rows reach the
-            pipelines that read another pipeline. For views, it is ``now()``, by default the present.
+            pipelines that read another pipeline. For views, it is ``now()`` and decides which rows are past their
+            ``retention``; by default the present.
         topic: the topic of the events, instead of a dict.
         lookups: the versions of each lookup by its name: key, fields, and ``valid_from`` (by default 1970) or ``deleted``.
 
@@ -293,10 +294,11 @@ class MemoryWorker:
 
     def __init__(self, deployment: Deployment, lookups: Lookups = NO_LOOKUPS, clock_ms: int | None = None) -> None:
         self._deployment = deployment
+        clock_ms = int(1000 * time.time()) if clock_ms is None else clock_ms
         #: The broker time of the next records. Views read it as ``now()``.
         self.now_ms = ANY_TIME_MS
         if any(view.has_clock for view in deployment.catalog.views):
-            self.now_ms = int(1000 * time.time()) if clock_ms is None else clock_ms
+            self.now_ms = clock_ms
         self._max_ahead_ms = ANY_TIME_MS - self.now_ms
         self._lookups = lookups
         self._stages = {
@@ -308,7 +310,7 @@ class MemoryWorker:
         # The given events with their numbers, by topic, partition and offset.
         self._events: dict[tuple[str, int, int], tuple[int, Event]] = {}
         self._tables: dict[str, dict[tuple[Any, ...], dict[str, Any]]] = {p.name: {} for p in deployment.pipelines}
-        self._views = {view.name: ViewTable(view) for view in deployment.catalog.views}
+        self._views = {view.name: ViewTable(view, clock_ms) for view in deployment.catalog.views}
         # By rule, key and the start of the window.
         self._alerts: dict[tuple[str, str, datetime], dict[str, Any]] = {}
         self._late: list[tuple[int, LateEvent]] = []

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
+from itertools import compress
 from typing import Any
 
 import duckdb
@@ -11,11 +12,14 @@ import pyarrow as pa
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.formats.avro.schema import read_datum
 from fluvial.formats.columnar.arrow import arrow_type
-from fluvial.stream_apps.views.audit.reference import Row, compare_rows, list_rows
+from fluvial.formats.columnar.records import Mask
+from fluvial.stream_apps.views.audit.comparison import EXPIRY_TOLERANCE_MS
+from fluvial.stream_apps.views.audit.reference import Row, RowDifference, compare_rows, list_rows
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import VERSION_FIELDS
-from fluvial.stream_apps.views.results.rows import restore_rows
+from fluvial.stream_apps.views.results.rows import find_expired, restore_rows
+from fluvial.stream_apps.views.results.values import value_schema
 from fluvial.testing.cassandra import Key, RowCells, python_value
 from fluvial.testing.simulation import Simulation
 from fluvial.testing.view_epochs import PrefixQuery, check_epochs
@@ -102,12 +106,27 @@ class ViewChecks:
         for replicas, tables in (*simulation.at_quorum.items(), *simulation.repaired.items()):
             if tables[name] not in checked:
                 checked.append(tables[name])
-                if difference := compare_rows(expected, decode_rows(self._view, tables[name])):
+                if difference := self._compare(expected, decode_rows(self._view, tables[name])):
                     yield f"I8: the rows of {name} on {replicas} differ from its query: {difference}"
         if self._view.has_transient_rows:
             topic = self._view.result_topic
             results = [record for log in simulation.kafka.topics[topic] for record in log.records]
             yield from check_epochs(self._view, query, results, simulation.deployment.decoder(topic))
+
+    def _compare(self, expected: list[Row], actual: list[Row]) -> RowDifference:
+        """Rows that expire during the run may be there or not, because an outage delays that. Older ones must be gone."""
+        if not self._view.layout.retention_ms:
+            return compare_rows(expected, actual)
+        start_ms = self._simulation.kafka.start_ms
+        end_ms = start_ms + int(1000 * self._simulation.loop.time()) + EXPIRY_TOLERANCE_MS
+        is_certain = self._find_expired(actual, start_ms) | ~self._find_expired(actual, end_ms)
+        return compare_rows(compress(expected, ~self._find_expired(expected, end_ms)), compress(actual, is_certain))
+
+    def _find_expired(self, rows: list[Row], now_ms: int) -> Mask:
+        layout = self._view.layout
+        place = next(place for place, (name, _) in enumerate(layout.columns) if name == layout.time)
+        times = pa.array([row[place] for row in rows], value_schema(layout).field(place).type)
+        return find_expired(layout, pa.table({layout.time: times}), now_ms)
 
 
 def check_versions(view: PlannedView, results: Iterable[tuple[PlainRecord, dict[str, Any]]]) -> Iterator[str]:

@@ -7,12 +7,15 @@ from fluvial.stream_apps.operators.protocol import ResultChanges
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.records import ViewChanges
+from fluvial.stream_apps.views.results.rows import find_expired
 
 
 class ViewTable:
-    """Applies the changes of a view in the order in which they are computed."""
+    """Applies the changes of a view in the order in which they are computed. It leaves out rows that expire by ``now_ms``."""
 
-    def __init__(self, view: PlannedView) -> None:
+    def __init__(self, view: PlannedView, now_ms: int) -> None:
+        self._layout = view.layout
+        self._now_ms = now_ms
         self._name = view.name
         self._order = [*view.key, *filter(None, [view.time]), *(column.name for column in view.columns)]
         self._rows: dict[int, dict[str, Any]] = {}
@@ -21,7 +24,8 @@ class ViewTable:
         """Add and remove rows, if the changes are those of its view."""
         if not isinstance(changes, ViewChanges) or changes.view.name != self._name:
             return
-        for row in changes.rows.to_pylist():
+        is_expired = find_expired(self._layout, changes.rows, self._now_ms)
+        for row in changes.rows.filter(~is_expired).to_pylist():
             row_id = row.pop(ID)
             if row.pop(SIGN) > 0:
                 self._rows[row_id] = row

@@ -3,8 +3,9 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from fluvial.declare.durations import DAY_MS
 from fluvial.errors import ProvisioningError
-from fluvial.formats.columnar.records import I64, EventColumns, Longs
+from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs
 from fluvial.formats.parsing.timestamps import datetime_from_ms
 from fluvial.formats.table_comments import OWN_NAMES
 from fluvial.plan.results import ResultTable, TableSpec
@@ -49,6 +50,13 @@ class PipelineResult(ResultTable):
 
     def read_version(self, selected: Sequence[int | None]) -> tuple[int, int]:
         return selected[0] or 0, selected[1] or 0
+
+    def read_expiries(self, fields: Mapping[str, Column]) -> I64 | None:
+        if not self.table.retention_days:
+            return None
+        window_ends = fields["window_end"]
+        assert isinstance(window_ends, Longs)
+        return window_ends.values + self.table.retention_days * DAY_MS
 
     def read_primary_keys(self, events: EventColumns, rows: I64) -> Mapping[str, Sequence[Any]]:
         from fluvial.transport.erased import id_texts  # loads Kafka's client, which planning does without

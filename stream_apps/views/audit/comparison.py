@@ -3,6 +3,7 @@
 Rows with the same key and time form a *group*. A missing and an unexpected row of one group count as one different row.
 """
 
+import time
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from itertools import zip_longest
@@ -15,7 +16,11 @@ from fluvial.operations.audit.options import RowSelection
 from fluvial.stream_apps.views.audit.reference import Row, RowDifference, ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.views.audit.results import ViewDifference
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.expiry import write_expired_condition
 from fluvial.stream_apps.views.results.layout import carrier_type
+
+# A time to live has whole seconds, and counts from the clock of a Cassandra node.
+EXPIRY_TOLERANCE_MS = 60_000
 
 
 class ViewComparison:
@@ -30,6 +35,7 @@ class ViewComparison:
             column.name: f"{quote_name(column.name)}::{carrier_type(column.type)}" for column in view.columns
         }
         self._group = self._label([*view.key, *([view.time] if view.time else [])])
+        self._started_ms = self._compared_ms = int(1000 * time.time())
         self._run(f"CREATE TEMP TABLE __actual AS {self._select(view.name)} LIMIT 0")
 
     def compute_expected(self) -> None:
@@ -55,6 +61,7 @@ class ViewComparison:
             self._run(f"CREATE TEMP TABLE __sample AS FROM ({keys}) ORDER BY {order} LIMIT {self._selection.sample}")
             self._run("DELETE FROM __expected WHERE key NOT IN (FROM __sample)")
             self._run("DELETE FROM __actual WHERE key NOT IN (FROM __sample)")
+        self._leave_out_expired()
         difference = self._compare_with("__actual")
         ((expected,),) = self._run("SELECT count(*) FROM __expected")
         return expected - len(difference.missing), list(self._pair_rows(difference))
@@ -65,6 +72,7 @@ class ViewComparison:
         self._run(f"CREATE OR REPLACE TEMP TABLE __again AS {self._select(self._view.name)}")
         if self._selection.sample is not None:
             self._run("DELETE FROM __again WHERE key NOT IN (FROM __sample)")
+        self._delete("__again", self._has_expired(self._compared_ms))
         difference = self._compare_with("__again")
         return {row[0] for row in (*difference.missing, *difference.unexpected)}
 
@@ -76,6 +84,23 @@ class ViewComparison:
                 self.reference.sort_table(table, direction)
             groups |= self.find_changed_groups()
         return groups
+
+    def _leave_out_expired(self) -> None:
+        """Rows that expire during the audit may be there or not. Older ones must be gone."""
+        self._compared_ms = int(1000 * time.time()) + EXPIRY_TOLERANCE_MS
+        may_be_gone = self._has_expired(self._compared_ms)
+        must_be_gone = self._has_expired(self._started_ms - EXPIRY_TOLERANCE_MS)
+        self._delete("__expected", may_be_gone)
+        self._delete("__actual", f"{may_be_gone} AND NOT {must_be_gone}")
+
+    def _delete(self, relation: str, condition: str) -> None:
+        self._run(f"DELETE FROM {relation} WHERE {condition}")  # noqa: S608 (no text of users)
+
+    def _has_expired(self, now_ms: int) -> str:
+        """Return a condition for the rows of `_select`."""
+        view = self._view
+        times = (f"value{number}::{one.type}" for number, one in enumerate(view.columns) if one.name == view.time)
+        return write_expired_condition(view.layout, next(times, "NULL"), now_ms)
 
     def _select(self, relation: str) -> str:
         """Return the query for the selected rows. Values without doubles become texts: Python cannot hold all of them."""

@@ -118,6 +118,8 @@ class View:
     Attributes:
         key: the columns by which its table is partitioned; None derives them.
         location: where ``select`` begins.
+        time: the column by which its rows are ordered and expire; None derives it.
+        retention_ms: rows leave its table so long after their time; 0 keeps them.
     """
 
     name: str
@@ -126,3 +128,7 @@ class View:
     location: Location = field(default=Location(), compare=False)
     key_location: Location = field(default=Location(), compare=False, repr=False)
     alert: ViewAlert | None = None
+    time: str | None = None
+    time_location: Location = field(default=Location(), compare=False, repr=False)
+    retention_ms: int = 0
+    retention_location: Location = field(default=Location(), compare=False, repr=False)

@@ -67,7 +67,8 @@ OPTION_HABITS = {
     r"scan\.startup\.mode": "write start = 'earliest' or 'latest', together with external",
     r"timestamp|event_time|rowtime": "write time = '…'",
     r"watermark|lateness|grace": _NO_WATERMARK,
-    r"partitions|replicas|retention.*": "remove it: that is a setting",
+    r"retention.+|ttl": "write retention = '90 days'; how long Kafka keeps records is a setting",
+    r"partitions|replicas": "remove it: that is a setting",
     r"primary_key": "write PRIMARY KEY (…) after the columns",
 }
 QUERY_HABITS = {

@@ -7,12 +7,23 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
 from fluvial.stream_apps.views.declare.definitions import Location
 from fluvial.stream_apps.views.declare.grammar import read_text
 from fluvial.stream_apps.views.declare.habits import OPTION_HABITS
 from fluvial.stream_apps.views.declare.tokens import Cursor
 
 _HINT = "write options as WITH (name = 'value', other = 'a, b')"
+_UNITS_MS = {
+    **dict.fromkeys(("s", "second", "seconds"), SECOND_MS),
+    **dict.fromkeys(("min", "minute", "minutes"), MINUTE_MS),
+    **dict.fromkeys(("h", "hour", "hours"), HOUR_MS),
+    **dict.fromkeys(("d", "day", "days"), DAY_MS),
+    **dict.fromkeys(("week", "weeks"), 7 * DAY_MS),
+    **dict.fromkeys(("month", "months"), 31 * DAY_MS),
+    **dict.fromkeys(("year", "years"), 366 * DAY_MS),
+}
+_DURATION = re.compile(rf"([0-9]{{1,9}})\s*({'|'.join(_UNITS_MS)})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +45,14 @@ class Option:
         if len({name.lower() for name in names}) < len(names):
             self.location.refuse(f"{self.name} has a name twice", "remove one")
         return names
+
+    def read_duration(self) -> int:
+        """Return the milliseconds in a text like ``'90 days'``. Months and years count with their greatest length."""
+        match = _DURATION.fullmatch(self.value.strip().lower()) if isinstance(self.value, str) else None
+        if match is None or not int(match[1]):
+            hint = f"write a positive whole number and a unit from seconds to years, as in {self.name} = '90 days'"
+            self.location.refuse(f"{self.name} is {self.value!r}", hint)
+        return int(match[1]) * _UNITS_MS[match[2]]
 
 
 def suggest_name(name: str, choices: Iterable[str]) -> str:

@@ -3,6 +3,7 @@
 import re
 from dataclasses import replace
 
+from fluvial.declare.durations import DAY_MS
 from fluvial.stream_apps.views.declare.definitions import Location, SqlTable, View, ViewAlert, check_name
 from fluvial.stream_apps.views.declare.grammar import check_syntax
 from fluvial.stream_apps.views.declare.habits import STATEMENT_HABITS, refuse_habit
@@ -12,8 +13,10 @@ from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
 _HINT = "write CREATE TABLE name (…) or CREATE MATERIALIZED VIEW name AS SELECT …"
 _ALERT_OPTIONS = ("severity", "value", "bound")
-_VIEW_OPTIONS = ("key", "alert", *_ALERT_OPTIONS)
+_VIEW_OPTIONS = ("key", "time", "retention", "alert", *_ALERT_OPTIONS)
 _SEVERITIES = ("info", "warning", "critical")
+# Cassandra's greatest time to live.
+_MAX_RETENTION_DAYS = 20 * 365
 
 
 def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View]]:
@@ -65,8 +68,25 @@ def _read_view(cursor: Cursor, name: Token) -> View:
     cursor.expect(";", "end the statement before this with a semicolon")
     view = View(name.name, select, location=tokens[0].location, alert=_read_alert(options))
     if key := options.get("key"):
-        return replace(view, key=key.split_names(), key_location=key.location)
+        view = replace(view, key=key.split_names(), key_location=key.location)
+    if time := options.get("time"):
+        if len(names := time.split_names()) != 1:
+            time.location.refuse(f"time is {time.value!r}", "give one column of the view")
+        view = replace(view, time=names[0], time_location=time.location)
+    if retention := options.get("retention"):
+        view = replace(view, retention_ms=_read_retention(retention, view), retention_location=retention.location)
     return view
+
+
+def _read_retention(option: Option, view: View) -> int:
+    retention_ms = option.read_duration()
+    if retention_ms > _MAX_RETENTION_DAYS * DAY_MS:
+        problem = f"Cassandra cannot expire rows after more than {_MAX_RETENTION_DAYS:,} days"
+        option.location.refuse(problem, "shorten the retention, or remove it to keep all rows")
+    if view.alert:
+        hint = "to end old alerts, add a condition such as event_time > now() - INTERVAL 1 DAY"
+        option.location.refuse("an alert has no retention, because it would keep firing without its row", hint)
+    return retention_ms
 
 
 def _read_alert(options: dict[str, Option]) -> ViewAlert | None:

@@ -221,8 +221,11 @@ class PlannedView:
 
     @cached_property
     def digest(self) -> str:
-        """The `plan_digest`, and DuckDB's version."""
-        return add_duckdb_version(self.plan_digest)
+        """The `plan_digest`, which is all that its readers depend on, with its retention and DuckDB's version."""
+        digest = self.plan_digest
+        if self.declared.retention_ms:  # only a rebuild gives stored rows another time to live
+            digest = digest_plan([digest, self.declared.retention_ms], {})
+        return add_duckdb_version(digest)
 
     @cached_property
     def plan_digest(self) -> str:
@@ -273,9 +276,8 @@ def derive_layout(view: PlannedView) -> ViewLayout:
     has_one_row_per_time = traits.is_unique and set(traits.key) <= {outputs[name] for name in (*key, view.time)}
     is_monthly = has_one_row_per_time and _is_coarse(view, outputs[view.time])
     bucket: Literal["day", "month"] = "month" if is_monthly else "day"
-    return ViewLayout(
-        view.name, columns, key, view.time, bucket, 0 if key or has_one_row_per_time else SHARDS_PER_BUCKET
-    )
+    shards = 0 if key or has_one_row_per_time else SHARDS_PER_BUCKET
+    return ViewLayout(view.name, columns, key, view.time, bucket, shards, view.declared.retention_ms)
 
 
 def _is_coarse(view: PlannedView, column: str) -> bool:

@@ -21,6 +21,7 @@ from fluvial.stream_apps.views.plan.syntax import (
     parse_query,
     print_query,
 )
+from fluvial.stream_apps.views.plan.time_column import choose_time
 from fluvial.stream_apps.views.plan.traversal import count_tree_nodes, list_nodes
 from fluvial.stream_apps.views.plan.versions import apply_newest_rules, apply_rules
 from fluvial.stream_apps.views.plan.view_scans import is_worth_scanning, rename_outputs, scan_view
@@ -60,7 +61,7 @@ def plan_view(
     times = [names[column] for column in visible_key if is_time(builder.types[column])]
     key = tuple(names[column] for column in visible_key if names[column] not in times) if view.key is None else view.key
     by_name = {table.name: table for table in tables}
-    time = next((name for name in times if name not in key), None)
+    time = choose_time(view, {one.name: builder.types[one.column] for one in result.fields}, key, times)
     last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
     if count_tree_nodes(last) > MAX_STEPS:
         raise PlanTooLargeError(f"its plan has more than {MAX_STEPS:,} steps")

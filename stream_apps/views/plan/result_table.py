@@ -1,19 +1,22 @@
 """The result table of a view."""
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from fluvial.declare.durations import DAY_MS
 from fluvial.declare.tables import Table
 from fluvial.formats.columnar.records import I64, Column, EventColumns, take
 from fluvial.plan.results import ResultTable, TableSpec
 from fluvial.storage.log.versions import generation_of, offset_of
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.expiry import compute_expiries
 from fluvial.stream_apps.views.results.layout import CATALOGUED_MS, EXACT
 
 
 class ViewResult(ResultTable):
-    """Its rows never expire. Their records have their bucket, so that is an ordinary part of the partition key."""
+    """Its records have their bucket, so that is an ordinary part of the partition key."""
 
     has_final_rows = False
     version_cql = f"WRITETIME({EXACT})"
@@ -24,7 +27,8 @@ class ViewResult(ResultTable):
         self._layout = layout = view.layout
         self.name = view.name
         self.result_topic = view.result_topic
-        self.table = Table(view.name, layout.partition_key, None, layout.clustering)
+        retention_days = math.ceil(layout.retention_ms / DAY_MS)
+        self.table = Table(view.name, layout.partition_key, None, layout.clustering, retention_days)
         self.key = view.key
         self.series_key = layout.key
         self.time = layout.time or ""
@@ -38,6 +42,9 @@ class ViewResult(ResultTable):
 
     def read_version(self, selected: Sequence[int | None]) -> tuple[int, int]:
         return generation_of(selected[0] or 0), offset_of(selected[0] or 0)
+
+    def read_expiries(self, fields: Mapping[str, Column]) -> I64 | None:
+        return compute_expiries(self._layout, fields) if self._layout.retention_ms else None
 
     def read_primary_keys(self, events: EventColumns, rows: I64) -> Mapping[str, Sequence[Any]]:
         from fluvial.stream_apps.views.results.rows import fields_to_cells  # loads DuckDB

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from fluvial.declare.durations import format_duration
 from fluvial.plan.digests import DIGEST, SELECT_OF, digest_text
 from fluvial.plan.steps import Step
 from fluvial.stream_apps.views.declare.definitions import SqlTable
@@ -22,6 +23,10 @@ def describe_view(view: PlannedView) -> dict[str, str]:
         SELECT_OF + one.name: digest_text(ascii("".join(one.select.split()))) for one in (view.declared, *view.upstream)
     }
     parts |= {f"column {column.name}": column.type for column in view.columns}
+    if view.declared.time:
+        parts["time"] = str(view.time)
+    if view.declared.retention_ms:
+        parts["retention"] = format_duration(view.declared.retention_ms)
     if alert := view.declared.alert:
         parts["alert"] = f"{alert.severity}, value {alert.value or 'none'}, bound {alert.bound or 'none'}"
     for name, table in view.tables.items():

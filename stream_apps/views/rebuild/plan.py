@@ -20,6 +20,7 @@ from fluvial.operations.rebuild.rebuilds import RebuildPlanner
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views, read_copier_gaps
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.views.rebuild.expiring_rows import describe_expiring_rows
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import AcceptedLoss, Rebuild
 
@@ -125,6 +126,7 @@ class ViewPlanner:
         else:
             losses += [f"what follows from {gap}" for gap in gaps]
             losses += [f"the values of column {column}" for column in self._table.dropped]
+            losses += describe_expiring_rows(self.view.layout, self._sources.rows)
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
         if keeps_table:
             effects.append("delete the former rows in the end")

@@ -84,6 +84,7 @@ class ViewLayout:
         time: the one that orders a partition: a date or a timestamp.
         bucket: the UTC day or month of ``time`` is in the partition key, as the date of its start.
         shards: the number of values of `SHARD`, from 0; 0 if there is no such column.
+        retention_ms: rows expire so long after their time; 0 keeps them. See `results.expiry`.
     """
 
     name: str
@@ -92,6 +93,7 @@ class ViewLayout:
     time: str | None
     bucket: Literal["day", "month"] | None
     shards: int
+    retention_ms: int = 0
 
     @classmethod
     def from_comment(cls, comment: str) -> Self | None:
@@ -105,7 +107,10 @@ class ViewLayout:
     @property
     def comment(self) -> str:
         """The text for `from_comment`."""
-        return _COMMENT_PREFIX + json.dumps(asdict(self))
+        fields = asdict(self)
+        if not self.retention_ms:  # as in the comments and schemas that 0.3 has stored
+            del fields["retention_ms"]
+        return _COMMENT_PREFIX + json.dumps(fields)
 
     @property
     def bucket_column(self) -> str | None:

@@ -22,9 +22,10 @@ import pyarrow.compute as pc
 from fluvial.formats.columnar.arrow import KeyTextError, arrow_type
 from fluvial.formats.columnar.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
 from fluvial.formats.columnar.columns import doubles, longs
-from fluvial.formats.columnar.records import I64, Column, DoubleLists, Spans, StringLists
+from fluvial.formats.columnar.records import I64, Column, DoubleLists, Mask, Spans, StringLists
 from fluvial.formats.quoting import quote_text
 from fluvial.storage.duckdb_connections import connect_duckdb
+from fluvial.stream_apps.views.results.expiry import write_expired_condition
 from fluvial.stream_apps.views.results.layout import (
     ALL_EXACT,
     EXACT,
@@ -289,6 +290,14 @@ def _as_cells(array: Any, cql_type: str) -> Any:
     if array.type == kind and not pa.types.is_nested(kind):  # a cast also renames the items of lists
         return array
     return (array.cast(pa.int32()) if cql_type == "date" else array).cast(kind)
+
+
+def find_expired(layout: ViewLayout, rows: pa.Table, now_ms: int) -> Mask:
+    """Return which rows, given as values or cells, are past the view's retention."""
+    if not layout.retention_ms or layout.time is None:
+        return np.zeros(len(rows), np.bool_)
+    query = f"FROM input SELECT {write_expired_condition(layout, 'c0', now_ms)}"
+    return np.asarray(_run(query, [rows[layout.time]])[0], np.bool_)
 
 
 def print_values(values: Any) -> pa.Array:

@@ -1,6 +1,6 @@
 """What the rows in Cassandra tell about a deployment. All methods block."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +20,7 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.pipelines.replay.table_scan import scan_rows
 from fluvial.stream_apps.views.read.versions import VERSION, scan_versions
+from fluvial.stream_apps.views.results.layout import ViewLayout
 
 # The start of the year 9999.
 LATEST_MS = 253_370_764_800_000
@@ -64,10 +65,14 @@ class StoredRows:
         """Return whether a table is that of a view."""
         return name in self._layouts
 
-    def scan_view(self, name: str) -> Iterator[pa.Table]:
-        """Yield the primary keys and versions of a view's rows; see `scan_versions`."""
+    def layout_of(self, name: str) -> ViewLayout | None:
+        """Return the layout of a table, if it is that of a view."""
+        return self._layouts.get(name)
+
+    def scan_view(self, name: str, columns: Iterable[str] = ()) -> Iterator[pa.Table]:
+        """Yield the primary keys, versions and some columns of a view's rows; see `scan_versions`."""
         if name in self._layouts:
-            yield from scan_versions(self.session, self._keyspace, self._layouts[name])
+            yield from scan_versions(self.session, self._keyspace, self._layouts[name], columns)
 
     def highest_generation(self, name: str) -> int | None:
         """Read the whole table of a pipeline or view; return None if it has no rows."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.declare.durations import DAY_MS, HOUR_MS
+from fluvial.declare.durations import HOUR_MS
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.columnar.records import I64, EventColumns, RecordColumns
 from fluvial.plan.results import ResultTable
@@ -85,10 +85,10 @@ class RowSampler:
 
     def _expected_rows(self, records: RecordColumns, events: EventColumns) -> list[_Row]:
         is_expected = events.ok & ~is_deletion(records) & (events.longs("generation").values >= self.generation)
+        if (expires_ms := self.result.read_expiries(events.columns)) is not None:
+            is_expected &= expires_ms > time.time() * 1000 + HOUR_MS
         if not self.result.has_final_rows:
             return self._rows(events, np.flatnonzero(is_expected))
-        if days := self.result.table.retention_days:
-            is_expected &= events.longs("window_end").values + days * DAY_MS > time.time() * 1000 + HOUR_MS
         # A later row of an open window would hide the loss of its early ones.
         is_final = is_expected & (events.longs("final").values != 0)
         rows = self._rows(events, np.flatnonzero(is_final if is_final.any() else is_expected))

@@ -8,6 +8,7 @@ separate reader, up to the position of the shared one.
 import asyncio
 import contextlib
 import re
+import time
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right
 from collections import deque
@@ -34,6 +35,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.storage.archive.erased_values import redact_values
 from fluvial.storage.archive.events import field_array, field_type
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.views.results.expiry import compute_expiries
 from fluvial.stream_apps.views.results.layout import GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deletions import blank_fields, is_deletion
@@ -556,6 +558,9 @@ class LiveViewEncoder(_Encoder):
 
         layout = self._layout
         good = np.flatnonzero(events.ok)
+        if layout.retention_ms:  # sinks skip the late updates of expired rows too
+            is_current = compute_expiries(layout, events.columns) > 1000 * time.time()
+            good = np.flatnonzero(events.ok & (is_current | is_deletion(records)))
         cells = fields_to_cells(layout, {name: take(column, good) for name, column in events.columns.items()})
         batch = read_values(layout, cells, [*dict(layout.columns), ROW])
         for name, version_field in zip((GENERATION, OFFSET), VERSION_FIELDS, strict=True):
