@@ -26,6 +26,11 @@ class Admission:
     def _is_full(self) -> bool:
         return self._metrics.unfinished >= UNFINISHED_BATCHES or self.unfinished_bytes >= UNFINISHED_BYTES
 
+    @property
+    def is_half_full(self) -> bool:
+        """Whether batches that wait by choice could keep urgent ones out."""
+        return 2 * self._metrics.unfinished >= UNFINISHED_BATCHES
+
     async def admit(self, batch: FetchedBatch) -> None:
         """Wait until the limits allow another batch; topics take turns.
 

@@ -6,6 +6,7 @@ from faust.types import TP
 
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.transport.fetch import FetchedBatch
 
 
 class WorkerExtension:
@@ -19,6 +20,11 @@ class WorkerExtension:
 
     async def before_batch(self, stage: PartitionStage) -> None:
         """Apply backpressure before a batch is admitted. The wait must end when the flow stops."""
+
+    def choose_delay(self, stage: PartitionStage, batch: FetchedBatch) -> float:
+        """Return for how many seconds a small live batch may wait, in order to be processed together with the next ones."""
+        del stage, batch
+        return 0.0
 
     def on_batch(self, state: PartitionState) -> None:
         """Note that a partition has processed a batch. Its output is among the unfinished tasks."""

@@ -64,6 +64,7 @@ class HandOver:
         deadline = asyncio.get_running_loop().time() + limit
         for state in states:
             state.is_revoked = True
+            state.waiting_is_due.set()
         stopping = start_task(self._stop_reading(), self._tasks)
         writing = start_task(self._write_checkpoints(states, deadline), self._tasks)
         start_task(self._watch(states, {stopping, writing}), self._tasks)

@@ -35,6 +35,10 @@ class PartitionState:
     has_new_repairs: bool = False
     # The newest batches, if their processing has not started. They are processed together.
     waiting: list[FetchedBatch] = field(default_factory=list)
+    # Set when these should not wait for further ones.
+    waiting_is_due: asyncio.Event = field(default_factory=asyncio.Event)
+    # Keeps batches in order while they wait without `lock`.
+    queue: asyncio.Lock = field(default_factory=asyncio.Lock)
     silent_keys: SilentKeys = field(init=False)
 
     def __post_init__(self) -> None:

@@ -9,7 +9,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -46,7 +46,7 @@ from fluvial.stream_apps.tasks.catch_up import CatchUpReader
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
 from fluvial.stream_apps.tasks.file_retries import BatchFileWaiter
 from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard
-from fluvial.stream_apps.tasks.turns import Turns
+from fluvial.stream_apps.tasks.turns import SMALL_BATCH_BYTES, Turns
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
@@ -168,8 +168,8 @@ class Worker:
         #: False in a bounded run: it has no timed flushes and no ticks, so that its output follows from the log alone.
         self.is_live = True
         self.assigned = asyncio.Event()
-        self._turns = Turns()
         self._pool = ThreadPoolExecutor(2, "fluvial-stage")
+        self._turns = Turns(self._pool)
         advisor = GapAdvisor(lambda: self.stages)
         gaps = GapPolicy(
             from_available or AcceptedGaps(),
@@ -244,6 +244,19 @@ class Worker:
             else:
                 state.waiting = [batch]
                 self._start(state, state.waiting, PartitionStage.process)
+            if delay := self._choose_delay(state, batch):
+                asyncio.get_running_loop().call_later(delay, state.waiting_is_due.set)
+            else:
+                state.waiting_is_due.set()
+
+    def _choose_delay(self, state: PartitionState, batch: FetchedBatch) -> float:
+        if not self._are_small_and_live(state.waiting) or self._admission.is_half_full or state.is_revoked:
+            return 0.0
+        return max((extension.choose_delay(state.stage, batch) for extension in self._extensions), default=0.0)
+
+    def _are_small_and_live(self, batches: Sequence[FetchedBatch]) -> bool:
+        # The marks of a bounded run are small batches too, but each stands for much work.
+        return self.is_live and sum(batch.size_bytes for batch in batches) < SMALL_BATCH_BYTES
 
     async def _admit(self, state: PartitionState, batch: FetchedBatch) -> None:
         await self._wait_for_room(state.stage)
@@ -256,7 +269,7 @@ class Worker:
     async def _handle(self, state: PartitionState, batches: list[FetchedBatch], process: _Process) -> None:
         """Process admitted batches as one, and publish their output."""
         try:
-            async with state.lock:  # waiting tasks get it in the order of their batches
+            async with self._waiting_in_queue(state, batches), state.lock:
                 if state.waiting is batches:
                     state.waiting = []
                 batch = join_batches(batches)
@@ -274,6 +287,16 @@ class Worker:
                 self._announce_batch(state)
         except BaseException as e:  # noqa: BLE001 — raises it again, or stops the worker
             await self._give_up(state, join_batches(batches), e)
+
+    @asynccontextmanager
+    async def _waiting_in_queue(self, state: PartitionState, batches: list[FetchedBatch]) -> AsyncIterator[None]:
+        """Wait until batches are next in their partition, and due. Meanwhile, further ones can join them."""
+        async with state.queue:
+            if state.waiting is batches:
+                await state.waiting_is_due.wait()
+            takes_turns = state.stage.plan.views and self._are_small_and_live(batches)
+            async with self._turns.taking_turn() if takes_turns else nullcontext():
+                yield
 
     def _announce_batch(self, state: PartitionState) -> None:
         self._wake_extensions(state.stage)
@@ -314,12 +337,18 @@ class Worker:
             await asyncio.wait([self._start(state, [batch], PartitionStage.catch_up)])
 
     def _start(self, state: PartitionState, batches: list[FetchedBatch], process: _Process) -> asyncio.Task[None]:
+        state.waiting_is_due.set()  # earlier batches must not hold these back
+        if state.waiting is batches:
+            state.waiting_is_due = asyncio.Event()
         return start_task(self._handle(state, batches, process), state.working)
 
     async def _process_batch(self, stage: PartitionStage, batch: FetchedBatch, process: _Process) -> _BatchOutput:
+        run_stage = partial(self._run_stage, stage, batch, process)
         while True:
             try:
-                output: _BatchOutput = await self._in_thread(self._run_in_turn, stage, batch, process)
+                if stage.plan.views and self._are_small_and_live([batch]) and not self.clients.is_simulated:
+                    return await self._turns.run_alone(run_stage)
+                output: _BatchOutput = await self._in_thread(run_stage)
                 return output
             except RegistryUnavailableError as e:  # raised before the state changes
                 if not self.app.flow_control.is_active():  # a rebalance or a stop waits for this batch
@@ -327,13 +356,6 @@ class Worker:
                 log.warning("%s: retrying in %.0f s", e, REGISTRY_RETRY_SECONDS)
                 with self.app.expected_wait("the schema registry is unavailable"):
                     await asyncio.sleep(REGISTRY_RETRY_SECONDS)
-
-    def _run_in_turn(self, stage: PartitionStage, batch: FetchedBatch, process: _Process) -> _BatchOutput:
-        # The marks of a bounded run are small batches too, but each stands for much work.
-        if not self.is_live or not stage.plan.views:
-            return self._run_stage(stage, batch, process)
-        with self._turns.taking_turn(batch.size_bytes):
-            return self._run_stage(stage, batch, process)
 
     def _run_stage(self, stage: PartitionStage, batch: FetchedBatch, process: _Process) -> _BatchOutput:
         if batch.next_offset <= stage.next_offset:
@@ -628,7 +650,8 @@ class Worker:
             yield
         finally:
             # Python would wait for a stuck thread for ever. For the threads of its event loop, a service has a time limit.
-            asyncio.get_running_loop().run_in_executor(None, self._pool.shutdown)
+            for pool in (self._pool, self._turns.own_thread):
+                asyncio.get_running_loop().run_in_executor(None, pool.shutdown)
 
     async def _in_thread(self, call: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)

@@ -1,30 +1,61 @@
-"""Lets the threads of a worker take turns with small batches.
+"""Lets small batches take turns, with each other and with the event loop.
 
 Their time is mostly Python's, in thousands of short calls that release the interpreter's lock. Two threads would pass that lock
 back and forth at each of them, which takes longer than working one after the other.
 """
 
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+import asyncio
+import concurrent.futures
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import cache
+from typing import TypeVar
+
+_Result = TypeVar("_Result")
 
 SMALL_BATCH_BYTES = 64 << 10
-# A batch that takes longer has real work to do, or waits for a file.
-MAX_WAIT_SECONDS = 1.0
+# A batch that takes longer has real work to do, or waits for a file. The next one then runs beside it.
+MAX_TURN_SECONDS = 2.0
+MAX_BLOCKING_SECONDS = 0.2
+# After a batch, the event loop has this share of the batch's time for itself.
+LOOP_SHARE = 0.1
 
 
 class Turns:
-    """Thread-safe."""
+    """For use in the event loop."""
 
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
+    def __init__(self, pool: concurrent.futures.Executor) -> None:
+        self._lock = asyncio.Lock()
+        self._pool = pool
+        # Each thread has its own prepared statements, so one runs as many as possible.
+        self.own_thread = concurrent.futures.ThreadPoolExecutor(1, "fluvial-turns")
+        self._running = 0
+        self._rest_seconds = 0.0
 
-    @contextmanager
-    def taking_turn(self, size_bytes: int) -> Iterator[None]:
-        """Wait until no other small batch is being processed, if this is one."""
-        has_turn = size_bytes < SMALL_BATCH_BYTES and self._lock.acquire(timeout=MAX_WAIT_SECONDS)
+    @asynccontextmanager
+    async def taking_turn(self) -> AsyncIterator[None]:
+        """Wait until the earlier turns have ended, or have taken too long."""
+        loop = asyncio.get_running_loop()
+        await self._lock.acquire()
+        release_once = cache(self._lock.release)
+        limit = loop.call_later(MAX_TURN_SECONDS, release_once)
         try:
             yield
         finally:
-            if has_turn:
-                self._lock.release()
+            limit.cancel()
+            loop.call_later(self._rest_seconds, release_once)
+
+    async def run_alone(self, work: Callable[[], _Result]) -> _Result:
+        """Run a function in a thread, and block the event loop unless it takes long."""
+        began = time.monotonic()
+        future = (self._pool if self._running else self.own_thread).submit(work)
+        concurrent.futures.wait([future], MAX_BLOCKING_SECONDS)
+        self._rest_seconds = LOOP_SHARE * min(time.monotonic() - began, MAX_BLOCKING_SECONDS)
+        if future.done():
+            return future.result()
+        self._running += 1
+        try:
+            return await asyncio.wrap_future(future)
+        finally:
+            self._running -= 1

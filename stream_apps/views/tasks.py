@@ -5,6 +5,7 @@ from functools import partial
 
 from faust.types import TP
 
+from fluvial.errors import CorruptRecordBatchError
 from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedRecords
@@ -20,6 +21,7 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.worker import FETCH_BYTES, Worker
 from fluvial.transport.app import FetchOptions
+from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS
 from fluvial.transport.triggers import Trigger
 
@@ -28,7 +30,10 @@ BOUNDED_LINGER_MS = 5
 # A view may publish a row for each event. So many keep requests full; further ones wait as columns, which take less memory.
 RECORDS_IN_FLIGHT_PER_PARTITION = 8_000
 # A change of a view waits for two fetches in each of its topics: that of the record, and that of the mark.
-LONGEST_WAIT_MS = 200
+FETCH_WAIT_MS = 40
+# Each of these fetches would be a batch. So events wait in the worker instead: for a mark, or else for a short time.
+MARK_DELAY_SECONDS = 1.0
+BATCH_DELAY_SECONDS = 0.15
 # How often views are flushed while the process has CPU time to spare. A change waits for a flush in each of the view's topics.
 FLUSH_SECONDS = 0.1
 # A worker's clock may be this far ahead of those of the brokers.
@@ -48,6 +53,7 @@ class ViewTasks(WorkerExtension):
         self._pacer = EpochPacer(worker.plans, worker.partitions)
         self._copiers = CopierWatch(worker.kafka, worker.clients.wall_clock)
         self._started_ms = int(1000 * worker.clients.wall_clock())
+        self._newest_delayed_ms = 0
         self._round = Round()
         self._is_round_overdue = False
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
@@ -58,7 +64,7 @@ class ViewTasks(WorkerExtension):
 
             partitions = max(worker.factory.partitions.values())
             worker.max_in_flight = min(worker.max_in_flight, RECORDS_IN_FLIGHT_PER_PARTITION * partitions)
-            worker.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_WAIT_MS)
+            worker.app.fetch_options = FetchOptions(FETCH_BYTES, wait_ms=FETCH_WAIT_MS, longest_wait_ms=FETCH_WAIT_MS)
             worker.app.task(self._early_flush.serve)
             worker.app.timer(BUSY_FLUSH_SECONDS, name="fluvial.marks")(self._write_marks)
             if not worker.clients.is_simulated:  # the simulation has no copiers
@@ -78,6 +84,25 @@ class ViewTasks(WorkerExtension):
     async def before_batch(self, stage: PartitionStage) -> None:
         if self._cache_tasks is not None and (stage.plan.views or stage.plan.tables):
             await self._cache_tasks.wait_for_room()
+
+    def choose_delay(self, stage: PartitionStage, batch: FetchedBatch) -> float:
+        plan = stage.plan
+        is_shuffled = plan.views and not plan.tables
+        if self._cache_tasks is None or is_shuffled or batch.next_offset < batch.log_end:
+            return 0.0
+        try:
+            records = batch.keep_columns()
+        except CorruptRecordBatchError:  # processing reports it
+            return 0.0
+        if not len(records) or (records.value.length < 0).any():
+            return 0.0
+        if not plan.views or len(plan.steps) > len(plan.views) + len(plan.tables):
+            return BATCH_DELAY_SECONDS
+        if not all(progress.is_dirty for progress in list_progress([stage])):  # it may get no mark
+            return 0.0
+        newest_ms = min(int(records.timestamp[-1]), int(1000 * self._worker.clients.wall_clock()))
+        self._newest_delayed_ms = max(self._newest_delayed_ms, newest_ms)
+        return MARK_DELAY_SECONDS
 
     def on_batch(self, state: PartitionState) -> None:
         self._note_positions(state)
@@ -165,7 +190,7 @@ class ViewTasks(WorkerExtension):
     def _list_barriers(self, reason: FlushReason) -> list[EncodedRecords]:
         clients = self._worker.clients
         request = Flush(reason, clients.clock(), clients.is_simulated)
-        earliest_ms = int(1000 * (clients.wall_clock() - CLOCK_SKEW_SECONDS))
+        earliest_ms = max(int(1000 * (clients.wall_clock() - CLOCK_SKEW_SECONDS)), self._newest_delayed_ms)
         waiting_views: set[str] = set()
         if reason is not FlushReason.TIMER:  # a bounded run has not copied what came later, and must end
             earliest_ms = min(earliest_ms, self._started_ms)

@@ -83,6 +83,12 @@ class FetchedBatch:
         """
         return self._columns()
 
+    def keep_columns(self) -> RecordColumns:
+        """Like `columns`, which returns the same object from now on. For small batches."""
+        records = self._columns()
+        self._columns = lambda: records
+        return records
+
     def log_append_time(self, offset: I64) -> Mask:
         """Return for the offsets of its records whether the timestamp is the broker's, not the producer's."""
         if self._log_append_time is None:

@@ -57,7 +57,7 @@ class Aligner:
         self._passive_channels = passive_channels
         self._lanes: dict[Lane, deque[Entry]] = {}
         # The last epoch of each lane, by channel.
-        self._reached = {channel: np.zeros(count, np.int64) for channel, count in senders.items()}
+        self._reached = {channel: [0] * count for channel, count in senders.items()}
         self.goal = 0
         self.finished = 0
         self.newest = 0
@@ -95,7 +95,7 @@ class Aligner:
 
     def find_reached(self, channels: Iterable[int]) -> int:
         """Return the epoch that all lanes of some channels have reached or passed."""
-        return min(int(self._reached[channel].min()) for channel in channels)
+        return min(min(self._reached[channel]) for channel in channels)
 
     def find_goal(self, earliest: int = 0) -> int:
         """Return the first unfinished epoch that no lane has left out so far."""
@@ -145,7 +145,7 @@ class Aligner:
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        state: State = {f"reached.{channel}": epochs.copy() for channel, epochs in self._reached.items()}
+        state: State = {f"reached.{channel}": np.array(epochs, np.int64) for channel, epochs in self._reached.items()}
         rows: list[tuple[int, ...]] = []
         for lane, entries in sorted(self._lanes.items()):
             for entry in entries:
@@ -159,7 +159,7 @@ class Aligner:
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
         self.goal, self.finished, self.newest = arrays["epochs"].tolist()
-        self._reached = {int(channel): epochs.copy() for channel, epochs in part_of("reached", arrays).items()}
+        self._reached = {int(channel): epochs.tolist() for channel, epochs in part_of("reached", arrays).items()}
         self._lanes = {}
         for number, (channel, sender, epoch, next_offset) in enumerate(arrays["entries"].tolist()):
             entry: Entry = Barrier(epoch, next_offset) if epoch else None

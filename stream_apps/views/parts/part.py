@@ -194,9 +194,11 @@ class ViewPart:
             self.dirty_since_ms = int(flow.records.timestamp[record_row])
 
     def _follow_cause(self, flow: Flow, record_row: int, cause: RefreshCause | None, outcome: PartOutcome) -> None:
+        if cause is None:
+            return
         if cause is RefreshCause.MARK:
             self._follow_mark(flow, record_row, outcome)
-        elif cause is not None:
+        else:
             self._refresh(flow, record_row, outcome, is_backlog=cause is RefreshCause.BACKLOG)
         flow.report_progress()
 

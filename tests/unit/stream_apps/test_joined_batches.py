@@ -28,6 +28,7 @@ async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_
         _states={TP("t", 0): state},
         _admission=Admission(metrics, lambda: True),
         _guard=None,
+        is_live=False,
         isolation=AsyncMock(),
         _process_batch=AsyncMock(return_value=_BatchOutput([])),
         _extensions=[],

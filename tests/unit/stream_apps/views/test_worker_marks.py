@@ -91,3 +91,38 @@ async def test_a_live_view_waits_for_the_timer_only_under_load(has_spare_time, l
     await tasks._flush_early()
     await worker.finish()
     assert worker._publisher.publish_records.await_count == marks
+
+
+@pytest.mark.parametrize("ending", ["mark", "hand-over"])
+async def test_the_events_of_a_dirty_view_wait_for_its_mark(ending, monkeypatch):
+    monkeypatch.setattr("fluvial.stream_apps.views.tasks.MARK_DELAY_SECONDS", 3600)
+    stages = Stages(Declaration.from_sql(SQL))
+    stage = stages.new("sales")
+    worker = new_worker(stages.deployment, stage)
+    worker._publisher = mock.AsyncMock()
+    worker._publisher.publish.side_effect = lambda *_, **__: asyncio.sleep(0)
+    monkeypatch.setattr(type(worker.metrics), "batch", mock.Mock())
+    event = stages.deployment.writer("sales").write({"shop": "a", "event_time": 0})
+
+    async def deliver(record):
+        stream = mock.MagicMock()
+        stream.__aiter__.return_value = [batch_of(columns_of("sales", 0, [record], record.offset + 1), record.offset)]
+        await worker._agent(stream)
+        await asyncio.sleep(0)
+
+    await deliver(PlainRecord(0, 0, b"a", event))
+    await worker.finish()
+    await deliver(PlainRecord(1, 0, b"a", event))
+    await deliver(PlainRecord(2, 0, b"a", event))
+    assert not worker.list_states()[0].waiting_is_due.is_set()
+    if ending == "mark":
+        [mark] = stage.flush(Flush(FlushReason.TIMER, 1.0)).marks
+        await deliver(PlainRecord(3, 0, mark.key, None, mark.headers))
+    else:
+        worker.app.drain_seconds = 30
+        worker._hand_over._write_group = mock.AsyncMock()
+        await worker._on_revoked(frozenset(worker.stages))
+    await worker.finish()
+
+    sizes = [call.args[1].records for call in worker.metrics.batch.call_args_list]
+    assert sizes == ([1, 3] if ending == "mark" else [1])
