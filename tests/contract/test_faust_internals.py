@@ -411,6 +411,7 @@ def test_our_classes_shadow_no_names_by_accident() -> None:
     }
     assert shadowed(consumer.Consumer, faust_driver.Consumer) == {
         *OVERRIDDEN,
+        "_get_active_partitions",
         "_new_consumer_thread",
         "RebalanceListener",
         "verify_event_path",

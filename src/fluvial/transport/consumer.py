@@ -233,7 +233,7 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
     # --- fetching
 
     async def getmany(self, timeout: float) -> AsyncIterator[tuple[TP, Message]]:  # noqa: ASYNC109 — the base's signature
-        """Yield the messages of one round of fetches. While the flow is stopped, drop them, because a seek follows."""
+        """Deliver or yield the messages of one round of fetches. While the flow is stopped, drop them, because a seek follows."""
         records, active = await self._wait_next_records(timeout)
         generation = self.app.consumer_generation_id
         if not records or self.should_stop:
@@ -242,9 +242,25 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
             if not self.flow_active or self.app.consumer_generation_id != generation:
                 return
             wanted = active is None or tp in active or tp in self._buffered_partitions or tp in self._paused_partitions
-            if wanted and self._follows(tp, record):
-                self.app.monitor.track_tp_end_offset(tp, self.highwater(tp))
-                yield tp, self._to_message(tp, record)
+            if not wanted or not self._follows(tp, record):
+                continue
+            self.app.monitor.track_tp_end_offset(tp, self.highwater(tp))
+            message = self._to_message(tp, record)
+            if self._can_deliver_at_once(message):
+                # Faust would start four tasks for the message, to be able to interrupt its delivery.
+                await self.callback(message)
+            else:
+                yield tp, message
+
+    def _can_deliver_at_once(self, message: Message) -> bool:
+        if not isinstance(message.value, FetchedBatch) or not self.app.flow_control.is_active():
+            return False
+        return not any(channel.queue.full() for channel in self.app.topics._topic_name_index.get(message.topic, ()))
+
+    def _get_active_partitions(self) -> set[TP]:
+        """Faust would check the type of each partition at every call."""
+        active: set[TP] = self._active_partitions or super()._get_active_partitions()
+        return active
 
     def _follows(self, tp: TP, record: Any) -> bool:
         """Return false for a batch that was fetched before a seek: it does not follow the last delivered one."""
@@ -488,8 +504,12 @@ class AckOnResume(faust.Stream):  # type: ignore[misc]
         self._finalized = True
         started = await self.maybe_start()
         consumer = self.app.consumer
+        value: Any = None
         try:
             while not self.should_stop:
+                # An agent that only collects batches gets all of a fetch before other tasks run.
+                if not (isinstance(value, FetchedBatch) and value.held):
+                    await asyncio.sleep(0)
                 event, value, state = await self._take_next()
                 if value is not _SKIPPED:
                     self.events_total += 1
@@ -523,7 +543,6 @@ class AckOnResume(faust.Stream):  # type: ignore[misc]
     async def _take_next(self) -> tuple[EventT | None, Any, Any]:
         """Return the next event, its processed value (`_SKIPPED` when filtered out), and the sensors' state."""
         while True:
-            await asyncio.sleep(0)
             item = await self.channel.__anext__()
             if not isinstance(item, EventT):
                 self._set_current_event(None)

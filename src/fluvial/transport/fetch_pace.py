@@ -25,8 +25,8 @@ PAUSE_WAITS = 3
 BACKLOG_WAIT_MS, BACKLOG_SECONDS = 20, 0.5
 # The wait after some time without records. It delays other requests to that broker, such as those of a rebalance.
 IDLE_WAIT_MS, IDLE_AFTER_SECONDS = 500, 1.0
-# Even an empty fetch costs time for each of its partitions.
-WAIT_MS_PER_PARTITION = 3
+# Even an empty fetch costs time for each of its partitions. So many partitions wait longer, up to `IDLE_WAIT_MS`.
+WAIT_MS_PER_PARTITION = 1
 
 
 class FetchPace:
@@ -55,7 +55,7 @@ class FetchPace:
         """The wait of the next fetch."""
         if self._clock() < self._backlog_until:
             return min(BACKLOG_WAIT_MS, self._live_ms)
-        return max(self._live_ms, min(WAIT_MS_PER_PARTITION * self.assigned_partitions, self._longest_ms))
+        return max(self._live_ms, min(WAIT_MS_PER_PARTITION * self.assigned_partitions, IDLE_WAIT_MS))
 
     @property
     def is_idle(self) -> bool:

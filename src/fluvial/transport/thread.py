@@ -21,6 +21,7 @@ from faust.types import TP
 from fluvial.errors import TransportError
 from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.fetch import enable_batches
+from fluvial.transport.fetch_codec import PackedFetch
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS, IDLE_WAIT_MS, FetchPace
 from fluvial.transport.topic_creation import forbid_topic_creation
 
@@ -164,7 +165,8 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
             fetcher._fetch_min_bytes = consumer._fetch_min_bytes
             fetcher._fetch_max_wait_ms = self._pace.wait_ms
             fetcher._fetcher_timeout = consumer._consumer_timeout
-        return plan(assignment)
+        requests, *other_actions = plan(assignment)
+        return [(node, PackedFetch(request)) for node, request in requests], *other_actions
 
     async def _commit_with_metadata(self, commit: Callable[[Any], Awaitable[None]], offsets: Mapping[Any, Any]) -> None:
         """Faust commits none."""

@@ -74,9 +74,9 @@ def test_fetches_hardly_wait_while_any_partition_has_a_backlog() -> None:
     assert process.pace.wait_ms == 500
 
 
-@pytest.mark.parametrize(("partitions", "wait_ms"), [(8, 100), (100, 300), (400, 500)])
+@pytest.mark.parametrize(("partitions", "wait_ms"), [(8, 100), (300, 300), (800, 500)])
 def test_many_partitions_are_fetched_less_often_except_in_a_backlog(partitions, wait_ms):
-    pace = FetchPace(100, 500, clock=lambda: 0.0)
+    pace = FetchPace(100, 200, clock=lambda: 0.0)
     pace.assigned_partitions = partitions
     assert pace.wait_ms == wait_ms
     pace.note_fetch([0], unread_offsets=1)
