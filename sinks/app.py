@@ -4,10 +4,12 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import groupby
 from typing import Any, TypeVar
 
 import numpy as np
@@ -27,7 +29,8 @@ from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowBatches, row_batches
 from fluvial.sinks.series_catalogue import NewSeries, open_catalogue
 from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
 from fluvial.sinks.tables import Columns, TableTarget, prepare_insert, replica_owner, require_expiry
-from fluvial.sinks.waiting_batches import WaitingBatches, slices_by_key
+from fluvial.sinks.topic_records import TopicRecords
+from fluvial.sinks.waiting_batches import SMALL_BYTES, SMALL_RECORDS, WaitingBatches, are_small
 from fluvial.sinks.writer import CassandraWriter, Urgency
 from fluvial.storage.cassandra import CassandraError, close, require_answer
 from fluvial.transport.app import BatchApp, BatchTopic
@@ -36,7 +39,7 @@ from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy
-from fluvial.transport.joined_batches import read_records
+from fluvial.transport.joined_batches import EXPANSION, read_records
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.transport.publisher import ProducerRecord, Publisher, traceparents
@@ -55,7 +58,7 @@ BUFFERED_BATCHES = 4
 HAND_OVER_SECONDS = 10.0
 REGISTRY_RETRY_SECONDS = 5.0
 
-# Called in a thread after the rows of a batch have been written, even if there are no errors; raises if there are too many.
+# Called after the rows of a partition have been written; raises if there are too many errors. It may only block if there are any.
 MakeDeadLetters = Callable[[RecordColumns, Sequence[RowError]], Sequence[ProducerRecord]]
 
 REPLAY_HINT = "recompute their rows from the events: fluvial replay PIPELINE --from … --to …"
@@ -87,9 +90,13 @@ class SinkTopic:
 
 @dataclass(frozen=True, slots=True)
 class _PreparedSlice:
-    """Decoded records: the rows to write and to delete, the invalid records, and the series that are new to the catalogue."""
+    """Decoded records: the rows to write and to delete, the invalid records, and the series that are new to the catalogue.
+
+    ``source_rows`` has the row number of each record in `TopicRecords.joined`.
+    """
 
     records: RecordColumns
+    source_rows: I64
     rows: RowBatches
     deletions: RowBatches | None
     errors: list[RowError]
@@ -172,8 +179,8 @@ class Sink:
         #: only slow it down.
         self.expects_more: Callable[[str], bool] = lambda topic: False
         self._waiting = WaitingBatches(clients.clock)
-        # The running lanes, with their topics.
-        self._lanes: dict[asyncio.Task[None], str] = {}
+        self._lanes: list[asyncio.Task[None]] = []
+        self._lanes_of_topic = Counter[str]()
         self._released = asyncio.Event()
         self._paused = False
         self._warned_expired: set[str] = set()
@@ -270,7 +277,7 @@ class Sink:
 
     async def write_ahead(self, records: RecordColumns) -> None:
         """Write rows before their turn, without the app. Their turn still comes, and yields their dead letters."""
-        await self._write_slices(records, await self._in_thread(partial(slices_by_key, records)))
+        await self._write_slices(await self._in_thread(partial(TopicRecords, [records])))
 
     async def _agent(self, stream: Any) -> None:
         async for batch in stream:
@@ -279,7 +286,8 @@ class Sink:
             batch.hold()
             if await self._wait_for_room(batch.topic):
                 self._waiting.add(batch)
-                self._start_lanes(batch.topic)
+                # After the other batches of this fetch have been added.
+                asyncio.get_running_loop().call_soon(self._start_lanes, batch.topic)
 
     async def _wait_for_room(self, topic: str) -> bool:
         """Wait until another batch fits; return false if a rebalance has started: then the batch will be read again."""
@@ -296,16 +304,19 @@ class Sink:
 
     def _start_lanes(self, topic: str) -> None:
         """Start writing waiting batches of a topic, unless all of its lanes are busy or it is better to wait for more."""
-        while self._waiting.is_waiting(topic) and list(self._lanes.values()).count(topic) < LANES:
+        while self._waiting.is_waiting(topic) and self._lanes_of_topic[topic] < LANES:
             if self.app.failure is not None or (self.expects_more(topic) and self._waiting.can_wait(topic)):
                 return
             batches = self._waiting.take(topic)
             lane = asyncio.create_task(self._handle(batches))
-            self._lanes[lane] = topic
+            self._lanes.append(lane)
+            self._lanes_of_topic[topic] += 1
             lane.add_done_callback(partial(self._end_lane, batches))
 
     def _end_lane(self, batches: Sequence[FetchedBatch], lane: "asyncio.Task[None]") -> None:
-        topic = self._lanes.pop(lane)
+        topic = batches[0].topic
+        self._lanes.remove(lane)
+        self._lanes_of_topic[topic] -= 1
         self._waiting.release(batches)
         self._released.set()
         if not lane.cancelled():
@@ -314,18 +325,19 @@ class Sink:
                 self._early_commit.fire()
 
     async def _handle(self, batches: Sequence[FetchedBatch]) -> None:
-        """Write consecutive batches of one partition, and acknowledge them."""
+        """Write the batches of one `WaitingBatches.take`, and acknowledge them."""
         try:
             topic = self._topics[batches[0].topic]
-            records, slices = await self._in_thread(partial(_read_slices, batches, topic))
-            errors = await self._write_slices(records, slices)
-            await self._publish_dead_letters(records, sorted(errors, key=lambda error: error.row))
-            if len(records):
-                self.group_metrics.handled(topic.name, records.partition, int(records.timestamp[-1]))
+            read = partial(_read_partitions, batches, topic)
+            records = read() if are_small(batches) else await self._in_thread(read)
+            for part, errors in records.split_errors(await self._write_slices(records)):
+                await self._publish_dead_letters(part, errors)
+                if len(part):
+                    self.group_metrics.handled(topic.name, part.partition, int(part.timestamp[-1]))
             failpoints.hit("sink.between-write-and-commit")
-            if self._topics[topic.name].is_held:
-                self.app.consumer.prefixes[TP(topic.name, records.partition)].limit_commits(batches[0].first_offset)
             for batch in batches:
+                if self._topics[topic.name].is_held:
+                    self.app.consumer.prefixes[TP(topic.name, batch.partition)].limit_commits(batch.first_offset)
                 batch.ack()
         except asyncio.CancelledError:
             raise
@@ -338,18 +350,22 @@ class Sink:
         """Tell the watchdog: a single slice can take minutes while it yields to more urgent rows."""
         self.app.advancing_topics.update(topic for topic, plan in self._plans.items() if plan.name == table)
 
-    async def _write_slices(self, records: RecordColumns, slices: Sequence[I64]) -> list[RowError]:
+    async def _write_slices(self, taken: TopicRecords) -> list[RowError]:
         """Write the records; return the errors of those that are invalid or that Cassandra rejects."""
         errors: list[RowError] = []
-        if loaded_slices := await self._try_bulk_load(records, slices):
+        records = taken.joined
+        if loaded_slices := await self._try_bulk_load(records, taken.slices):
             for prepared in loaded_slices:
                 self.writer.counts.add_bulk_loaded(prepared.rows)
                 errors += await self._finish_slice(records, prepared, [])
             return errors
         # Each slice is prepared just before its write, even after a failed load: its times to live count from then.
-        for rows in slices:
+        for rows in taken.slices:
             prepared = await self._prepare_slice(records, rows)
-            with self._trace_write(prepared.records, prepared.rows.rows):
+            with contextlib.ExitStack() as spans:
+                if self._traces.on:
+                    for part in taken.parts if len(taken.parts) > 1 else [prepared.records]:
+                        spans.enter_context(self._trace_write(part, prepared.rows.rows))
                 rejected = await self.writer.try_write(prepared.rows, prepared.urgency)
             errors += await self._finish_slice(records, prepared, rejected)
         return errors
@@ -366,11 +382,16 @@ class Sink:
         return prepared_slices if is_loaded else []
 
     async def _prepare_slice(self, records: RecordColumns, rows: I64, now_ms: int | None = None) -> _PreparedSlice:
+        def prepare() -> _PreparedSlice:
+            return self._prepare(select_records(records, rows), rows, now_ms or self._wall_ms())
+
+        # The way to a thread and back would cost more than a few rows. But the event loop must not wait for the registry.
+        is_small = len(records) <= SMALL_RECORDS and len(records.value.buffer) <= EXPANSION * SMALL_BYTES
+        if is_small and self._topics[records.topic].decoder.knows_schemas(records):
+            return prepare()
         while True:
             try:
-                return await self._in_thread(
-                    lambda: self._prepare(select_records(records, rows), now_ms or self._wall_ms())
-                )
+                return await self._in_thread(prepare)
             except RegistryUnavailableError as e:
                 log.warning("%s: retrying in %.0f s", e, REGISTRY_RETRY_SECONDS)
                 with self.app.expected_wait("the schema registry is unavailable"):
@@ -391,10 +412,7 @@ class Sink:
         if len(prepared.records) < len(records) or self._waiting.is_waiting(records.topic):
             # Under overload, a partition can wait for minutes until it has had its turn and is acknowledged.
             self.app.advancing_topics.add(records.topic)
-        return [
-            replace(error, row=int(np.searchsorted(records.offset, prepared.records.offset[error.row])))
-            for error in (*prepared.errors, *rejected)
-        ]
+        return [replace(error, row=int(prepared.source_rows[error.row])) for error in (*prepared.errors, *rejected)]
 
     @contextlib.contextmanager
     def _trace_write(self, records: RecordColumns, rows: int) -> Iterator[None]:
@@ -417,7 +435,8 @@ class Sink:
 
     async def _publish_dead_letters(self, records: RecordColumns, errors: Sequence[RowError]) -> None:
         self.counts.dead_lettered += len(errors)
-        letters = await self._in_thread(partial(self._topics[records.topic].dead_letters, records, errors))
+        make_letters = partial(self._topics[records.topic].dead_letters, records, errors)
+        letters = await self._in_thread(make_letters) if errors else make_letters()
         self.metrics.count_dead_letters(records.topic, len(letters))
         if letters:
             message = "%s[%d]: sending %d bad records of %d to the dead-letter topic"
@@ -440,13 +459,15 @@ class Sink:
             return e.message
         return None
 
-    def _prepare(self, records: RecordColumns, now_ms: int) -> _PreparedSlice:
+    def _prepare(self, records: RecordColumns, source_rows: I64, now_ms: int) -> _PreparedSlice:
         topic, plan = self._topics[records.topic], self._plans[records.topic]
         if topic.select_rows is not None and not (is_selected := topic.select_rows(records)).all():
             records = select_records(records, np.flatnonzero(is_selected))
+            source_rows = source_rows[is_selected]
         events = topic.decoder.decode(records)
         if (is_erased := erased_rows(events, topic.erased_windows)).any():
             records = select_records(records, np.flatnonzero(~is_erased))
+            source_rows = source_rows[~is_erased]
             events = topic.decoder.decode(records)
         columns, stamps = topic.target.rows(events.columns)
         good = events.ok & writable_rows(columns, plan)
@@ -479,9 +500,11 @@ class Sink:
         new_series = self._find_new_series(topic, columns, chosen)
         if not topic.target.has_final_rows:  # whatever its columns are called
             ages = RowAges(rows.source, np.full(rows.rows, NO_TIME), records.timestamp[rows.source])
-            return _PreparedSlice(records, rows, deletions, errors, ages, new_series, Urgency.EARLY, nulls)
-        ages = row_ages(records, events, rows.source)
-        return _PreparedSlice(records, rows, deletions, errors, ages, new_series, _urgency(plan, ages), nulls)
+            urgency = Urgency.EARLY
+        else:
+            ages = row_ages(records, events, rows.source)
+            urgency = _urgency(plan, ages)
+        return _PreparedSlice(records, source_rows, rows, deletions, errors, ages, new_series, urgency, nulls)
 
     def _find_new_series(self, topic: SinkTopic, columns: Columns, rows: I64) -> NewSeries | None:
         target = topic.target
@@ -530,15 +553,19 @@ class Sink:
         return self._publisher
 
 
-def _read_slices(batches: Sequence[FetchedBatch], topic: SinkTopic) -> tuple[RecordColumns, list[I64]]:
-    records = read_records(batches)
+def _read_partitions(batches: Sequence[FetchedBatch], topic: SinkTopic) -> TopicRecords:
+    by_partition = groupby(batches, lambda batch: batch.partition)
+    return TopicRecords([_drop_erased(read_records(list(own)), topic) for _, own in by_partition])
+
+
+def _drop_erased(records: RecordColumns, topic: SinkTopic) -> RecordColumns:
     is_erased = topic.outdated.contains(records)
     if (offsets := topic.erased_offsets.get((records.topic, records.partition))) is not None:
         is_erased |= np.isin(records.offset, offsets)
     if is_erased.any():
         # Deletions are never skipped: a backup, or a worker that repeats its output, can have brought their rows back.
         records = select_records(records, np.flatnonzero(is_deletion(records) | ~is_erased))
-    return records, slices_by_key(records)
+    return records
 
 
 def _urgency(plan: InsertPlan, ages: RowAges) -> Urgency:

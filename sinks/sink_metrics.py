@@ -82,7 +82,8 @@ class SinkMetrics:
         ):
             if (table,) not in by_table:
                 by_table[(table,)] = ArrayHistogram(name)
-            by_table[(table,)].observe_all(np.maximum(0.0, (now_ms - times) / 1000))
+            if len(times):
+                by_table[(table,)].observe_all(np.maximum(0.0, (now_ms - times) / 1000))
 
     def collect(self) -> Iterator[MetricFamily]:
         """Return the current metrics."""

@@ -3,6 +3,8 @@
 A fetch has about one row per Cassandra partition, and a request costs several times as much as a row. So the sink reads ahead
 while it writes, and then takes everything that has arrived for one Kafka partition. The further Cassandra falls behind, the
 fuller its batches get, and the more early rows are replaced before they are written.
+
+A write also has a fixed cost, which exceeds that of hundreds of rows. So partitions with few records are written together.
 """
 
 from collections import Counter, deque
@@ -19,6 +21,8 @@ from fluvial.transport.joined_batches import can_join
 MAX_RECORDS, MAX_BYTES = 1_000_000, 96 << 20
 # Limits of what is written together. It takes about five times its fetched size meanwhile.
 TAKEN_RECORDS, TAKEN_BYTES = 220_000, 16 << 20
+# Limits of a small write, which takes few milliseconds. It may have several partitions, and needs no thread.
+SMALL_RECORDS, SMALL_BYTES = 1_024, 256 << 10
 # How long batches may wait although a lane is free, if more are expected.
 MAX_WAIT_SECONDS = 30.0
 # So many records are decoded at a time. Their columns and cells take about 1 KB per row.
@@ -58,10 +62,22 @@ class WaitingBatches:
         self._count([batch], 1)
 
     def take(self, topic: str) -> list[FetchedBatch]:
-        """Return consecutive batches of the topic's partition that has waited longest; none if nothing waits."""
+        """Return consecutive batches of the partition that has waited longest, and of the next ones while all are small."""
         partitions = self._waiting.get(topic)
         if not partitions:
             return []
+        batches = self._take_partition(topic)
+        size = _measure(batches)
+        # The rest of a partition that was taken in part is now at the end, and must wait for another turn.
+        for partition, waiting in list(partitions.items()):
+            size += _measure(waiting)
+            if partition == batches[0].partition or size > 1:
+                break
+            batches += self._take_partition(topic)
+        return batches
+
+    def _take_partition(self, topic: str) -> list[FetchedBatch]:
+        partitions = self._waiting[topic]
         partition = next(iter(partitions))
         waiting = partitions.pop(partition)
         batches = [waiting.popleft()]
@@ -88,6 +104,19 @@ class WaitingBatches:
             self._batches_of_topic[batch.topic] += sign
             self._records += sign * (batch.next_offset - batch.first_offset)
             self._bytes += sign * batch.size_bytes
+
+
+def are_small(batches: Sequence[FetchedBatch]) -> bool:
+    """Return whether all batches together are within the limits of a small write."""
+    return _measure(batches) <= 1
+
+
+def _measure(batches: Sequence[FetchedBatch]) -> float:
+    """Return the share of a small write that some batches take."""
+    return sum(
+        max((batch.next_offset - batch.first_offset) / SMALL_RECORDS, batch.size_bytes / SMALL_BYTES)
+        for batch in batches
+    )
 
 
 def slices_by_key(records: RecordColumns) -> list[I64]:

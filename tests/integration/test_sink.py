@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from unittest import mock
 from unittest.mock import MagicMock
 
 import numpy as np
@@ -209,6 +210,41 @@ async def test_invalid_rows_are_dead_lettered_without_delaying_others(
             assert running.sink.writer.counts.rows == 1
         assert ends(kafka, dead) == [2]
     assert list(means(tables)) == [("a", TODAY_MS)]
+
+
+async def test_small_partitions_share_a_request_and_keep_their_own_errors(kafka, tables) -> None:
+    good = encoded(MINUTES, minute_columns([(sensor, TODAY_MS, 1.0, 0, 1) for sensor in "abc"]))
+    target = result_target(SENSOR_MINUTE.table)
+    bad_offsets = {}
+
+    def note_errors(records, errors):
+        bad_offsets[records.partition] = [records.offset[error.row] for error in errors]
+        return []
+
+    with fresh_topic(kafka, partitions=3) as topic:
+        for partition, values in enumerate([[b"bad", good[0]], [good[1]], [good[2], b"bad", b"bad"]]):
+            publish(kafka, topic, values, partition)
+        async with running_sink(
+            kafka, tables, topic, MINUTES, target, partitions=3, dead_letters=note_errors
+        ) as running:
+            await running.catch_up()
+            assert running.sink.writer.counts.batches == 1
+    assert bad_offsets == {0: [0], 1: [], 2: [1, 2]}
+    assert len(means(tables)) == 3
+
+
+async def test_few_rows_need_a_thread_only_to_look_up_their_schema(kafka, tables) -> None:
+    [row] = encoded(MINUTES, minute_columns([("a", TODAY_MS, 1.0, 0, 1)]))
+    row_of_other_schema = b"\0\0\0\0\x63" + row[5:]
+    thread_calls = []
+    with fresh_topic(kafka) as topic, fresh_dead_letters(kafka, topic):
+        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+            for value in (row, row, row_of_other_schema):
+                with mock.patch.object(running.sink, "_in_thread", wraps=running.sink._in_thread) as in_thread:
+                    publish(kafka, topic, [value])
+                    await running.catch_up()
+                thread_calls.append(in_thread.call_count)
+    assert thread_calls == [1, 0, 2]  # the last one makes the dead letter
 
 
 async def test_row_rejected_by_cassandra_is_dead_lettered_and_the_others_are_written(

@@ -48,6 +48,8 @@ ALERTS_TABLE = Table("alerts", ("rule",), bucket="day", clustering=("key",))
 # The worker writes dead letters for unreadable records of event topics. The sink adds only those that cannot be
 # written.
 READ_STAGES = frozenset({"decode", "validate"})
+# The limit for the wait of a fetch. Epochs have already collected the rows of views, so a longer one would mostly delay them.
+VIEW_WAIT_MS = 150
 
 
 async def run_sink(
@@ -194,6 +196,8 @@ def build_sink(
             traces=traces,
         )
         sink.view_generations = _list_view_generations(catalog, deployment)
+        if catalog.tables:
+            sink.app.fetch_options = replace(sink.app.fetch_options, longest_wait_ms=VIEW_WAIT_MS)
         sink.app.revision = deployment.revision
         sink.watch(StoreWatch(StoreCheck(settings, catalog, deployment, session, registry)))
     except FluvialError:

@@ -136,7 +136,7 @@ class DeadLetterLimit:
         hint = "no record was skipped: correct the cause and restart, or raise worker.dead_letter_ratio and dead_letter_run"
         if longest >= self._run:
             raise DeadLetterLimitError(f"{topic}[{partition}]: {longest} bad records in a row", hint=hint)
-        share = float(self._recent.mean()) if len(self._recent) else 0.0
+        share = np.count_nonzero(self._recent) / RECENT_RECORDS
         if len(self._recent) == RECENT_RECORDS and share >= self._ratio:
             raise DeadLetterLimitError(
                 f"{topic}[{partition}]: {share:.0%} of the last {RECENT_RECORDS:,} records are bad", hint=hint

@@ -1,7 +1,7 @@
 """Treat consecutive fetched batches of one partition as one. A batch costs milliseconds, however few records it has."""
 
 import mmap
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -66,9 +66,15 @@ def read_records(batches: Sequence[FetchedBatch]) -> RecordColumns:
     if len(batches) == 1:
         return batches[0].columns()
     # One part at a time: the bytes of all of them would exist twice.
-    buffer, used, numbers = _reserve(EXPANSION * sum(batch.size_bytes for batch in batches)), 0, []
-    for batch in batches:
-        part, shift = batch.columns(), used
+    parts = (batch.columns() for batch in batches)
+    return concatenate_records(parts, EXPANSION * sum(batch.size_bytes for batch in batches))
+
+
+def concatenate_records(parts: Iterable[RecordColumns], expected_bytes: int) -> RecordColumns:
+    """Return the records of at least one part in one buffer, with the partition and the next offset of the last part."""
+    buffer, used, numbers = _reserve(expected_bytes), 0, []
+    for part in parts:
+        shift = used
         used += len(part.value.buffer)
         if used > len(buffer):
             full, buffer = buffer, _reserve(2 * used)
@@ -76,7 +82,7 @@ def read_records(batches: Sequence[FetchedBatch]) -> RecordColumns:
         buffer[shift:used] = part.value.buffer
         header_start = np.where(part.header_start < 0, -1, part.header_start + shift)
         spans = part.key.start + shift, part.key.length, part.value.start + shift, part.value.length
-        numbers.append(np.stack([part.offset, part.timestamp, header_start, *spans]))
+        numbers.append(np.array([part.offset, part.timestamp, header_start, *spans]))
     offset, timestamp, header_start, key_start, key_length, value_start, value_length = np.concatenate(numbers, axis=1)
     buffer = buffer[:used]
     return replace(

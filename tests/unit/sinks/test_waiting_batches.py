@@ -22,12 +22,26 @@ def ranges(batches):
 
 def test_partitions_take_turns_with_all_of_their_batches():
     waiting = WaitingBatches(time.monotonic)
-    for added in (batch(0, 5, 1), batch(0, 3, 0), batch(5, 9, 1), batch(0, 1, topic="other")):
+    for added in (
+        batch(0, 5, 1),
+        batch(0, 3, 0, size=waiting_batches.SMALL_BYTES),
+        batch(5, 9, 1),
+        batch(0, 1, topic="other"),
+    ):
         waiting.add(added)
 
     assert ranges(waiting.take("t")) == [(1, 0, 5), (1, 5, 9)]
     waiting.add(batch(9, 10, 1))
     assert [ranges(waiting.take("t")) for _ in range(3)] == [[(0, 0, 3)], [(1, 9, 10)], []]
+
+
+def test_partitions_are_taken_together_while_they_are_small():
+    waiting, half = WaitingBatches(time.monotonic), waiting_batches.SMALL_RECORDS // 2
+    for added in (batch(0, 5, 1), batch(0, half, 0), batch(5, half, 1), batch(0, 1, 2), batch(7, 8, 2)):
+        waiting.add(added)
+
+    assert ranges(waiting.take("t")) == [(1, 0, 5), (1, 5, half), (0, 0, half)]
+    assert [ranges(waiting.take("t")) for _ in range(2)] == [[(2, 0, 1)], [(2, 7, 8)]]
 
 
 def test_batches_are_not_joined_beyond_the_limits_or_across_a_seek():

@@ -93,6 +93,10 @@ class Decoder:
         """The column of each field of the reader schema."""
         return self._layout
 
+    def knows_schemas(self, records: RecordColumns) -> bool:
+        """Return whether `decode` is sure to need no request to the registry."""
+        return self._schemas.are_known(records)
+
     def decode(self, records: RecordColumns) -> EventColumns:
         """Decode the records' values.
 

@@ -33,6 +33,7 @@ class WriterSchemas:
         self._lock = Lock()
         self._local: dict[UUID, int] = {}
         self._guids: dict[int, UUID] = {}
+        self._known_ids: set[int] = set()
 
     def original_id(self, schema_id: int) -> int | UUID:
         """Return the id or GUID that the records contain."""
@@ -40,7 +41,18 @@ class WriterSchemas:
 
     def by_id(self, schema_id: int) -> Any:
         """Return the schema of an id; see `SchemaSource.by_id`."""
-        return self._schemas.by_id(self.original_id(schema_id))
+        schema = self._schemas.by_id(self.original_id(schema_id))
+        self._known_ids.add(schema_id)
+        return schema
+
+    def are_known(self, records: RecordColumns) -> bool:
+        """Return whether `by_id` has returned the schemas of all records before. Ids in headers count as unknown."""
+        headers = header_values(records, SCHEMA_ID_HEADER)
+        if headers is not None and (headers.length >= 0).any():
+            return False
+        value = records.value
+        ids = frame_ids(read_only(value.buffer), np.ascontiguousarray(value.start), np.ascontiguousarray(value.length))
+        return self._known_ids.issuperset(ids[ids >= 0].tolist())
 
     def framed(self, records: RecordColumns, stage: str) -> tuple[Spans, I64, list[RowError]]:
         """Return the records' values, their schema ids (see `frame_ids`), and the errors of invalid headers.
