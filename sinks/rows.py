@@ -6,67 +6,23 @@ no Python object per cell.
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.compiling import kernel, load_word, non_negative, store_word
 from fluvial.errors import SinkError
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.plan.results import NEVER_MS
+from fluvial.sinks.row_kernels import add_lengths, cut_batches, group_spans, put_cells, put_lists
 from fluvial.sinks.text_cells import parse_cells
 from fluvial.storage.log.versions import version_of
-
-# mypy: disable-error-code="untyped-decorator,no-untyped-def"
-
 
 # In the native protocol, the length of a value that leaves its cell unchanged.
 UNSET = -2
 CACHED_ROWS = 1024
-
-
-@kernel
-def _put(out, at, buffer, start, length, rows, length_bytes, tail):
-    """Write one cell per row at ``at`` (length, bytes, ``tail`` zero bytes) and advance ``at``."""
-    for i in range(len(rows)):
-        row = non_negative(rows[i])
-        a, n, p = non_negative(start[row]), length[row], non_negative(at[i])
-        if length_bytes == 4:
-            out[p], out[p + 1], out[p + 2], out[p + 3] = n >> 24, n >> 16, n >> 8, n
-        elif length_bytes == 2:
-            out[p], out[p + 1] = n >> 8, n
-        p = non_negative(p + length_bytes)
-        if n >= 8:  # the last word may overlap the one before it
-            for j in range(0, n - 8, 8):
-                store_word(out, p, j, load_word(buffer, a, j))
-            store_word(out, p, n - 8, load_word(buffer, a, n - 8))
-        else:
-            for j in range(n):
-                out[p + j] = buffer[a + j]
-        p += max(n, 0)
-        for b in range(tail):
-            out[p + b] = 0
-        at[i] = p + tail
-
-
-@kernel
-def _put_items(out, at, offsets, buffer, start, length):
-    """Write one list cell per row at ``at``: int32 count, then each item with its int32 length."""
-    for i in range(len(offsets) - 1):
-        p, count = at[i], offsets[i + 1] - offsets[i]
-        for b in range(4):
-            out[p + b] = (count >> (8 * (3 - b))) & 0xFF
-        p += 4
-        for k in range(offsets[i], offsets[i + 1]):
-            a, n = start[k], length[k]
-            for b in range(4):
-                out[p + b] = (n >> (8 * (3 - b))) & 0xFF
-            p += 4
-            for j in range(n):
-                out[p + j] = buffer[a + j]
-            p += n
 
 
 def rows_as_bytes(prefix: bytes, cells: Sequence[Spans], rows: I64) -> Spans:
@@ -96,9 +52,16 @@ def double_list_cells(lists: DoubleLists) -> Spans:
 
 def fixed_width(values: NDArray[Any], dtype: str) -> Spans:
     """Return numbers in a big-endian dtype as spans of that width."""
-    n, width = len(values), np.dtype(dtype).itemsize
-    buffer = np.ascontiguousarray(values, dtype).view(np.uint8)
-    return Spans(read_only(buffer), np.arange(n, dtype=np.int64) * width, np.full(n, width, np.int64))
+    numbers = np.ascontiguousarray(values, dtype)
+    buffer = numbers.view(np.uint8)
+    buffer.setflags(write=False)
+    return Spans(buffer, *_equal_spans(len(numbers), numbers.itemsize))
+
+
+@lru_cache(maxsize=8)
+def _equal_spans(count: int, width: int) -> tuple[I64, I64]:
+    """Return the starts and lengths of adjacent spans. The columns of a batch share them, so they must not be changed."""
+    return np.arange(0, count * width, width, dtype=np.int64), np.full(count, width, np.int64)
 
 
 def _joined(
@@ -108,22 +71,23 @@ def _joined(
     size = np.full(len(rows), len(prefix) + len(cells) * (length_bytes + tail), np.int64)
     if heads is not None:
         size += heads.length
-    for c in cells:
-        size += np.maximum(c.length[rows], 0)
-    end = np.cumsum(size)
+    arrays = [_arrays(c) for c in cells]
+    for _, _, length in arrays:
+        add_lengths(size, length, rows)
+    end = size.cumsum()
     start = end - size
     out = np.empty(int(end[-1]) if len(end) else 0, np.uint8)
     at = start.copy()
     if heads is not None:
-        _put(out, at, *_arrays(heads), np.arange(len(rows), dtype=np.int64), 0, 0)
+        put_cells(out, at, *_arrays(heads), np.arange(len(rows), dtype=np.int64), 0, 0)
     if prefix:
-        _put(out, at, *_arrays(_same(prefix, len(rows))), np.arange(len(rows), dtype=np.int64), 0, 0)
-    arrays = [_arrays(c) for c in cells]
+        put_cells(out, at, *_arrays(_same(prefix, len(rows))), np.arange(len(rows), dtype=np.int64), 0, 0)
     # Some rows at a time: the CPU's cache then holds them until all of their cells are written.
     for first in range(0, len(rows), CACHED_ROWS):
-        some = slice(first, first + CACHED_ROWS)
+        positions = at[first : first + CACHED_ROWS]
+        some_rows = rows[first : first + CACHED_ROWS]
         for cell in arrays:
-            _put(out, at[some], *cell, rows[some], length_bytes, tail)
+            put_cells(out, positions, *cell, some_rows, length_bytes, tail)
     return Spans(out, start, size)
 
 
@@ -133,7 +97,7 @@ def _list_cells(offsets: I64, items: Spans) -> Spans:
     size = 4 + wide[offsets[1:]] - wide[offsets[:-1]]
     end = np.cumsum(size)
     out = np.empty(int(end[-1]) if len(end) else 0, np.uint8)
-    _put_items(out, end - size, np.ascontiguousarray(offsets), *_arrays(items))
+    put_lists(out, end - size, np.ascontiguousarray(offsets), *_arrays(items))
     return Spans(read_only(out), end - size, size)
 
 
@@ -145,42 +109,12 @@ def _arrays(spans: Spans) -> tuple[U8, I64, I64]:
     return read_only(spans.buffer), np.ascontiguousarray(spans.start), np.ascontiguousarray(spans.length)
 
 
-@kernel
-def _group(buffer, start, length, groups, table):
-    mask = len(table) - 1
-    count = 0
-    for i in range(len(start)):
-        a, n = start[i], length[i]
-        h = np.uint64(0xCBF29CE484222325)
-        for j in range(n):
-            h = (h ^ np.uint64(buffer[a + j])) * np.uint64(0x100000001B3)
-        h ^= h >> np.uint64(32)
-        p = np.int64(h) & mask
-        while table[p] >= 0:
-            k = table[p]
-            if length[k] == n:
-                b = start[k]
-                j = 0
-                while j < n and buffer[a + j] == buffer[b + j]:
-                    j += 1
-                if j == n:
-                    break
-            p = (p + 1) & mask
-        if table[p] < 0:
-            table[p] = i
-            groups[i] = count
-            count += 1
-        else:
-            groups[i] = groups[table[p]]
-    return count
-
-
 def group_keys(keys: Spans) -> tuple[I64, int]:
     """Return the group number of each key, in order of first appearance, and the number of groups."""
     n = len(keys)
     groups = np.empty(n, np.int64)
     table = np.full(1 << max(4, (2 * n).bit_length()), -1, np.int64)
-    return groups, int(_group(keys.buffer, keys.start, keys.length, groups, table))
+    return groups, int(group_spans(keys.buffer, keys.start, keys.length, groups, table))
 
 
 _LONGS = {"bigint": ">i8", "timestamp": ">i8", "int": ">i4", "smallint": ">i2", "tinyint": ">i1"}
@@ -230,18 +164,17 @@ def cql_cells(column: Column, cql_type: str) -> Spans:
 
 
 def _unset(found: Spans, valid: Mask) -> Spans:
-    if valid.all():
+    if np.count_nonzero(valid) == len(valid):
         return found
     return Spans(found.buffer, found.start, np.where(valid, found.length, UNSET))
 
 
 def _must_fit(column: Longs, dtype: str, kind: str) -> None:
-    bounds = np.iinfo(np.dtype(dtype))
-    if bounds.bits == 64 or not len(column):
+    if dtype == _LONGS["bigint"]:
         return
-    for extreme in (int(column.values.min()), int(column.values.max())):
-        if not bounds.min <= extreme <= bounds.max:
-            raise SinkError(f"{extreme} does not fit into CQL's {kind}", hint="declare the table's column as bigint")
+    misfits = column.values[column.values.astype(dtype) != column.values]
+    if len(misfits):
+        raise SinkError(f"{misfits[0]} does not fit into CQL's {kind}", hint="declare the table's column as bigint")
 
 
 # The greatest time to live that Cassandra accepts.
@@ -250,9 +183,6 @@ MAX_TTL_SECONDS = 20 * 365 * 24 * 3600
 MAX_KEY_BYTES = 65_535
 # About 285,000 years. Later times overflow an int64 of µs, and their days overflow Cassandra's date type.
 MAX_TIME_MS = 9 * 10**15
-# Batches over several partitions stay below Cassandra's default thresholds for warnings: 10 partitions, 5 KiB of mutations.
-SHARED_PARTITIONS = 10
-SHARED_BYTES = 5_000
 # Far below the 16 MiB that Cassandra accepts by default for the rows of one partition.
 BATCH_BYTES = 1 << 20
 # The bytes of a cell's timestamp, time to live and expiry in a mutation, beyond those in the message.
@@ -359,7 +289,7 @@ def result_timestamps(columns: Mapping[str, Column], retention_days: int) -> Row
 
 def time_buckets(time_ms: I64, bucket: Literal["day", "month"]) -> Longs:
     """Return the start of the UTC day or month of each time, as days since the epoch."""
-    days = np.floor_divide(np.clip(time_ms, -MAX_TIME_MS, MAX_TIME_MS), _DAY_MS)
+    days = np.minimum(np.maximum(time_ms, -MAX_TIME_MS), MAX_TIME_MS) // _DAY_MS
     if bucket == "month":
         days = days.astype("datetime64[D]").astype("datetime64[M]").astype("datetime64[D]").astype(np.int64)
     return Longs(days, np.ones(len(days), np.bool_))
@@ -420,19 +350,17 @@ def row_batches(
     alive = len(rows)
     cell = {name: cql_cells(_column(columns, name, plan), kind) for name, kind in plan.columns}
     partition_cells = [cell[name] for name in plan.partition_key]
-    primary_cells = [cell[name] for name in (*plan.partition_key, *plan.clustering)]
-    rows = rows[_newest(rows_as_bytes(b"", primary_cells, rows), stamps.written[rows])]
-    partition, count = group_keys(rows_as_bytes(b"", partition_cells, rows))
-    order = np.argsort(partition, kind="stable")
-    sizes = np.bincount(partition, minlength=count)
-    routing = _texts(composite_keys(partition_cells, rows[order[np.cumsum(sizes) - sizes]]))
-    owners = _dense([owner(key) for key in routing]) if owner is not None else np.zeros(count, np.int64)
-    if owners.any():
-        by_owner = np.argsort(owners, kind="stable")
-        rank = np.empty(count, np.int64)
-        rank[by_owner] = np.arange(count)
-        order = np.argsort(rank[partition], kind="stable")
-        sizes, owners, routing = sizes[by_owner], owners[by_owner], [routing[i] for i in by_owner.tolist()]
+    keys = composite_keys(partition_cells, rows)
+    partitions, count = group_keys(keys)
+    order = np.arange(len(rows))
+    if count < len(rows):
+        primary_cells = [cell[name] for name in (*plan.partition_key, *plan.clustering)]
+        order = _newest(rows_as_bytes(b"", primary_cells, rows), stamps.written[rows])
+    owners = np.zeros(count, np.int64)
+    if owner is not None:
+        partitions, owners = _number_by_owner(keys, partitions, owner)
+    order = order[partitions[order].argsort(kind="stable")]
+    sizes = np.bincount(partitions[order], minlength=count)
     rows = rows[order]
     values = [cell[name] for name, _ in plan.columns]
     values.append(fixed_width(stamps.written, ">i8"))
@@ -441,21 +369,22 @@ def row_batches(
     deletions = _delete_earlier_versions(plan, cell, rows, stamps.written) if stamps.replaces else None
     packed = _joined(plan.prefix, values, rows, 4, 0, deletions)
     longest = int(packed.length.max(initial=1))
-    first, size, run = _chunks(sizes, max(1, min(rows_per_batch, BATCH_BYTES // longest)))
-    bounds = np.append(packed.start[first], len(packed.buffer))
-    weight = np.diff(bounds) + size * (_CELL_BYTES * len(values))
-    kept = _shared(weight, owners[run])
+    max_rows = max(1, min(rows_per_batch, BATCH_BYTES // longest))
+    starts = np.concatenate((packed.start, [len(packed.buffer)]))
+    edges = np.empty(len(rows) + 1, np.int64)
+    batch_count = cut_batches(sizes, owners, starts, max_rows, _CELL_BYTES * len(values), edges)
+    edges = edges[: batch_count + 1]
     return RowBatches(
         plan,
         packed.buffer.data,
-        [*bounds[kept].tolist(), len(packed.buffer)],
-        np.diff(np.append(first[kept], len(rows))).tolist(),
-        [routing[i] for i in run[kept].tolist()],
+        starts[edges].tolist(),
+        (edges[1:] - edges[:-1]).tolist(),
+        _texts(keys.take(order[edges[:-1]])),
         len(rows),
         given - alive,
         alive - len(rows),
         rows,
-        np.append(packed.start, len(packed.buffer)),
+        starts,
         None if ttl is None else ttl[rows],
         stamps.written[rows],
         None if deletions is None else deletions.length,
@@ -472,7 +401,7 @@ def _delete_earlier_versions(plan: InsertPlan, cells: Mapping[str, Spans], rows:
     for cell in cells.values():
         has_null |= cell.length == UNSET
     has_null = has_null[rows]
-    if not has_null.any():
+    if not np.count_nonzero(has_null):
         return None
     assert plan.delete is not None
     values = [fixed_width(written - 1, ">i8"), *(cells[name] for name, _ in plan.delete.columns)]
@@ -493,26 +422,12 @@ def _newest(primary: Spans, written: I64) -> I64:
     return np.sort(newest)
 
 
-def _chunks(sizes: I64, most: int) -> tuple[I64, I64, I64]:
-    """Divide runs of the given sizes into chunks of at most ``most``; return each chunk's start, size and run."""
-    chunks = -(-sizes // most)
-    run = np.repeat(np.arange(len(sizes)), chunks)
-    within = np.arange(len(run)) - np.repeat(np.cumsum(chunks) - chunks, chunks)
-    first = (np.cumsum(sizes) - sizes)[run] + within * most
-    return first, np.minimum(sizes[run] - within * most, most), run
-
-
-def _shared(weight: I64, owners: I64) -> I64:
-    """Return which chunks start a batch: consecutive small chunks of the same owner share one."""
-    begins = []
-    partitions, total, last = 0, 0, -1
-    for i, (w, o) in enumerate(zip(weight.tolist(), owners.tolist(), strict=True)):
-        if i == 0 or partitions == SHARED_PARTITIONS or total + w > SHARED_BYTES or o != last:
-            begins.append(i)
-            partitions, total, last = 0, 0, o
-        partitions += 1
-        total += w
-    return np.array(begins, np.int64)
+def _number_by_owner(keys: Spans, partitions: I64, owner: ReplicaOwner) -> tuple[I64, I64]:
+    """Renumber the partitions of rows so that those of an owner are consecutive; also return the owner of each new number."""
+    _, first_rows = np.unique(partitions, return_index=True)
+    owners = _dense([owner(key) for key in _texts(keys.take(first_rows))])
+    by_owner = owners.argsort(kind="stable")
+    return by_owner.argsort()[partitions], owners[by_owner]
 
 
 def _dense(names: list[Hashable]) -> I64:
@@ -521,7 +436,7 @@ def _dense(names: list[Hashable]) -> I64:
 
 
 def _texts(spans: Spans) -> list[bytes]:
-    """Return spans that are contiguous in one buffer as bytes objects."""
+    """Return spans of a small buffer as bytes objects."""
     text = spans.buffer.tobytes()
     return [text[a : a + n] for a, n in zip(spans.start.tolist(), spans.length.tolist(), strict=True)]
 

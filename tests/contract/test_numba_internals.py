@@ -78,7 +78,7 @@ def test_cached_kernel_runs_without_the_compiler(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "decorator", ["kernel", "allocating", "internal", "inlined", "inlined_method", "allocating_method"]
+    "decorator", ["kernel", "brief_kernel", "allocating", "internal", "inlined", "inlined_method", "allocating_method"]
 )
 def test_compiler_knows_the_options(decorator: str) -> None:
     options = getattr(compiling, decorator)(increment).targetoptions

@@ -20,7 +20,7 @@ from fluvial.compiling.kernel_cache import (
     remove_unused_folders,
 )
 
-DECORATORS = {"kernel", "allocating", "internal", "inlined"}
+DECORATORS = {"kernel", "brief_kernel", "allocating", "internal", "inlined"}
 
 
 def names_in(nodes: list[ast.stmt] | list[ast.expr]) -> set[str]:

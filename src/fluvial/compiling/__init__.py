@@ -29,6 +29,8 @@ def _with_cache(compile_function: Any) -> Any:
 # For functions that allocate no arrays. Without numba's reference counting, which costs two atomic instructions per array
 # argument, they take half the time.
 kernel = _with_cache(njit(_nrt=False, **_OPTIONS))
+# The same for functions that take microseconds. They keep the GIL: getting it back from a busy thread takes milliseconds.
+brief_kernel = _with_cache(njit(_nrt=False, **{**_OPTIONS, "nogil": False}))
 # For functions that allocate arrays. Other kernels may call them.
 allocating = _with_cache(njit(_nrt=True, **_OPTIONS))
 # For functions that only kernels can call. Converting arguments from Python takes longer to compile than most functions.

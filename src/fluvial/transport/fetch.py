@@ -239,7 +239,7 @@ class BatchRecords:
         if after <= first:
             raise StopIteration
         self.next_fetch_offset = after
-        chosen = np.flatnonzero(readable(headers, self._aborted) & (headers.next_offset > first))
+        [chosen] = (readable(headers, self._aborted) & (headers.next_offset > first)).nonzero()
         tp = self._tp
 
         def columns() -> RecordColumns:

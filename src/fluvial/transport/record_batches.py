@@ -12,7 +12,7 @@ import cramjam
 import google_crc32c
 import numpy as np
 
-from fluvial.compiling import allocating, inlined, kernel
+from fluvial.compiling import brief_kernel, inlined, kernel
 from fluvial.errors import CorruptRecordBatchError
 from fluvial.formats.columnar.records import I64, U8, Longs, Mask, RecordColumns, Spans
 
@@ -89,7 +89,9 @@ def walk(raw: bytes) -> BatchHeaders:
             f"a record batch at byte {at} of a fetch has an impossible length",
             hint="check the broker's disks; `kafka-dump-log.sh --deep-iteration` shows the damaged segment",
         )
-    return BatchHeaders(*_read(data, count))
+    fields = np.empty((_FIELDS, count), np.int64)
+    _read(data, fields)
+    return BatchHeaders(*fields)
 
 
 def readable(headers: BatchHeaders, aborted: list[tuple[int, int]]) -> Mask:
@@ -129,7 +131,7 @@ def _be32(data: U8, at: int) -> np.int64:
     return np.int64(value - (1 << 32)) if value >= (1 << 31) else value
 
 
-@kernel
+@brief_kernel
 def _count(data: U8) -> tuple[int, int, int]:
     at, count, total = 0, 0, len(data)
     while at + 17 <= total:
@@ -164,11 +166,10 @@ def _control_type(data: U8, at: int, end: int) -> np.int64:
     return kind
 
 
-@allocating
-def _read(data: U8, count: int) -> I64:
-    out = np.empty((_FIELDS, count), np.int64)
+@brief_kernel
+def _read(data: U8, out: I64) -> None:
     at = 0
-    for i in range(count):
+    for i in range(out.shape[1]):
         end = at + 12 + _be32(data, at + 8)
         attributes = _be(data, at + 21, 2)
         out[0, i] = at
@@ -183,7 +184,6 @@ def _read(data: U8, count: int) -> I64:
         out[9, i] = _be(data, at + 17, 4)
         out[10, i] = _control_type(data, at + HEADER_BYTES, end) if attributes & _CONTROL_BIT else NOT_CONTROL
         at = end
-    return out
 
 
 # The maximum size of a decompressed batch; compressed, it has at most max.message.bytes (1 MiB by default).
@@ -209,12 +209,13 @@ def inflate(raw: bytes, headers: BatchHeaders, chosen: I64) -> tuple[U8, I64]:
         CorruptRecordBatchError: an unknown codec, or a payload that does not decompress to at most `MAX_BATCH_BYTES`.
     """
     view = memoryview(raw)
-    starts, ends, codecs = headers.start[chosen] + HEADER_BYTES, headers.end[chosen], headers.codec[chosen]
-    guess = int(((ends - starts) * np.where(codecs == 0, 1, 6)).sum())
+    starts, ends, codecs = headers.start.tolist(), headers.end.tolist(), headers.codec.tolist()
+    payloads = [(starts[batch] + HEADER_BYTES, ends[batch], codecs[batch]) for batch in chosen.tolist()]
+    guess = sum((end - start) * (6 if codec else 1) for start, end, codec in payloads)
     out = np.empty(guess + 64, np.uint8)
     bounds = np.zeros(len(chosen) + 1, np.int64)
     at = 0
-    for i, (start, end, codec) in enumerate(zip(starts.tolist(), ends.tolist(), codecs.tolist(), strict=True)):
+    for i, (start, end, codec) in enumerate(payloads):
         payload = view[start:end]
         if codec == 0:
             out = _with_room(out, at, end - start)
@@ -301,10 +302,10 @@ def parse(
             )
         buffer, bounds = inflate(raw, headers, chosen)
         counts = headers.records[chosen]
-        wrong = np.flatnonzero((counts < 0) | (counts * MIN_RECORD_BYTES > np.diff(bounds)))
-        if len(wrong):
-            raise _unparsable(headers, chosen, int(wrong[0]))
-        columns = np.empty((7, int(counts.sum())), np.int64)
+        total, failed = _sum_records(counts, bounds)
+        if failed >= 0:
+            raise _unparsable(headers, chosen, failed)
+        columns = np.empty((7, total), np.int64)
         fixed = np.where(headers.log_append_time, headers.max_timestamp, -1)[chosen]
         rows, failed = _parse(
             buffer,
@@ -331,6 +332,17 @@ def parse(
         header_start=header_start,
         next_offset=next_offset,
     )
+
+
+@brief_kernel
+def _sum_records(counts: I64, bounds: I64) -> tuple[int, int]:
+    """Return the number of all records, and the first batch whose count is impossible for its size (−1: none)."""
+    total = 0
+    for i in range(len(counts)):
+        if counts[i] < 0 or counts[i] * MIN_RECORD_BYTES > bounds[i + 1] - bounds[i]:
+            return total, i
+        total += counts[i]
+    return total, -1
 
 
 def _unparsable(headers: BatchHeaders, chosen: I64, i: int) -> CorruptRecordBatchError:

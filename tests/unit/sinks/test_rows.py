@@ -16,10 +16,9 @@ from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
 from fluvial.formats.columnar.columns import doubles, longs, spans_from_strings
 from fluvial.formats.columnar.records import Column, Doubles
+from fluvial.sinks.row_kernels import SHARED_BYTES, SHARED_PARTITIONS
 from fluvial.sinks.rows import (
     BATCH_BYTES,
-    SHARED_BYTES,
-    SHARED_PARTITIONS,
     UNSET,
     RowBatches,
     composite_keys,
