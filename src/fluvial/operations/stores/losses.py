@@ -5,7 +5,7 @@ higher generation, or what was lost is back.
 """
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -148,23 +148,28 @@ class StoreCheck:
     def find_source_losses(self) -> list[Loss]:
         """Return the losses of source and checkpoint topics."""
         with cassandra_errors():
-            stored = self._read_marks()
+            stored = self._read_marks(self._pipelines)
             if not stored:
                 return []
             current = mark_topics(self._admin, {topic for p in self._pipelines for topic in self._inputs(p)})
             return self._source_losses(stored, current)
 
-    def find_losses(self) -> list[Loss]:
-        """Return all losses, and prepare the marks that `store_marks` writes."""
+    def list_names(self) -> list[str]:
+        """Return the names of the pipelines and views."""
+        return [pipeline.name for pipeline in self._pipelines]
+
+    def find_losses(self, names: Collection[str] | None = None) -> list[Loss]:
+        """Return the losses of some pipelines (None: of all), and prepare the marks that `store_marks` writes."""
         self._marks = {}
         if not self.is_provisioned:
             return []
         with cassandra_errors():
-            stored = self._read_marks()
-            topics = {p.name: (*self._inputs(p), p.result_topic) for p in self._pipelines}
+            pipelines = [p for p in self._pipelines if names is None or p.name in names]
+            stored = self._read_marks(pipelines)
+            topics = {p.name: (*self._inputs(p), p.result_topic) for p in pipelines}
             current = mark_topics(self._admin, {topic for own in topics.values() for topic in own})
             losses = self._source_losses(stored, current)
-            for pipeline in self._pipelines:
+            for pipeline in pipelines:
                 marks = stored.get(pipeline.name) or Marks(self._deployment.generation(pipeline.name), {})
                 own = [loss for loss in losses if loss.pipeline == pipeline.name]
                 if own or not current.keys() >= set(topics[pipeline.name]):
@@ -204,9 +209,9 @@ class StoreCheck:
         options = ReadOptions(fetches=SMALL_FETCHES, silence_seconds=TIMEOUT_SECONDS)
         return self._clients.enter_context(closing(RecordReader(self._settings.kafka, options)))
 
-    def _read_marks(self) -> dict[str, Marks]:
+    def _read_marks(self, pipelines: Sequence[ResultTable]) -> dict[str, Marks]:
         """Return the marks by pipeline, except those that a higher generation has outdated."""
-        names = [pipeline.name for pipeline in self._pipelines] if self.is_provisioned else []
+        names = [pipeline.name for pipeline in pipelines] if self.is_provisioned else []
         stored = {name: read_marks(self._session, self._keyspace, name) for name in names}
         return {name: m for name, m in stored.items() if m and m.generation >= self._deployment.generation(name)}
 

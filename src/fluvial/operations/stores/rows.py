@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -42,6 +42,8 @@ class RowSampler:
     decoder: Decoder
     result: ResultTable
     generation: int
+    # By partition and range of offsets: the marks of one check often have the same oldest rows.
+    _shares: dict[tuple[int, int, int], float | None] = field(default_factory=dict)
 
     def missing_share(self, partition: int, first: int, committed: int) -> float | None:
         """Return the share of missing or outdated rows in a sample of a partition's offsets before ``committed``. Blocking.
@@ -56,7 +58,9 @@ class RowSampler:
         if (stored and stored.comment) != (spec.note if spec.owns_comment else None):
             return None  # the table is that of another declaration
         begins = {first, max(first, committed - SAMPLE_RECORDS)} if first < committed else set()
-        shares = [self._sample(partition, begin, min(begin + SAMPLE_RECORDS, committed)) for begin in sorted(begins)]
+        samples = [(partition, begin, min(begin + SAMPLE_RECORDS, committed)) for begin in sorted(begins)]
+        self._shares.update({sample: self._sample(*sample) for sample in samples if sample not in self._shares})
+        shares = [self._shares[sample] for sample in samples]
         return max((share for share in shares if share is not None), default=None)
 
     def _sample(self, partition: int, begin: int, end: int) -> float | None:

@@ -3,8 +3,7 @@
 import asyncio
 import logging
 import threading
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
@@ -17,9 +16,8 @@ from fluvial.transport.deployment import APPLY_HINT
 log = logging.getLogger(__name__)
 
 CHECK_SECONDS = 20.0
-# A check of many tables would delay their rows. For each so many CPU seconds that one takes, a later one is left out.
-CPU_SECONDS_PER_CHECK = 0.2
-MAX_SKIPPED_CHECKS = 14
+# A check of many tables would delay their rows, so they take turns.
+TABLES_PER_CHECK = 12
 
 
 class StoreWatch:
@@ -30,7 +28,7 @@ class StoreWatch:
         self._checking = threading.Lock()
         self._losses: list[Loss] = []
         self._problem = ""
-        self._checks_to_skip = 0
+        self._unchecked_names: list[str] = []
 
     def check(self) -> None:
         """Look for losses and store the marks. Blocking. If that is not possible, only a warning follows.
@@ -38,27 +36,32 @@ class StoreWatch:
         Raises:
             StoreLostError: a loss stops services.
         """
+        self._check_tables(lambda: None)
+
+    def check_next_tables(self) -> None:
+        """Like `check`, for the tables whose turn it is."""
+        self._check_tables(self._take_turn)
+
+    def _take_turn(self) -> list[str]:
+        names = self._unchecked_names or self._check.list_names()
+        self._unchecked_names = names[TABLES_PER_CHECK:]
+        return names[:TABLES_PER_CHECK]
+
+    def _check_tables(self, choose_names: Callable[[], list[str] | None]) -> None:
         with self._checking:
             try:
-                losses = self._check.find_losses()
+                names = choose_names()
+                losses = self._check.find_losses(names)
                 self._check.store_marks()
             except FluvialError as e:
                 self._warn(str(e))
                 return
             self._warn("" if self._check.is_provisioned else f"there is no table {MARKS_TABLE}; run `fluvial init`")
-        require_same_log(losses)
-        for cause in describe_losses([loss for loss in losses if loss not in self._losses]):
-            log.error("%s; %s", cause, APPLY_HINT)
-        self._losses = losses
-
-    def check_if_due(self) -> None:
-        """Like `check`, unless the last one was expensive."""
-        if self._checks_to_skip:
-            self._checks_to_skip -= 1
-            return
-        started = time.thread_time()
-        self.check()
-        self._checks_to_skip = min(int((time.thread_time() - started) / CPU_SECONDS_PER_CHECK), MAX_SKIPPED_CHECKS)
+            require_same_log(losses)
+            for cause in describe_losses([loss for loss in losses if loss not in self._losses]):
+                log.error("%s; %s", cause, APPLY_HINT)
+            other_losses = [loss for loss in self._losses if names is not None and loss.pipeline not in names]
+            self._losses = losses + other_losses
 
     def replace_check(self, check: StoreCheck) -> None:
         """Continue with the check of other declarations, and run it. Blocking; raises like `check`."""
@@ -72,7 +75,7 @@ class StoreWatch:
 
         async def check_or_stop() -> None:
             try:
-                await asyncio.to_thread(self.check_if_due)
+                await asyncio.to_thread(self.check_next_tables)
             except StoreLostError as e:
                 await app.fail_stop(e)
 
