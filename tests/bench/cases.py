@@ -12,6 +12,7 @@ from typing import Any
 
 import backfill
 import buildings
+import clock
 import environments
 import flink_jobs
 import joins
@@ -350,6 +351,8 @@ JSON_TOPICS = {
 
 VIEWS = {
     "buildings": Case(buildings.measure_application, "buildings"),
+    "clock-due": Case(clock.measure_due_rows, "views"),
+    "clock-idle": Case(clock.measure_idle_epochs, "views"),
     "view-median": Case(views.measure_backfill, "views"),
     "view-compiled": Case(views.measure_against_pipeline, "views"),
     "view-changing": Case(views.measure_changes, "views"),

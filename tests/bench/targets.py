@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import geometric_mean
 
+import clock
 import live
 import worker_start
 from bench import Results
@@ -68,6 +69,8 @@ TARGETS = (
     Target("backfill, MB of the largest process", ("backfill",), _find_largest_process, at_most=1_000),
     _at_most("live", live.MEDIAN, 400),
     Target("live ÷ flink-live, 99th percentile", ("live", "flink-live"), _compare_p99, at_most=1),
+    _at_most("clock-due", clock.MEDIAN_DELAY, 2),
+    _at_most("clock-idle", clock.IDLE_RATIO, 1.5),
     _at_most("start", worker_start.UNTIL_READING, 3_000),
     Target(
         "Nexmark ÷ Flink, geometric mean", ALL_CASES, lambda results: geometric_mean(compare_rates(results)), at_least=2
