@@ -4,6 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from fluvial.operations.monitoring.stored_tables import summarize_tables
 from support.view_deployments import deployed_views
 from support.waiting import until
 
@@ -42,7 +43,7 @@ def test_rows_expire_and_follow_a_changed_retention(cluster_settings, tmp_path):
         far_order = make_order(4, timedelta(days=-30_000))
         views.publish("orders", [old_order, make_order(2, timedelta(hours=1)), timeless_order, far_order])
         until(lambda: list_ids() == [1, 2, 3, 4], 120)
-        assert "No problems found" in views.commands.run("audit", "--recompute").out  # waits for checkpoints
+        until(lambda: summarize_tables(views.settings, views.catalog)[0].rows == 4, 120)
 
         edit("retention = '36 hours'")
         refused = views.commands.run("apply", code=None)
