@@ -23,6 +23,7 @@ from fluvial.cli.file_options import (
 )
 from fluvial.cli.options import ConstantsOption, any_path, directory, warn_without_effect
 from fluvial.cli.sql import sql
+from fluvial.diagnostics.counts import count_of
 
 if TYPE_CHECKING:
     from fluvial.plan.graph import Catalog
@@ -361,9 +362,9 @@ def _print_summary(summary: "ImportSummary", topic: str, keys: Path) -> None:
         if f.reasons:
             typer.echo(f"  kept in {f.rejected_path}")
     seconds = max(summary.seconds, 1e-9)
-    ticks = f" and {summary.ticks:,} ticks" if summary.ticks else ""
+    ticks = f" and {count_of(summary.ticks, 'tick')}" if summary.ticks else ""
     pace = f"{seconds:.1f} s, {summary.events / seconds:,.0f} events/s"
-    typer.echo(f"{summary.events:,} events{ticks} acknowledged in {topic}, {pace}")
+    typer.echo(f"{count_of(summary.events, 'event')}{ticks} acknowledged in {topic}, {pace}")
     _print_notes(summary, keys)
 
 
@@ -380,12 +381,12 @@ def _print_notes(summary: "ImportSummary", keys: Path) -> None:
 
 
 def _summary_line(f: "FileSummary") -> str:
-    parts = [f"{f.lines:,} lines, {f.events:,} events"]
+    parts = [f"{count_of(f.lines, 'line')}, {count_of(f.events, 'event')}"]
     if f.nulls:
-        parts.append(f"{f.nulls:,} null measures skipped")
+        parts.append(f"{count_of(f.nulls, 'null measure')} skipped")
     if f.empty:
-        parts.append(f"{f.empty:,} lines without a measure")
+        parts.append(f"{count_of(f.empty, 'line')} without a measure")
     if f.dropped:
-        parts.append(f"{f.dropped:,} invalid measures skipped")
-    parts.append(f"{f.rejected:,} lines rejected")
+        parts.append(f"{count_of(f.dropped, 'invalid measure')} skipped")
+    parts.append(f"{count_of(f.rejected, 'line')} rejected")
     return ", ".join(parts)

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from fluvial.diagnostics.counts import count_of
 from fluvial.formats.avro.sql_arrow import sql_array
 from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.producers.convert.times import format_time
@@ -49,7 +50,7 @@ def series_lines(series: Sequence[Series], per_second: int) -> Iterator[str]:
     shown = [
         (
             _printable(" ".join(filter(None, s.names))),
-            f"{s.events:,}",
+            count_of(s.events, "event") + " " * (s.events == 1),
             format_time(s.first, per_second),
             format_time(s.last, per_second),
             "" if s.low is None else f", values {s.low:.6g} to {s.high:.6g}",
@@ -59,7 +60,7 @@ def series_lines(series: Sequence[Series], per_second: int) -> Iterator[str]:
     name, count = (max(len(row[i]) for row in shown) for i in (0, 1))
     yield f"{len(series):,} series:"
     for row in shown:
-        yield f"  {row[0].ljust(name)}  {row[1].rjust(count)} events from {row[2]} to {row[3]}{row[4]}"
+        yield f"  {row[0].ljust(name)}  {row[1].rjust(count)} from {row[2]} to {row[3]}{row[4]}"
     if len(series) > MAX_SERIES:
         yield f"  and {len(series) - MAX_SERIES:,} more"
 

@@ -13,6 +13,7 @@ import typer
 
 from fluvial.cli.options import HttpPortOption, any_path, existing_file
 from fluvial.cli.settings import settings_for
+from fluvial.diagnostics.counts import count_of
 from fluvial.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -181,7 +182,7 @@ def push(
             if number > taken and (whole or events):
                 wrong += _send(client, events, number)
         if skipped:
-            typer.echo(f"{skipped:,} lines skipped: accepted in an earlier run", err=True)
+            typer.echo(f"{count_of(skipped, 'line')} skipped: accepted in an earlier run", err=True)
         arrived = client.flush(wait or NOTICE_SECONDS)
         if not arrived and not wait:
             _explain_waiting(client, urls, buffer)

@@ -166,7 +166,7 @@ def _kafka(kafka: KafkaStatus) -> str:
     lines = [f"Kafka: {', '.join(kafka.brokers)}"]
     if kafka.topics:
         rows = [(t.name, t.partitions, t.replicas, t.under_replicated or "", f"{t.records:,}") for t in kafka.topics]
-        lines += ["", columns(("TOPIC", "PARTITIONS", "REPLICAS", "UNDER-REPLICATED", "RECORDS"), rows)]
+        lines += ["", columns(("TOPIC", "PARTITIONS", "REPLICAS", "UNDER-REPLICATED", "OFFSETS"), rows)]
     if kafka.groups:
         lines += [
             "",
@@ -295,7 +295,7 @@ def _parts(view: "PipelineView") -> Iterator[str]:
             (t.name, t.role, f"{t.records:,}", _rate(t.per_second), *([t.under_replicated or ""] if lacking else []))
             for t in topics
         ]
-        heads = ("TOPIC", "ROLE", "RECORDS", "NEW PER SECOND", *(["UNDER-REPLICATED"] if lacking else []))
+        heads = ("TOPIC", "ROLE", "OFFSETS", "NEW PER SECOND", *(["UNDER-REPLICATED"] if lacking else []))
         yield columns(heads, rows)
     if view.groups:
         rows = [

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
+from fluvial.diagnostics.counts import count_of
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
 from fluvial.operations.monitoring.servers import SERVER_NAMES, next_step, unreachable
@@ -91,11 +92,6 @@ def check_skew(area: str, seconds: float) -> Advice:
         "event times seem early or late, and retention deletes records too early or too late",
         "run an NTP client (chrony) on every machine",
     )  # fmt: skip
-
-
-def count_of(n: int, noun: str) -> str:
-    """Return a number with a noun in singular or plural."""
-    return f"{n} {noun}{'' if n == 1 else 's'}"
 
 
 def _check_server(area: str, check: Callable[[], list[Advice]]) -> list[Advice]:

@@ -240,7 +240,7 @@ def test_dry_run_shows_every_series_with_its_times() -> None:
     day = "2024-01-01T00:00:0"
     assert (
         "3 series:\n"
-        f"  a t    1 events from {day}1.000Z to {day}1.000Z, values 1 to 1\n"
-        f"  a t K  1 events from {day}5.000Z to {day}5.000Z, values 5 to 5\n"
+        f"  a t    1 event  from {day}1.000Z to {day}1.000Z, values 1 to 1\n"
+        f"  a t K  1 event  from {day}5.000Z to {day}5.000Z, values 5 to 5\n"
         f"  b t K  2 events from {day}2.000Z to {day}3.000Z, values 2 to 3\n"
     ) in result.output
