@@ -170,7 +170,7 @@ class Catalog:
 
     @cached_property
     def changing_topics(self) -> frozenset[str]:
-        """The topics of tables with a primary key. A record of any age can be a current row, so they never expire."""
+        """The topics of tables with a primary key. A record of any age can be a current row, so Kafka must not expire it."""
         return frozenset(table.topic for table in self.tables.values() if table.primary_key)
 
     @property

@@ -47,6 +47,7 @@ from fluvial.stream_apps.views.former import add_former_encoders, add_former_vie
 from fluvial.stream_apps.views.rebuild.plan_versions import settle_versions
 from fluvial.stream_apps.views.shuffle_starts import settle_shuffle_starts
 from fluvial.stream_apps.views.tasks import ViewTasks
+from fluvial.stream_apps.views.trimming import TopicTrimmer
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.admin import KafkaAdmin, partition_counts
@@ -156,7 +157,7 @@ def building_worker(
             find_split_keys=partial(_find_split_keys, settings, catalog),
         )
         services = WorkerServices(
-            extensions=(ViewTasks, pipeline_tasks),
+            extensions=(ViewTasks, pipeline_tasks, partial(TopicTrimmer, settings=settings)),
             guard=guard,
             check_stores=partial(_check_stores, settings, catalog, deployment),
             erased=erased,

@@ -21,7 +21,7 @@ from typing import Any, Self
 
 from aiokafka.errors import GroupCoordinatorNotAvailableError, NotCoordinatorForGroupError, for_code
 from aiokafka.protocol.commit import OffsetCommitRequest, OffsetFetchRequest
-from confluent_kafka import Consumer, IsolationLevel, KafkaError, KafkaException, TopicCollection
+from confluent_kafka import Consumer, IsolationLevel, KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import (
     AdminClient,
     AlterConfigOpType,
@@ -186,6 +186,13 @@ class KafkaAdmin:
         resource = ConfigResource(ConfigResource.Type.TOPIC, topic, incremental_configs=entries)
         with kafka_errors(f"alter the configuration of topic {topic}"):
             self.client.incremental_alter_configs([resource], request_timeout=self.timeout_seconds)[resource].result()
+
+    def delete_records_before(self, offsets: Mapping[PartitionId, int]) -> None:
+        """Let each partition begin at an offset, unless it begins later."""
+        starts = [TopicPartition(*place, offset) for place, offset in offsets.items()]
+        for start, deletion in self.client.delete_records(starts, request_timeout=self.timeout_seconds).items():
+            with kafka_errors(f"delete records of topic {start.topic}"):
+                deletion.result()
 
     def first_offsets(self, places: Iterable[PartitionId]) -> dict[PartitionId, int]:
         """Return the first offset that each partition still has."""

@@ -12,6 +12,7 @@ SEGMENT_MS = 7 * 86_400_000
 UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next compaction"
 UNTIL_REDECLARED = f"their pipelines are declared again, {UNTIL_REPROCESSING}"
 INDEFINITELY = "indefinitely: the topic has no retention"
+UNTIL_TRIMMED = "indefinitely, unless running workers can delete its records after kafka.retention_hours"
 UNTIL_DELETED = "you delete these files"
 UNTIL_DECLARED = "it is declared again and this command is repeated, or `fluvial apply --drop-removed`"
 UNTIL_INCLUDED = "this command has run with settings that include it"

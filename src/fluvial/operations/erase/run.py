@@ -15,10 +15,10 @@ from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
 from fluvial.operations.erase.id_fields import as_sql_values, require_id_field
 from fluvial.operations.erase.remaining import (
-    INDEFINITELY,
     UNTIL_COMPACTION,
     UNTIL_REDECLARED,
     UNTIL_REPROCESSING,
+    UNTIL_TRIMMED,
     Found,
     Remaining,
     date_text,
@@ -240,7 +240,7 @@ class Erasure:
         return [
             # If a changing table still has a retention, the next start of a worker removes that.
             *(
-                replace(one, until=INDEFINITELY) if one.place in self._catalog.changing_topics else one
+                replace(one, until=UNTIL_TRIMMED) if one.place in self._catalog.changing_topics else one
                 for one in remaining_in_topics(self._settings.kafka, published_ms)
             ),
             *(Remaining(topic.name, UNTIL_COMPACTION) for topic in with_id if topic.lookup_field),

@@ -1,0 +1,116 @@
+"""Deletes the old records in the topics of changing tables, once nobody needs them.
+
+Kafka's own retention would also delete current rows that no worker has stored, so these topics have none. But each epoch adds a
+mark to them. So workers apply ``kafka.retention_hours`` themselves, and never beyond a checkpoint or the offset of a group.
+"""
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import closing
+
+from fluvial.declare.durations import HOUR_MS
+from fluvial.errors import FluvialError
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, read_all_checkpoints
+from fluvial.stream_apps.extensions import WorkerExtension
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.worker import Worker
+from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, partitions_of
+from fluvial.transport.deployment import read_deployment
+from fluvial.transport.groups import CommittedOffsets
+from fluvial.transport.offsets import PartitionId
+
+log = logging.getLogger(__name__)
+
+TRIM_SECONDS = 3_600.0
+
+
+class TopicTrimmer(WorkerExtension):
+    """The owner of a topic's first partition trims all its partitions."""
+
+    def __init__(self, worker: Worker, settings: Settings) -> None:
+        self._worker = worker
+        self._settings = settings
+        if not worker.clients.is_simulated:
+            worker.app.timer(TRIM_SECONDS, name="fluvial.trimming")(self._trim)
+
+    async def _trim(self) -> None:
+        plans = [stage.plan for stage in self._worker.stages.values() if stage.partition == 0]
+        topics = [plan.topic for plan in plans if any(step.table.primary_key for step in plan.tables)]
+        try:
+            await asyncio.to_thread(trim_topics, self._settings, topics, int(1000 * self._worker.clients.wall_clock()))
+        except FluvialError as error:
+            log.warning("old records of changing tables stay: %s; see docs/deployment.md#retention", error.message)
+
+
+def trim_topics(settings: Settings, topics: Collection[str], now_ms: int) -> None:
+    """Delete the records that are past the retention, and that no group would read again. Blocking.
+
+    Raises:
+        FluvialError: Kafka does not answer, or denies a request.
+    """
+    if not topics or settings.kafka.retention_hours < 0:
+        return
+    admin = KafkaAdmin.connect(settings.kafka)
+    offsets = _find_old_records(admin, topics, now_ms - settings.kafka.retention_hours * HOUR_MS)
+    if not offsets:
+        return
+    for place, needed_offset in _list_needed_offsets(settings, admin, list(offsets)):
+        offsets[place] = min(offsets[place], needed_offset)
+    admin.delete_records_before(offsets)
+
+
+def _find_old_records(admin: KafkaAdmin, topics: Collection[str], horizon_ms: int) -> dict[PartitionId, int]:
+    """Return the offset after the records before a time, for each partition that has some."""
+    counts = admin.partition_counts(topics)
+    places = partitions_of({topic: counts[topic] for topic in topics})
+    firsts = admin.first_offsets(places)
+    ends = admin.end_offsets(places)
+    ends |= {place: offset for place, (offset, _) in admin.first_since(dict.fromkeys(places, horizon_ms)).items()}
+    return {place: end for place, end in ends.items() if end > firsts[place]}
+
+
+def _list_needed_offsets(
+    settings: Settings, admin: KafkaAdmin, places: Sequence[PartitionId]
+) -> Iterator[tuple[PartitionId, int]]:
+    """Yield where each group would continue. Workers continue at their checkpoints, which may be before their commits."""
+    existing_topics = admin.partition_counts()
+    topic_ids = admin.topic_ids({topic for topic, _ in places})
+    yield from _list_stored_offsets(settings, places, topic_ids)
+    for group in admin.group_states().keys() - {settings.worker.group}:
+        with closing(CommittedOffsets(settings.kafka, group)) as committed:
+            commits = committed.read(places, ANSWER_SECONDS)
+        yield from commits.items()
+        if commits and settings.kafka.topic(checkpoint_topic(group)) in existing_topics:
+            read_topics = {topic for topic, _ in commits}
+            other = settings.model_copy(update={"worker": settings.worker.model_copy(update={"group": group})})
+            yield from _list_stored_offsets(other, [place for place in places if place[0] in read_topics], topic_ids)
+
+
+def _list_stored_offsets(
+    settings: Settings, places: Sequence[PartitionId], topic_ids: Mapping[str, str]
+) -> Iterator[tuple[PartitionId, int]]:
+    # A rebuild begins at offsets that may be in no checkpoint yet.
+    is_rebuilding = any(rebuild.is_unfinished for rebuild in read_deployment(settings).rebuilds.values())
+    checkpoints = [] if is_rebuilding else read_all_checkpoints(settings)
+    generation = max((stored.place.generation for stored in checkpoints), default=0)
+    offsets = {
+        (stored.place.topic, stored.place.partition): _find_stored_offset(stored, topic_ids.get(stored.place.topic, ""))
+        for stored in checkpoints
+        if stored.place.generation == generation
+    }
+    return ((place, offsets.get(place, 0)) for place in places)
+
+
+def _find_stored_offset(stored: StoredCheckpoints, topic_id: str) -> int:
+    """Return the offset that the table and all its views have passed, also in the checkpoint that replaces a damaged one."""
+    offsets = []
+    for listed in stored.complete():
+        components = listed.manifest.values["components"]
+        has_table = any(name.startswith(TABLE_PREFIX) for name in components)
+        if not has_table or (listed.manifest.values.get("topic_id") or "") != topic_id:
+            return 0
+        offsets += [int(component["next_offset"]) for component in components.values()]
+    return min(offsets, default=0)
