@@ -92,8 +92,9 @@ class _SeriesCache:
         series = np.zeros((4, len(hashes)), np.int64)
         series[_HASH], series[_FIRST], series[_LAST] = hashes, MAX_TIME_MS, -MAX_TIME_MS
         for cached in (self._older, self._recent):
-            found, at = _find(cached, hashes)
-            series[:, found] = cached[:, at]
+            if cached.size:
+                found, at = _find(cached, hashes)
+                series[:, found] = cached[:, at]
         return series
 
     def add(self, series: I64) -> None:

@@ -13,13 +13,14 @@ import contextlib
 import logging
 import random
 import time
+from collections import Counter
 from dataclasses import dataclass, field, replace
 
 import numpy as np
 from confluent_kafka import KafkaError, KafkaException
 
 from fluvial.formats.columnar.columns import read_only, spans_from_strings
-from fluvial.formats.columnar.records import I64, Spans
+from fluvial.formats.columnar.records import FEW_STRINGS, I64, Spans
 from fluvial.formats.columnar.strings import compact_strings
 from fluvial.transport.deliveries import DeliveryChunk
 from fluvial.transport.outgoing import BY_KEY, OutgoingRecords
@@ -94,6 +95,9 @@ class GaplessProducerThread(ProducerThread):
         topic = self._topics[name]
         partitions = _choose_partitions(records, topic.partition_count)
         records = replace(records, partitions=partitions)
+        if len(records) <= FEW_STRINGS and topic.started_partitions.issuperset(partitions.tolist()):
+            self._send_unsorted(chunk, records, partitions.tolist())
+            return
         runs = _group_rows(partitions)
         if new_partitions := runs.keys() - topic.started_partitions:
             self._send_and_wait(chunk, records.take(np.array([runs[partition][0] for partition in new_partitions])))
@@ -110,6 +114,14 @@ class GaplessProducerThread(ProducerThread):
             # Strings that are adjacent in their buffer become bytes without a loop in Python.
             part = replace(part, keys=compact_strings(part.keys), values=compact_strings(part.values))
             self._produce(chunk, part, callbacks[first : first + RECORDS_PER_TURN])
+
+    def _send_unsorted(self, chunk: DeliveryChunk, records: OutgoingRecords, partitions: list[int]) -> None:
+        """Sorting and copying a few records would take longer than it saves."""
+        last_rows = {partition: row for row, partition in enumerate(partitions)}
+        callbacks: list[ReportCallback | None] = [None] * len(records)
+        for partition, count in Counter(partitions).items():
+            callbacks[last_rows[partition]] = self._new_callback(chunk, count)
+        self._produce(chunk, records, callbacks)
 
     def _send_and_wait(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
         """Return when some records are acknowledged. No others of their chunk may be in flight."""

@@ -23,6 +23,8 @@ EARLIEST_MS = -62_135_596_800_000
 
 # A call in Python takes less time than a further copy of such a string.
 LONG_STRING_BYTES = 16 << 10
+# A loop over so many strings takes less time than finding out how they are arranged.
+FEW_STRINGS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +57,10 @@ class Spans:
 
     def as_iterable(self) -> Iterable[bytes | None]:
         """Return all strings as bytes, for one pass. Those that are made on demand reuse the same memory."""
-        if len(self) == 0:
-            return []
+        if len(self) <= FEW_STRINGS:
+            data = self.buffer.data
+            spans = zip(self.start.tolist(), self.length.tolist(), strict=True)
+            return (None if length < 0 else data[start : start + length].tobytes() for start, length in spans)
         if self.length.sum() > LONG_STRING_BYTES * len(self):
             return map(self.bytes_at, range(len(self)))
         low = self.start.min()

@@ -6,7 +6,7 @@ import pytest
 
 from fluvial.formats.columnar.arrow_columns import spans_to_arrow
 from fluvial.formats.columnar.columns import spans_from_strings
-from fluvial.formats.columnar.records import LONG_STRING_BYTES
+from fluvial.formats.columnar.records import FEW_STRINGS, LONG_STRING_BYTES
 
 STRINGS = (
     [b"a\0", b"\0\0", b"\0b"],
@@ -19,7 +19,9 @@ STRINGS = (
 
 
 @pytest.mark.parametrize("rows", [[], [2], [0, 1, 2], [1, 2], [0, 2], [0, 0, 2], [2, 0, 0, 1]], ids=str)
-def test_spans_are_converted_in_any_order(rows: list[int]) -> None:
+@pytest.mark.parametrize("few_strings", [0, FEW_STRINGS])
+def test_spans_are_converted_in_any_order(rows: list[int], few_strings: int, monkeypatch) -> None:
+    monkeypatch.setattr("fluvial.formats.columnar.records.FEW_STRINGS", few_strings)
     for strings in STRINGS:
         spans = spans_from_strings(strings).take(np.array(rows, np.int64))
         assert spans.tolist() == list(spans.as_iterable()) == [strings[row] for row in rows]
