@@ -15,13 +15,14 @@ import pyarrow.compute as pc
 
 from fluvial.formats.avro.sql_types import SqlType
 from fluvial.formats.avro.sql_values import column_of, find_misfits, member_values, stored_values
-from fluvial.formats.columnar.arrow_columns import mask_of
+from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
 from fluvial.formats.columnar.columns import take_or_null
-from fluvial.formats.columnar.records import Column, Doubles
-from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, store_scalar
+from fluvial.formats.columnar.records import Column, Doubles, Mask, Spans
+from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, parse_decimal, store_scalar
 from fluvial.producers.convert.time_formats import AUTO, parse_formatted
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.values import (
+    DEFAULT_NULLS,
     MIXED,
     bytes_of,
     coded_null,
@@ -30,6 +31,7 @@ from fluvial.producers.convert.values import (
     fill_nulls,
     mark_lists,
     mixed_values,
+    null_codes,
     to_doubles,
     to_utf8,
 )
@@ -83,7 +85,25 @@ class _Conversion:
             column = convert_column(self._as_array(cells), field, rules, self.nulls, self.invalid, self.where)
         is_misfit = find_misfits(column, sql_type)
         self.invalid.mark(is_misfit, f"{self.where}: {describe_misfit(sql_type)}")
-        return take_or_null(column, np.where(is_misfit, -1, np.arange(len(column)))) if is_misfit.any() else column
+        is_dropped = is_misfit | self._find_missing_texts(column)
+        return take_or_null(column, np.where(is_dropped, -1, np.arange(len(column)))) if is_dropped.any() else column
+
+    @property
+    def _missing_texts(self) -> Sequence[str]:
+        """The texts that mean null in this type. NA is also Namibia, so a valid value is only null at the user's wish."""
+        is_default = tuple(self.nulls) == DEFAULT_NULLS
+        if self.sql_type.name in ("VARCHAR", "BLOB"):
+            return () if is_default else self.nulls
+        if self.sql_type.name == "JSON" and is_default:
+            return [text for text in self.nulls if text != "null"]
+        return ("", *self.nulls)
+
+    def _find_missing_texts(self, column: Column) -> Mask:
+        if self.sql_type.name != "VARCHAR" or not self._missing_texts:
+            return np.zeros(len(column), np.bool_)
+        assert isinstance(column, Spans)
+        texts = spans_to_arrow(column, pa.large_binary())
+        return mask_of(pc.is_in(texts, pa.array(self._missing_texts, texts.type)))
 
     def _as_array(self, cells: pa.Array | list[Any]) -> pa.Array:
         if isinstance(cells, list):
@@ -99,15 +119,22 @@ class _Conversion:
             values = cells
         elif cells.type == MIXED and self.sql_type.name != "JSON":
             values = mixed_values(cells)
+        elif cells.type == pa.float32():  # through its shortest text, so that 21.3 fits a decimal
+            values = cells.cast(pa.string()).cast(pa.float64()).to_pylist()
         else:
             try:
                 values = cells.to_pylist(maps_as_pydicts="strict")
             except (ValueError, OverflowError, KeyError):  # such as a date after the year 9999
                 values = self._apply(lambda cell, _: cell.as_py(maps_as_pydicts="strict"), list(cells))
-        if not self.nulls or self.sql_type.name in ("BLOB", "JSON"):
-            return values
-        codes = {*self.nulls, *map(str.encode, self.nulls)}
-        return [None if (value if isinstance(value, bytes) else str(value)) in codes else value for value in values]
+        return self._without_missing(values)
+
+    def _without_missing(self, values: list[Any]) -> list[Any]:
+        """Replace the texts for null by None. In a decimal as in a double, the code -999 also matches -999.00."""
+        texts = {*self._missing_texts, *map(str.encode, self._missing_texts)}
+        values = [None if _as_comparable(value) in texts else value for value in values]
+        if self.sql_type.is_decimal and (codes := null_codes(self.nulls)):
+            return [None if _is_code(value, codes) else value for value in values]
+        return values
 
     def _apply(self, convert: Callable[[Any, SqlType], Any], values: Sequence[Any]) -> list[Any]:
         results = []
@@ -126,7 +153,7 @@ class _Conversion:
             # The series are those of rows, not of items.
             rules = replace(self.rules, series=None)
             where = f"{self.where}.{name}" if name else f"{self.where}[]"
-            member = _Conversion(member_type, rules, (), InvalidRows(len(items)), where)
+            member = _Conversion(member_type, rules, self.nulls, InvalidRows(len(items)), where)
             stored = stored_values(member.convert(items), member_type)
             mark_lists(offsets, member.invalid, self.invalid)
             for container, (begin, end) in zip(containers, pairwise(offsets.tolist()), strict=True):
@@ -145,6 +172,7 @@ class _Conversion:
         elif (bytes_of(cells) | 32 == ord("n")).any():
             cells = to_utf8(cells, self.invalid, self.where)
             is_special = mask_of(pc.match_substring_regex(cells, NOT_FINITE).fill_null(False))
+            is_special &= ~mask_of(pc.is_in(cells, pa.array(self.nulls, cells.type)))
         finite_cells = pc.if_else(is_special, None, cells) if is_special.any() else cells
         numbers = to_doubles(finite_cells, self.nulls, self.invalid, self.where)
         if self.sql_type.name == "FLOAT":
@@ -158,8 +186,25 @@ class _Conversion:
         return numbers
 
 
+def _as_comparable(value: Any) -> str | bytes | None:
+    """Return the text with which the texts for null are compared; None for lists and objects."""
+    if isinstance(value, (str, bytes)):
+        return value.strip()
+    return None if value is None or isinstance(value, (list, dict)) else str(value)
+
+
+def _is_code(value: Any, codes: Sequence[Decimal]) -> bool:
+    try:
+        number = parse_decimal(value)
+        return any(code.is_nan() for code in codes) if number.is_nan() else number in codes
+    except (ValueError, TypeError, ArithmeticError):
+        return False
+
+
 def _rewrite_dates(values: Sequence[Any], time_format: str) -> list[Any]:
     """Return values in which the dates in a format are in ISO 8601. All others stay, also those with a time of day."""
+    if time_format != AUTO:  # day numbers, and dates without separators
+        values = [str(value) if type(value) in (int, float) else value for value in values]
     written = list({value for value in values if isinstance(value, str | bytes)})
     texts = [value.decode(errors="replace") if isinstance(value, bytes) else value for value in written]
     if time_format == AUTO and all(map(_ISO_DATE.fullmatch, texts)):  # the usual case needs no search for a pattern

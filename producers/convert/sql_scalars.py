@@ -17,6 +17,7 @@ _EPOCH_DAY = date(1970, 1, 1).toordinal()
 _EXACT = Context(prec=38, Emax=38, traps=[Inexact, InvalidOperation])
 # Spreadsheets and data frames store a date as its midnight.
 _MIDNIGHT = re.compile(r"[T ]00:00(:00(\.0+)?)?$")
+_TWELVE_HOURS = re.compile(r"(?P<hour>0?[1-9]|1[0-2])(?P<rest>:[\d:.]+)\s?(?P<half>[AaPp])\.?[Mm]\.?")
 _EXAMPLES = {"DATE": " such as 2026-03-01", "TIME": " such as 13:30:00", "BLOB": " in Base64"}
 
 
@@ -42,7 +43,7 @@ def store_scalar(value: Any, sql_type: SqlType) -> Any:
         return str(UUID(text))
     if sql_type.name == "DATE":
         return date.fromisoformat(_MIDNIGHT.sub("", text)).toordinal() - _EPOCH_DAY
-    clock = time.fromisoformat(text)
+    clock = _parse_clock(text)
     if clock.tzinfo is not None or ":" not in text:
         raise ValueError(text)
     return ((clock.hour * 60 + clock.minute) * 60 + clock.second) * 1_000_000 + clock.microsecond
@@ -79,8 +80,28 @@ def as_text(value: Any) -> str:
     return str(value)
 
 
+def parse_decimal(value: Any) -> Decimal:
+    """Return a number in any spelling that a double may have.
+
+    Raises:
+        ValueError, TypeError, ArithmeticError: it is none.
+    """
+    text = as_text(value).replace("−", "-")
+    if "_" in text:  # Python would read the code 12_34 as a number
+        raise ValueError(text)
+    return Decimal(text)
+
+
+def _parse_clock(text: str) -> time:
+    """Parse ISO 8601, also with an hour of one digit, or with AM or PM."""
+    if match := _TWELVE_HOURS.fullmatch(text):
+        hour = int(match["hour"]) % 12 + (12 if match["half"] in "Pp" else 0)
+        text = f"{hour}{match['rest']}"
+    return time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)
+
+
 def _store_decimal(value: Any, scale: int) -> bytes:
-    number = Decimal(as_text(value))
+    number = parse_decimal(value)
     is_double = isinstance(value, float) and not isinstance(value, WrittenNumber)
     if is_double and max(len(number.normalize().as_tuple().digits), number.adjusted() + 1) > EXACT_DIGITS:
         raise RoundedNumberError

@@ -44,9 +44,12 @@ DECIMAL_HINT = (
 FLAGGED_NUMBER = r"^([+-]?\d+(?:\.\d+)?)[,;|] ?(\d|[A-Za-z]+)(?:,\w)*$"
 
 # Also no-break and thin spaces, and the apostrophes of Swiss numbers.
-_SPACES = r" \x{00A0}\x{202F}\x{2009}'\x{2019}"
+_SPACES = " \u00a0\u202f\u2009'\u2019"
 # A number that is only valid with a decimal comma or with separated thousands.
-SEPARATED = rf"^\s*[+-]?\d+([.,{_SPACES}]\d+)+$"
+_SEPARATED_DIGITS = rf"\d+(?:[.,{_SPACES}]\d+)+"
+# Without any separator, (1) is rather a footnote.
+_ACCOUNTING_NEGATIVE = rf"^\(({_SEPARATED_DIGITS})\)$|^({_SEPARATED_DIGITS})-$"
+SEPARATED = rf"^\s*[+−-]?(?:{_SEPARATED_DIGITS}|,\d+)(?:[eE][+-]?\d+)?$|{_ACCOUNTING_NEGATIVE}"
 
 
 def plain_numbers(
@@ -59,8 +62,12 @@ def plain_numbers(
     """
     thousands = "," if decimal == "." else "."
     whole = "|".join(rf"[1-9]\d{{0,2}}(?:[{s}]\d{{3}})+" for s in (thousands, _SPACES))
+    if decimal == ".":  # India groups by hundreds above a thousand
+        whole += r"|[1-9]\d?(?:,\d\d)+,\d{3}"
     pattern = rf"^[+-]?(?:{whole}|\d*)(?:[{decimal}]\d*)?(?:[eE][+-]?\d+)?$"
     texts = with_plain_minus(pc.utf8_trim_whitespace(texts))
+    if pc.any(pc.or_(pc.ends_with(texts, ")"), pc.ends_with(texts, "-"))).as_py():
+        texts = pc.replace_substring_regex(texts, _ACCOUNTING_NEGATIVE, r"-\1\2")
     numeric = pc.and_not(pc.match_substring_regex(texts, r"\d"), pc.is_in(texts, pa.array(list(nulls), texts.type)))
     right = pc.match_substring_regex(texts, pattern)
     wrong = np.asarray(pc.and_not(numeric, right).fill_null(False)).astype(np.bool_)
@@ -88,7 +95,7 @@ def has_thousands_with_points(texts: Sequence[str]) -> str | None:
 
 def with_plain_minus(texts: pa.Array) -> pa.Array:
     """Replace the typographic minus sign at the start of texts."""
-    return pc.replace_substring_regex(texts, r"^\x{2212}", "-")
+    return pc.replace_substring_regex(texts, r"^\x{2212}", "-") if (bytes_of(texts) >= 128).any() else texts
 
 
 # Also those of MySQL and PostgreSQL, German spreadsheets and Home Assistant.
@@ -100,7 +107,11 @@ MAX_QUOTED = 20
 EXPLODE_HINT = "to import each item of a list as a row, use --explode with the path of the list"
 UNIT_HINT = "numbers may only have a unit in columns of --melt, the same one in every line"
 
-WHOLE = r"^[+-]?\d{1,19}$"
+# Those of databases, and of spreadsheets in some languages.
+_SQL_TRUTH_WORDS = (
+    "false", "true", "f", "t", "no", "yes", "n", "y", "off", "on", "falsch", "wahr", "nein", "ja", "faux", "vrai",
+    "falso", "verdadero",
+)  # fmt: skip
 
 NUMBER = r"^[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?$"
 NUMBER_OR_NAN = rf"{NUMBER}|^[+-]?[nN][aA][nN]$"
@@ -111,7 +122,7 @@ MIXED = pa.json_(pa.large_string())
 _EXACT = {pa.float16(): 1 << 11, pa.float32(): 1 << 24, pa.float64(): 1 << 53}
 
 # At most 12 digits before the point: longer ones are ids, such as an IMEI. "12E4" is hexadecimal, "1.2E4" a number.
-_NUMBER = re.compile(r"[+-]?(0|[1-9]\d{0,11})(\.\d+([eE][+-]?\d+)?|[eE][+-]\d+)?")
+_NUMBER = re.compile(r"[+-]?(0|[1-9]\d{0,11}|(?=\.))(\.\d+([eE][+-]?\d+)?|[eE][+-]\d+)?")
 _PADDED = re.compile(r"[+-]?0\d+")
 # Texts that look like numbers: "0012", "27,5", "37 %", "1.2.3".
 _SIMILAR = re.compile(r"[+-]?\d+([.,]\d+)*\s?\D{0,3}")
@@ -286,11 +297,26 @@ def _mark_texts(wrong: Mask, texts: pa.Array, invalid: InvalidRows, reason: str)
     for text in pc.unique(texts.filter(pa.array(wrong)))[:MAX_QUOTED].to_pylist():
         rows = wrong & mask_of(pc.equal(texts, text).fill_null(False))
         short = text if len(text) <= MAX_QUOTED else text[:MAX_QUOTED] + "…"
+        hint = suggest_number_option(text)
         if any(c.isdigit() for c in text) or short != text:
-            hint = UNIT_HINT if _SIMILAR.fullmatch(text.strip()) else ""
             invalid.mark(rows, f'{reason}: "{short}"', hint, reason)
         elif text.strip().lower().lstrip("+-") != "nan":
-            invalid.mark(rows, f'{reason}: "{short}"', f"if this is a missing value, use --null {shlex.quote(short)}")
+            invalid.mark(rows, f'{reason}: "{short}"', hint)
+
+
+def suggest_number_option(text: str) -> str:
+    """Return the hint for a text that a numeric column of any type has rejected, or ""."""
+    if re.match(NUMBER, text.replace("−", "-")):
+        return ""
+    if re.match(SEPARATED, text):
+        return DECIMAL_HINT
+    return UNIT_HINT if _SIMILAR.fullmatch(text.strip()) else suggest_null_option(text)
+
+
+def suggest_null_option(text: str) -> str:
+    """Return the hint for a rejected text that may stand for a missing value, such as ERR or 0000-00-00, or ""."""
+    may_be_missing = len(text) <= MAX_QUOTED and text.isprintable() and not re.search("[1-9]", text)
+    return f"if this is a missing value, use --null {shlex.quote(text)}" if may_be_missing else ""
 
 
 def to_longs(array: pa.Array, field: EventField, nulls: Sequence[str], invalid: InvalidRows, where: str) -> Longs:
@@ -316,19 +342,18 @@ def to_longs(array: pa.Array, field: EventField, nulls: Sequence[str], invalid: 
 
 def _whole_texts(texts: pa.Array, field: EventField, nulls: Sequence[str], invalid: InvalidRows, where: str) -> Longs:
     if field.is_boolean:
-        lower = pc.utf8_lower(texts)
-        texts = pc.if_else(pc.equal(lower, "true"), "1", pc.if_else(pc.equal(lower, "false"), "0", texts))
-        texts = texts.cast(pa.large_string())
+        texts = _as_bits(texts, _SQL_TRUTH_WORDS if field.sql_type else ("false", "true"), nulls)
     whole, given = _numeric_texts(texts, nulls, pa.int64())
     missing = coded_null(whole, nulls)
     valid = mask_of(whole.is_valid()) & ~missing
     bad = np.flatnonzero(given & ~missing & ~valid)
-    if len(bad) and null_codes(nulls):  # as texts, −999.0 and −9.99e2 are not integers, but may be a null code
+    if len(bad) and null_codes(nulls):  # −99.9 and NaN are not integers, but may be a null code
         numbers, _ = _numeric_texts(texts.take(pa.array(bad)), nulls, pa.float64())
         bad = bad[~coded_null(numbers, nulls)]
     not_integer = np.zeros(len(texts), np.bool_)
     not_integer[bad] = True
-    invalid.mark(not_integer, f"{where}: not a 64-bit integer")
+    expected = "true or false" if field.is_boolean and field.sql_type else "a 64-bit integer"
+    invalid.mark(not_integer, f"{where}: not {expected}")
     return Longs(np.asarray(whole.fill_null(0)), valid)
 
 
@@ -347,19 +372,35 @@ def _numeric_texts(texts: pa.Array, nulls: Sequence[str], kind: pa.DataType) -> 
     texts = with_plain_minus(pc.utf8_trim_whitespace(texts))
     texts = pc.if_else(pc.is_in(texts, pa.array(["", *nulls], texts.type)), null, texts)
     given = mask_of(texts.is_valid())
-    pattern = NUMBER_OR_NAN
-    if pa.types.is_floating(kind):
-        truth = pc.index_in(pc.utf8_lower(texts), pa.array(["false", "true", "off", "on"], texts.type))
-        texts = pc.coalesce(pc.bit_wise_and(truth, 1).cast(texts.type), texts)
     if pa.types.is_integer(kind):
-        pattern = WHOLE
-        texts = pc.replace_substring_regex(texts, r"^([+-]?\d+)\.0*$", r"\1")
-    texts = pc.if_else(pc.match_substring_regex(texts, pattern), texts, null)
-    try:
-        return texts.cast(kind), given
-    except pa.ArrowInvalid:
-        whole = [None if t is None or not -(1 << 63) <= int(t) < 1 << 63 else int(t) for t in texts.to_pylist()]
-        return pa.array(whole, pa.int64()), given
+        return _parse_integers(texts), given
+    texts = _as_bits(texts, ("false", "true", "off", "on"), ())
+    return pc.if_else(pc.match_substring_regex(texts, NUMBER_OR_NAN), texts, null).cast(kind), given
+
+
+def _as_bits(texts: pa.Array, words: Sequence[str], nulls: Sequence[str]) -> pa.Array:
+    """Replace words by 0 and 1, unless they mean null. ``words`` are those for false and true in turn."""
+    positions = pc.index_in(pc.utf8_lower(pc.utf8_trim_whitespace(texts)), pa.array(words, texts.type))
+    bits = pc.coalesce(pc.bit_wise_and(positions, 1).cast(texts.type), texts)
+    return pc.if_else(pc.is_in(texts, pa.array(nulls, texts.type)), texts, bits)
+
+
+def _parse_integers(texts: pa.Array) -> pa.Array:
+    """Return the numbers that are exactly a 64-bit integer, such as +7, 7.0 and 7e+05, and null for other texts."""
+    texts = pc.replace_substring_regex(texts, r"^([+-]?\d+)\.0*$", r"\1")
+    is_plain = pc.match_substring_regex(texts, r"^-?\d{1,18}$").fill_null(True)
+    integers = pc.if_else(is_plain, texts, None).cast(pa.int64())
+    others = [_parse_integer(text) for text in texts.filter(pc.invert(is_plain)).to_pylist()]
+    return pc.replace_with_mask(integers, pc.invert(is_plain), pa.array(others, pa.int64()))
+
+
+def _parse_integer(text: str) -> int | None:
+    if not re.fullmatch(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,3})?", text):
+        return None
+    number = Decimal(text)
+    # A number with an exponent has been a double, which may have rounded it.
+    limit = _EXACT[pa.float64()] if "e" in text.lower() else 1 << 63
+    return int(number) if -limit <= number < limit and number == int(number) else None
 
 
 def is_text(kind: pa.DataType) -> bool:

@@ -14,11 +14,12 @@ from fluvial.formats.columnar.records import RecordColumns
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.debezium_values import is_unavailable
-from fluvial.producers.external.inference import MAX_GROUPS, find_exact_type, new_field_name, try_on_sample
+from fluvial.producers.external.inference import MAX_GROUPS, find_exact_type, try_on_sample
 from fluvial.producers.external.json_schemas import is_envelope, without_envelope
 from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.tombstones import read_keys
 from fluvial.producers.external.topic_kinds import DEBEZIUM, find_change_format
+from fluvial.producers.files.column_names import new_field_name
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 

@@ -1,7 +1,6 @@
 """Suggest an event and its mapping for a sample of records. Pure."""
 
 import re
-import unicodedata
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -26,6 +25,7 @@ from fluvial.producers.external.json_schemas import PAYLOAD, is_envelope
 from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.sampling import InferenceError
 from fluvial.producers.external.topic_kinds import COMPACTED, EVENTS, WITH_TOMBSTONES, TopicKind, find_change_format
+from fluvial.producers.files.column_names import new_field_name, split_words
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 
@@ -349,25 +349,6 @@ def try_on_sample(converter: Converter, batches: Sequence[RecordColumns]) -> str
     if not errors:
         return f"all {total:,} sampled records fit"
     return f"{len(errors):,} of {total:,} sampled records would become dead letters, such as: {errors[0].message}"
-
-
-def new_field_name(path: str, other_names: Sequence[str]) -> str:
-    """Return a name for Avro that no other field has."""
-    name = re.sub(r"[^A-Za-z0-9_]+", "_", remove_accents(path)).strip("_") or "field"
-    name = f"field_{name}" if name[0].isdigit() else name
-    while any(other.lower() == name.lower() for other in other_names):
-        name += "_2"
-    return name
-
-
-def remove_accents(text: str) -> str:
-    """Return "Zahler" for "Zähler"."""
-    return "".join(c for c in unicodedata.normalize("NFKD", text.replace("ß", "ss")) if not unicodedata.combining(c))
-
-
-def split_words(path: str) -> list[str]:
-    """Return the words of a name in snake_case or camelCase."""
-    return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|[0-9]+", path)]
 
 
 def _most(flags: Any) -> bool:

@@ -1,6 +1,8 @@
 """What the name of a column says about its values. Names are only evidence: the values decide."""
 
 import re
+import unicodedata
+from collections.abc import Sequence
 
 
 def _pattern(text: str) -> re.Pattern[str]:
@@ -85,3 +87,22 @@ def names_sensor(name: str) -> bool:
     """Whether a name is that of a device or its place, and not just of some id."""
     described = any(pattern.search(name) for pattern in SENSOR_NAMES[:5]) and not has_name(name, ATTRIBUTE)
     return has_name(name, PLACE) or (described and not TIME_NAME.search(name))
+
+
+def new_field_name(path: str, other_names: Sequence[str]) -> str:
+    """Return a name for Avro that no other field has."""
+    name = re.sub(r"[^A-Za-z0-9_]+", "_", remove_accents(path)).strip("_") or "field"
+    name = f"field_{name}" if name[0].isdigit() else name
+    while any(other.lower() == name.lower() for other in other_names):
+        name += "_2"
+    return name
+
+
+def remove_accents(text: str) -> str:
+    """Return "Zahler" for "Zähler"."""
+    return "".join(c for c in unicodedata.normalize("NFKD", text.replace("ß", "ss")) if not unicodedata.combining(c))
+
+
+def split_words(path: str) -> list[str]:
+    """Return the words of a name in snake_case or camelCase."""
+    return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|[0-9]+", path)]

@@ -12,7 +12,8 @@ from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.values import MIXED, is_list, is_measure, is_text, plain_number_texts
 from fluvial.producers.event_topics import sql_field
-from fluvial.producers.external.inference import ID_WORDS, TIME_WORDS, split_words
+from fluvial.producers.external.inference import ID_WORDS, TIME_WORDS
+from fluvial.producers.files.column_names import split_words
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.rejections import InvalidRows
 

@@ -9,8 +9,8 @@ from fluvial.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.producers.convert.time_formats import AUTO, SPREADSHEET
 from fluvial.producers.convert.times import DATE_HINT, FORMAT_HINT, UNCLEAR_DATE, TimeRules
 from fluvial.producers.convert.values import DecimalSeparator
-from fluvial.producers.external.inference import ID_WORDS, TIME_WORDS, new_field_name, split_words
-from fluvial.producers.files.column_names import TIME_NAME
+from fluvial.producers.external.inference import ID_WORDS, TIME_WORDS
+from fluvial.producers.files.column_names import TIME_NAME, new_field_name, split_words
 from fluvial.producers.files.import_plan import EVENT_TIME, ImportRequest
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.files.suggest.column_types import choose_type, count_valid, is_code_name

@@ -222,7 +222,7 @@ def _table_name(suggestion: "Suggestion") -> str:
 
 
 def _as_name(text: str) -> str:
-    from fluvial.producers.external.inference import remove_accents
+    from fluvial.producers.files.column_names import remove_accents
 
     return re.sub(r"\W", "_", remove_accents(text), flags=re.ASCII).lower().lstrip("_0123456789")[:40] or "events"
 

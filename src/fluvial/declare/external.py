@@ -45,7 +45,7 @@ class External(metaclass=CheckedArguments):
         time_unit: the unit of epoch numbers; by default it follows from their size.
         time_format: the format of times, if they are neither ISO 8601 nor epoch numbers, such as ``%d.%m.%Y %H:%M``.
         logical_types: the type of Kafka Connect or Debezium at each path, where no schema names it.
-        nulls: texts and numbers that stand for a missing number or time.
+        nulls: texts and numbers that stand for a missing number or time; in a SQL table, for a missing value of any type.
         values: the path of an object ("" is the record); each number in it becomes an event with ``metric`` and ``value``.
         units: with ``values``, the ``unit`` of each measure, by its last name.
         texts: with ``values``, the numbers that texts stand for. Other texts are no measures.
