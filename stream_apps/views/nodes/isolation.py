@@ -16,6 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.views.nodes.neighbours import replace_windows
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits
 from fluvial.stream_apps.views.plan.nodes import IDENTITY, POSITION, Join, Recompute
 from fluvial.stream_apps.views.storage.changes import Failure, numbers_of, take_rows
@@ -36,6 +37,7 @@ class FailureIsolator:
         self._types = types
         self._workspace = workspace
         self._select = f"SELECT {select_list(node.select, types)}"
+        self._without_windows = replace_windows(node, types)
 
     def run(self, inputs: Sequence[pa.Table], failures: list[Failure], limits: Limits) -> pa.Table:
         """Return the result of the node's statement, and add what is left out to ``failures``.
@@ -75,6 +77,10 @@ class FailureIsolator:
         return _explain(error)
 
     def _run(self, inputs: Sequence[pa.Table], limits: Limits, clauses: str = "") -> pa.Table:
+        if (statement := self._without_windows) is not None and statement.accepts(inputs[0]):
+            rows = statement.add_neighbours(inputs[0])
+            with suppress(ExpressionError):  # only the planned statement decides what is left out
+                return self._workspace.run(statement.query, [rows], statement.types, limits)
         return self._workspace.run(f"{self._select} {clauses or self._node.clauses}", inputs, self._types, limits)
 
     def _report(self, rows: pa.Table, columns: Sequence[str], cause: Failure) -> list[Failure]:

@@ -7,6 +7,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.views.nodes.buckets import compute_buckets, find_buckets
 from fluvial.stream_apps.views.plan.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Map, Node, Scan, columns_in
 from fluvial.stream_apps.views.storage.changes import (
@@ -44,6 +45,9 @@ class Mapper:
         outcome = f"CASE WHEN {where} THEN hash({', '.join([ID, *self._computed.values()])}) ELSE 0 END"
         self._failing_query = f"SELECT {ID} FROM {node.source} WHERE try({outcome}) IS NULL"
         self._empty = workspace.schema_of([ID, *self._computed], types).empty_table()
+        self._buckets = find_buckets(node, types)
+        others = {column: text for column, text in node.computed.items() if column not in self._buckets}
+        self._after_buckets = Mapper(replace(node, computed=others), types, workspace) if self._buckets else None
 
     def apply(self, changes: pa.Table, failures: list[Failure], limits: Limits) -> pa.Table:
         """Return the changes of the output. Rows for which an expression fails are left out, and added to ``failures``.
@@ -51,6 +55,8 @@ class Mapper:
         Raises:
             LimitExceededError: the changes together exceed the limits.
         """
+        if self._after_buckets is not None and (buckets := compute_buckets(changes, self._buckets)):
+            return self._after_buckets.apply(with_columns(changes, buckets), failures, limits)
         node = self._node
         changes = with_columns(changes, {column: changes[source] for column, source in self._renamed.items()})
         if self._computed or node.where:

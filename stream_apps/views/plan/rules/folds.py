@@ -7,6 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import lru_cache
 
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.builder import columns_of, measure_interval
@@ -24,7 +25,7 @@ from fluvial.stream_apps.views.plan.traversal import list_nodes, rewrite_nodes
 
 _UNIT_SECONDS = {"second": 1, "minute": 60, "hour": 3_600, "day": 86_400, "week": 604_800}
 # Wider buckets could begin beyond the range of timestamps, which is an error in SQL.
-_WIDEST_US = 366 * 86_400_000_000
+WIDEST_US = 366 * 86_400_000_000
 # Doubles, and the numbers whose digits fit an int64. No sum of them can fail.
 _NUMBER = re.compile(r"TINYINT|SMALLINT|INTEGER|BIGINT|FLOAT|DOUBLE|DECIMAL\((\d|1[0-8]),\d+\)")
 
@@ -63,8 +64,8 @@ def _plan_fold(total: Total, mapping: Map, scan: Scan, table: SqlTable, types: M
         return None
     if not all(can_fold(partial, set(mapping.columns) - {bucket}, types) for partial in total.partials.values()):
         return None
-    width_us = _measure_bucket(mapping.computed[bucket], time, types[time])
-    if width_us is None or types[bucket] != types[time] or not 0 < width_us <= _WIDEST_US:
+    width_us = measure_bucket(mapping.computed[bucket], time, types[time])
+    if width_us is None or types[bucket] != types[time] or not 0 < width_us <= WIDEST_US:
         return None
     computed = {column: text for column, text in mapping.computed.items() if column != bucket}
     mapping = replace(mapping, computed=computed, columns=tuple(one for one in mapping.columns if one != bucket))
@@ -89,7 +90,8 @@ def can_fold(partial: Partial, columns: set[str], types: Mapping[str, str]) -> b
     return partial.function == "count" or is_time(sql_type) or bool(_NUMBER.fullmatch(sql_type))
 
 
-def _measure_bucket(expression: str, time: str, time_type: str) -> int | None:
+@lru_cache(1024)
+def measure_bucket(expression: str, time: str, time_type: str) -> int | None:
     """Return the microseconds of a bucket of a time, if it has no zone, origin or offset, and always the same length."""
     call = parse_expression(expression)
     arguments = arguments_of(call)

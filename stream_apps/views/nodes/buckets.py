@@ -1,0 +1,53 @@
+"""Computes time buckets of a fixed width by division. DuckDB uses a calendar for each row, and keeps no plan for that."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from fluvial.stream_apps.views.plan.nodes import Map, columns_in, is_number, is_time
+from fluvial.stream_apps.views.plan.rules.folds import WIDEST_US, measure_bucket
+from fluvial.stream_apps.views.storage.hashing import as_array, as_integers
+from fluvial.stream_apps.views.tables.packing import floor_times
+
+# The start of the year 10000. Only DuckDB knows what becomes of infinity, and at which times it fails.
+_END_US = 253_402_300_800_000_000
+
+
+class Bucket(NamedTuple):
+    """``date_trunc`` or ``time_bucket`` of the column ``time``."""
+
+    time: str
+    width_us: int
+
+
+def find_buckets(node: Map, types: Mapping[str, str]) -> dict[str, Bucket]:
+    """Return the computed columns that the statement of a node can do without."""
+    # Otherwise, these columns would count in the ids of rows, or in where a large result is divided.
+    has_fixed_size = all(
+        is_time(types[one]) or is_number(types[one]) or types[one] == "BOOLEAN" for one in node.computed
+    )
+    if node.multiplies or node.source != "__input0" or not has_fixed_size:
+        return {}
+    buckets = {}
+    for column, expression in node.computed.items():
+        if not is_time(types[column]) or len(read_columns := columns_in(expression)) != 1:
+            continue
+        [time] = read_columns
+        if time in node.inputs[0].columns and types[time] == types[column]:
+            width_us = measure_bucket(expression, time, types[time])
+            if width_us is not None and 0 < width_us <= WIDEST_US:
+                buckets[column] = Bucket(time, width_us)
+    return buckets
+
+
+def compute_buckets(rows: pa.Table, buckets: Mapping[str, Bucket]) -> dict[str, pa.Array] | None:
+    """Return the start of each row's buckets; None unless all times are between the years 1970 and 9999."""
+    columns = {}
+    for column, bucket in buckets.items():
+        times = as_array(rows[bucket.time])
+        times_us = as_integers(times)
+        if times.null_count or times_us.min(initial=0) < 0 or times_us.max(initial=0) >= _END_US:
+            return None
+        columns[column] = pa.array(floor_times(times_us, bucket.width_us), times.type)
+    return columns

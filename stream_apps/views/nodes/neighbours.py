@@ -1,0 +1,121 @@
+"""Computes ``lag`` and ``lead`` from the order of a store. DuckDB would sort the rows again, which takes most of its time.
+
+    SELECT x, lag(x) OVER (PARTITION BY k ORDER BY t, __id) …        becomes        SELECT x, __neighbour0 …
+
+Both have the same result, so this is no part of the plan.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, UNLIMITED, Access, Recompute, is_time
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    arguments_of,
+    column_of,
+    find,
+    integer_of,
+    is_window,
+    parse_query,
+    print_query,
+    signature,
+    substitute,
+)
+from fluvial.stream_apps.views.storage.changes import measure_rows, numbers_of, starts_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.hashing import LAST
+from fluvial.stream_apps.views.workspace import select_list
+
+# Larger copies are left to DuckDB, which limits their memory.
+MAX_COPIED_BYTES = 32 << 20
+# Positions are clipped, so different times beyond this one may be stored in any order.
+_MAX_EXACT_POSITION = LAST // 2
+_DIRECTIONS = {"lag": -1, "lead": 1}
+
+
+class Neighbour(NamedTuple):
+    """The value of a column so many rows later in the same scope."""
+
+    column: str
+    distance: int
+
+
+@dataclass(frozen=True, slots=True)
+class NeighbourStatement:
+    """A statement without windows, whose input has a further column for each of ``neighbours``."""
+
+    query: str
+    types: Mapping[str, str]
+    neighbours: Mapping[str, Neighbour]
+    key: tuple[str, ...]
+
+    def accepts(self, rows: pa.Table) -> bool:
+        """Return whether it can stand in for the node's own statement."""
+        magnitudes = np.abs(numbers_of(rows, POSITION))
+        is_null = magnitudes == LAST
+        if (magnitudes[~is_null] > _MAX_EXACT_POSITION).any() or self._has_colliding_keys(rows):
+            return False
+        return measure_rows(rows.select([one.column for one in self.neighbours.values()])) <= MAX_COPIED_BYTES
+
+    def _has_colliding_keys(self, rows: pa.Table) -> bool:
+        if not self.key:
+            return False
+        keys = rows.select(self.key)
+        first_rows = np.flatnonzero(starts_of(numbers_of(rows, SCOPE)))
+        return not take_rows(keys, first_rows.repeat(np.diff(first_rows, append=len(rows)))).equals(keys)
+
+    def add_neighbours(self, rows: pa.Table) -> pa.Table:
+        """Return its input for rows in the order of their store."""
+        scopes = numbers_of(rows, SCOPE)
+        for name, neighbour in self.neighbours.items():
+            sought_rows = np.arange(len(rows)) + neighbour.distance
+            nearest_rows = sought_rows.clip(0, len(rows) - 1)
+            is_missing = (nearest_rows != sought_rows) | (scopes[nearest_rows] != scopes)
+            rows = with_columns(rows, {name: rows[neighbour.column].take(pa.array(nearest_rows, mask=is_missing))})
+        return rows
+
+
+def replace_windows(node: Recompute, types: Mapping[str, str]) -> NeighbourStatement | None:
+    """Return another statement for a node, if all its window functions only read a neighbour in time."""
+    if type(node) is not Recompute or node.kind != "window":
+        return None
+    [access] = node.accesses
+    if access.position is None or not is_time(types[access.position]):
+        return None
+    try:
+        query = parse_query(f"SELECT {select_list(node.select, types)} {node.clauses}")
+    except duckdb.ParserException:  # too deep for a syntax tree
+        return None
+    names: dict[str, str] = {}
+    neighbours = {}
+    for call in find(query, is_window):
+        if (neighbour := _find_neighbour(call, access)) is None:
+            return None
+        name = names.setdefault(signature(call), f"__neighbour{len(names)}")
+        neighbours[name] = neighbour
+    added_types = {name: types[neighbour.column] for name, neighbour in neighbours.items()}
+    query = substitute(query, names)
+    query |= {"where_clause": query["qualify"], "qualify": None}
+    return NeighbourStatement(print_query(query), {**types, **added_types}, neighbours, access.scope)
+
+
+def _find_neighbour(call: Tree, access: Access) -> Neighbour | None:
+    direction = _DIRECTIONS.get(call["function_name"])
+    # With IGNORE NULLS, an order of its own or named arguments, it reaches the whole scope.
+    if direction is None or UNLIMITED in (access.before.distance, access.after.distance):
+        return None
+    if {column_of(part) for part in call["partitions"]} != set(access.scope):
+        return None
+    if [column_of(order["expression"]) for order in call["orders"]] != [access.position, ID]:
+        return None
+    value, *options = arguments_of(call)
+    column = column_of(value)
+    rows = integer_of(options[0]) if options else 1
+    has_default = len(options) > 1
+    if column is None or rows is None or rows > LAST or has_default:
+        return None
+    return Neighbour(column, direction * rows)

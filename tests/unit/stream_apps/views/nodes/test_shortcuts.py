@@ -1,0 +1,93 @@
+"""Neighbours and time buckets are computed without DuckDB where that gives the same rows."""
+
+import random
+from datetime import UTC, datetime
+
+import pyarrow as pa
+import pytest
+
+from fluvial.stream_apps.views.nodes.buckets import Bucket, compute_buckets
+from fluvial.stream_apps.views.nodes.neighbours import NeighbourStatement
+from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access
+from fluvial.stream_apps.views.storage.hashing import positions_of
+from fluvial.stream_apps.views.workspace import Workspace
+from support.dataflows import Partitions, assert_same_rows, plan, random_records, rows_by_sql
+
+RECORDS = random_records(random.Random(3))
+BY_METER = "OVER (PARTITION BY meter ORDER BY t)"
+
+
+@pytest.fixture
+def statements(monkeypatch):
+    queries = []
+    run = Workspace.run
+
+    def record(workspace, query, *arguments):
+        queries.append(query)
+        return run(workspace, query, *arguments)
+
+    monkeypatch.setattr(Workspace, "run", record)
+    return queries
+
+
+def check_in_two_refreshes(select, records=RECORDS):
+    partitions = Partitions(plan(select))
+    for half in (slice(40), slice(40, None)):
+        partitions.send("readings", records["readings"][half])
+        partitions.settle()
+    assert_same_rows(list(partitions.rows.values()), rows_by_sql(partitions.view, records))
+
+
+@pytest.mark.parametrize(
+    "select",
+    [
+        f"SELECT t, lag(site) {BY_METER} AS a, lead(tags, 2) {BY_METER} AS b, lag(n, 0) {BY_METER} AS c FROM readings",
+        f"SELECT t FROM readings QUALIFY site <> lag(site) {BY_METER}",
+        "SELECT t, lag(power, 3) OVER (PARTITION BY site ORDER BY t DESC) AS a FROM readings",
+        "SELECT t, lead(n, 500) OVER (ORDER BY t) AS a FROM readings",
+    ],
+)
+def test_neighbours_need_no_window(statements, select):
+    check_in_two_refreshes(select)
+    assert not [query for query in statements if " OVER " in query]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        f"lag(n, 1, 7) {BY_METER}",
+        f"lag(n IGNORE NULLS) {BY_METER}",
+        f"lag(n, n) {BY_METER}",
+        f"lag(n ORDER BY t DESC) {BY_METER}",
+        "lag(n) OVER (PARTITION BY meter ORDER BY t::DATE, t DESC)",
+    ],
+)
+def test_other_windows_are_left_to_duckdb(statements, call):
+    check_in_two_refreshes(f"SELECT t, {call} AS a FROM readings")
+    assert [query for query in statements if " OVER " in query]
+
+
+def test_buckets_need_no_calendar_unless_a_time_is_unusual(statements):
+    select = """
+        SELECT date_trunc('week', t) AS a, time_bucket(INTERVAL 7 MINUTE, t) AS b, time_bucket(INTERVAL 3 DAY, t) AS c,
+               date_trunc('month', t) AS d, n + 1 AS e
+        FROM readings WHERE power > 0"""
+    check_in_two_refreshes(select)
+    assert not [query for query in statements if "time_bucket" in query or "week" in query]
+    ancient = RECORDS["readings"][0] | {"t": datetime(1500, 3, 1, tzinfo=UTC), "power": 1.0}
+    check_in_two_refreshes(select, {"readings": [ancient, *RECORDS["readings"]]})
+    assert [query for query in statements if "time_bucket" in query]
+
+
+def test_infinity_is_left_to_duckdb():
+    rows = pa.table({"t": pa.array([0, 2**63 - 1], pa.timestamp("us"))})
+    assert compute_buckets(rows, {"second": Bucket("t", 1_000_000)}) is None
+    positions = pa.table({POSITION: positions_of(rows, Access(position="t"))})
+    assert not NeighbourStatement("", {}, {}, ()).accepts(positions)
+
+
+def test_keys_with_the_same_hash_are_left_to_duckdb():
+    rows = pa.table({SCOPE: [1, 1, 2, 2], POSITION: [1, 2, 3, 4], "meter": [None, None, "a", "b"]})
+    statement = NeighbourStatement("", {}, {}, ("meter",))
+    assert statement.accepts(rows[:3])
+    assert not statement.accepts(rows)
