@@ -43,17 +43,21 @@ def _split_between(condition: Tree) -> list[Tree]:
 
 
 def _solve_for_time(comparison: Tree) -> Tree | None:
-    """Return ``now() - age > t`` for ``now() - t > age``, if that age has a fixed length."""
-    if (
-        comparison["class"] != "COMPARISON"
-        or function_of(comparison["left"]) != "-"
-        or reads_clock(comparison["right"])
-    ):
+    """Return ``now() - age > t`` for ``now() - t > age``, if that age has a fixed length; also in the other orders."""
+    if comparison["class"] != "COMPARISON":
         return None
-    clock, *subtracted = arguments_of(comparison["left"])
-    if function_of(clock) != "now" or not subtracted or (age_us := measure_interval(comparison["right"])) is None:
+    side, other_side = ("left", "right") if reads_clock(comparison["left"]) else ("right", "left")
+    if function_of(comparison[side]) != "-" or reads_clock(comparison[other_side]):
         return None
-    return comparison | {"left": parse_expression(f"now() - to_microseconds({age_us})"), "right": subtracted[0]}
+    operands = arguments_of(comparison[side])
+    if len(operands) != 2 or "now" not in map(function_of, operands):
+        return None
+    if (age_us := measure_interval(comparison[other_side])) is None:
+        return None
+    minuend, subtrahend = operands
+    if function_of(minuend) == "now":
+        return comparison | {side: parse_expression(f"now() - to_microseconds({age_us})"), other_side: subtrahend}
+    return comparison | {side: minuend, other_side: parse_expression(f"now() + to_microseconds({age_us})")}
 
 
 def _plan_comparisons(builder: Builder, node: Node, condition: Tree) -> Node | None:

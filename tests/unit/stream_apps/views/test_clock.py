@@ -34,6 +34,7 @@ VIEWS = [
     ("SELECT id, t FROM orders JOIN readings USING (meter) WHERE greatest(t, placed) > now() AND t > today()", {}),
     ("SELECT id, t FROM orders o LEFT JOIN readings r ON o.meter = r.meter AND t > now()", {}),
     ("SELECT sum(c) AS c FROM recent", RECENT),
+    ("SELECT t FROM readings WHERE t - now() < INTERVAL 1 HOUR AND INTERVAL 40 MINUTE >= now() - t", {}),
 ]
 OFFLINE = """
 CREATE TABLE beats (device VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'device', time = 't');

@@ -11,11 +11,15 @@ from fluvial.cli.explain_views import describe_view, format_view
 from fluvial.errors import PipelineError
 from fluvial.operations.audit.options import RowSelection
 from fluvial.plan.graph import Catalog
+from fluvial.serving.api.live import LiveViewEncoder
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.views.audit.comparison import ViewComparison
 from fluvial.stream_apps.views.results.expiry import compute_expiries
 from fluvial.stream_apps.views.results.layout import ViewLayout
+from fluvial.stream_apps.views.results.records import cells_to_records
 from fluvial.stream_apps.views.results.rows import cells_to_fields, find_expired, store_rows
+from fluvial.testing.memory import Deployment
+from fluvial.transport.messages import PlainRecord, columns_of
 from support.dataflows import START, reference_database
 
 LATEST = "SELECT device, max(t) AS seen FROM beats GROUP BY device"
@@ -92,3 +96,17 @@ def test_audit_accepts_either_outcome_only_near_the_expiry(stored, kinds):
         comparison.add_actual(beats.rename_columns(["device", "seen"])[:stored])
         assert [difference.kind for difference in comparison.compare()[1]] == kinds
         assert comparison.find_changed_groups() == set()
+
+
+def test_live_stream_skips_updates_of_expired_rows():
+    deployment = Deployment(Catalog([declare(ONE_DAY)]))
+    view = deployment.catalog.views[0]
+    topic = view.result_topic
+    rows = pa.table({"device": ["expired", "current"], "seen": [datetime(2020, 1, 1, tzinfo=UTC), datetime.now(UTC)]})
+    fields = cells_to_records(view, store_rows(view.layout, rows, np.arange(2), 0), 0, 0).columns
+    values = deployment.writers.encoders[topic].encode(fields).tolist()
+    records = columns_of(topic, 0, [PlainRecord(offset, 0, b"key", value) for offset, value in enumerate(values)], 2)
+    decoder = deployment.decoder(topic)
+    batch = LiveViewEncoder(view.layout, decoder).of_columns(records, decoder.decode(records), 2)
+    [row] = batch.rows
+    assert "current" in str(row)
