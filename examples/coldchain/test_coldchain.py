@@ -16,7 +16,7 @@ def test_only_a_fridge_that_is_still_warm_after_15_minutes_fires():
     assert [day["warm"] for day in result.tables["fridge_day"]] == [2, 8, 8]
 
 
-def test_a_month_later_the_fridges_are_silent_and_their_hours_expire():
-    tables = run(DECLARATION, {"temperatures": list(generate_temperatures())}, until="2026-07-01T10:30:00Z").tables
+def test_five_years_later_the_fridges_are_silent_and_their_hours_expire():
+    tables = run(DECLARATION, {"temperatures": list(generate_temperatures())}, until="2031-06-05T10:30:00Z").tables
     assert [row["fridge"] for row in tables["silent"]] == list(LIMITS)
     assert {row["hour"].hour for row in tables["fridge_hour"]} == {11}

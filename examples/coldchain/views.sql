@@ -23,6 +23,6 @@ FROM temperatures JOIN fridges USING (fridge) GROUP BY ALL;
 CREATE MATERIALIZED VIEW silent AS
 SELECT fridge, max(event_time) AS seen FROM temperatures GROUP BY fridge HAVING seen < now() - INTERVAL 30 MINUTE;
 
--- Cassandra keeps the hours for 30 days, and the days for ever.
-CREATE MATERIALIZED VIEW fridge_hour WITH (retention = '30 days') AS
+-- Cassandra keeps the hours for five years, and the days for ever.
+CREATE MATERIALIZED VIEW fridge_hour WITH (retention = '5 years') AS
 SELECT fridge, date_trunc('hour', event_time) AS hour, max(celsius) AS highest FROM temperatures GROUP BY ALL;
