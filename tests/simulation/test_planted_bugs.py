@@ -20,7 +20,8 @@ MAX_RUNS = 40
 # Only the order of the runs depends on these, which are known to show a bug.
 FIRST_TRIED_SEEDS = {
     "time to live from now": 21,
-    "out of order acknowledgement": 44,
+    "out of order acknowledgement": 64,
+    "repair settled before the acknowledgement": 6,
     "checkpoint of what is not published": 6,
     "checkpoint without partition time": 3,
     "checkpoint without watermarks": 17,
