@@ -29,11 +29,11 @@ from fluvial.plan.results import ResultTable
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.reloading import FollowRevisions, Revision, ignore_revisions
 from fluvial.settings import Settings
-from fluvial.sinks.app import MakeDeadLetters, Sink, SinkTopic
+from fluvial.sinks.app import FETCH_BYTES, MakeDeadLetters, Sink, SinkTopic
 from fluvial.sinks.tables import READINGS_TOPIC, declared_target, readings_target, result_target
 from fluvial.storage.cassandra import DRIVER_ERRORS, CassandraError, close, connect
 from fluvial.storage.log.versions import last_version, version_of
-from fluvial.transport.app import BatchApp
+from fluvial.transport.app import BatchApp, FetchOptions
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
 from fluvial.transport.erased import read_erased_rows, read_outdated
@@ -197,7 +197,7 @@ def build_sink(
         )
         sink.view_generations = _list_view_generations(catalog, deployment)
         if catalog.tables:
-            sink.app.fetch_options = replace(sink.app.fetch_options, longest_wait_ms=VIEW_WAIT_MS)
+            sink.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=VIEW_WAIT_MS)
         sink.app.revision = deployment.revision
         sink.watch(StoreWatch(StoreCheck(settings, catalog, deployment, session, registry)))
     except FluvialError:
