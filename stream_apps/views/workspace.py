@@ -13,6 +13,7 @@ import duckdb
 import pyarrow as pa
 
 from fluvial.errors import ViewMemoryError
+from fluvial.stream_apps.views.plan.carriers import print_carried
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.memory_meter import NO_LIMITS, LimitExceededError, Limits
 from fluvial.stream_apps.views.results.layout import carrier_type
@@ -119,7 +120,7 @@ def open_workspace(cache_dir: str, memory_mb: int, disk_mb: int) -> Workspace:
 def select_list(expressions: Mapping[str, str], types: Mapping[str, str]) -> str:
     """Return the columns of a ``SELECT`` whose result has the schema of `Workspace.schema_of`."""
     return ", ".join(
-        f"CAST({text} AS {carrier_type(types[column])}) AS {column}" if column in types else f"{text} AS {column}"
+        f"{print_carried(text, types[column])} AS {column}" if column in types else f"{text} AS {column}"
         for column, text in expressions.items()
     )
 

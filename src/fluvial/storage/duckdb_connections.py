@@ -29,6 +29,8 @@ def connect_duckdb(
             "allow_persistent_secrets": False,
             # DuckDB takes an Arrow stream for a tiny table, and would compare all pairs of rows in an ASOF join.
             "asof_loop_join_threshold": 0,
+            # It turns some means of decimals into a division of doubles, so that 2.075 is rounded to 2.07.
+            "disabled_optimizers": "aggregate_function_rewriter",
         },
     )
     database.execute(

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, columns_of, gather, is_gathered
+from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Map, Node, Recompute
 from fluvial.stream_apps.views.plan.syntax import Tree, find, print_expression, rewrite_children, signature, substitute
 from fluvial.stream_apps.views.plan.totals import TotalPlanner, is_total
@@ -35,7 +36,9 @@ def plan_aggregation(
     key = tuple(dict.fromkeys(group_columns))
     texts = [print_expression(call) for call in plain_calls]
     results = builder.new_columns([node], texts, f"FROM __input0 {_group_by(sets, ())}")
-    if len(sets) == 1 and all(is_total(builder, call) for call in plain_calls):
+    # A total cannot be pruned. An aggregate can, and `keep_partial_results` then makes a total of the rest.
+    needs_pruning = builder.is_correcting and Fault.UNUSED_COLUMN in builder.faults
+    if len(sets) == 1 and not needs_pruning and all(is_total(builder, call) for call in plain_calls):
         node = _plan_totals(builder, node, key, dict(zip(results, plain_calls, strict=True)))
     else:
         node = recompute_groups(builder, node, key, sets, results)

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import (
     ID,
     POSITION,
@@ -35,6 +36,7 @@ from fluvial.stream_apps.views.plan.syntax import (
     print_expression,
     signature,
 )
+from fluvial.stream_apps.views.results.layout import NULL_TYPE
 
 # With constant other arguments, these are null only if their column is.
 _TIME_FUNCTIONS = ("time_bucket", "date_trunc", "timezone")
@@ -63,12 +65,21 @@ class Builder:
         types: the SQL type of each.
         labels: what people would call each: a name, or an expression of other columns.
         planned_queries: how often a query or subquery was planned.
+        faults: those that the view has in the versions before 4.
+        is_correcting: whether it now builds the plan of version 4.
     """
 
     def __init__(self) -> None:
         self.types = {ID: "BIGINT", SCOPE: "BIGINT", POSITION: "BIGINT", SIGN: "TINYINT"}
         self.labels: dict[str, str] = {}
         self.planned_queries = 0
+        self.faults: set[Fault] = set()
+        self.is_correcting = False
+
+    def corrects(self, fault: Fault) -> bool:
+        """Record that a fault applies to the view, and return whether to avoid it in this plan."""
+        self.faults.add(fault)
+        return self.is_correcting
 
     def new_column(self, sql_type: str, label: str) -> str:
         """Return the name of a new column."""
@@ -83,7 +94,10 @@ class Builder:
         for number, node in enumerate(inputs):
             nulls = (f"NULL::{self.types[column]} AS {column}" for column in (ID, SCOPE, POSITION, SIGN, *node.columns))
             tables.append(f"__input{number} AS (SELECT {', '.join(nulls)})")
-        return describe(f"WITH {', '.join(tables)} {query}" if tables else query)
+        described = describe(f"WITH {', '.join(tables)} {query}" if tables else query)
+        if any(NULL_TYPE in sql_type for _, sql_type in described) and not self.corrects(Fault.UNTYPED_NULL):
+            return tuple((name, sql_type.replace(NULL_TYPE, "INTEGER")) for name, sql_type in described)
+        return described
 
     def new_columns(self, inputs: Sequence[Node], expressions: Sequence[str], clauses: str) -> dict[str, str]:
         """Return a new column for each expression, with that expression."""

@@ -9,9 +9,10 @@ import duckdb
 
 from fluvial.stream_apps.views.plan.builder import Builder, columns_of
 from fluvial.stream_apps.views.plan.database import MACRO_PARAMETERS
+from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.filters import plan_filter, split_condition
 from fluvial.stream_apps.views.plan.joins import plan_join, plan_lateral
-from fluvial.stream_apps.views.plan.names import Field, Namespace, Relation, find_fields
+from fluvial.stream_apps.views.plan.names import Field, Namespace, Relation, find_fields, find_shadowed_tables
 from fluvial.stream_apps.views.plan.nodes import Node
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError, Obstacle
 from fluvial.stream_apps.views.plan.row_by_row import as_single_row, describe_lateral, multiply_rows, plan_row_by_row
@@ -188,14 +189,16 @@ def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relat
         raise NotDivisibleError(Obstacle.JOIN_TYPE)
     kind = ("ASOF " if join["ref_type"] == "ASOF" else "") + join["join_type"].replace("OUTER", "FULL")
     where = [] if kind.endswith(("RIGHT", "FULL")) else where
-    left = plan_from(environment, join["left"], where)
-    left = Relation(plan_filter(builder, left.node, take_conditions(builder, left.fields, where)), left.fields)
+    left = _plan_left_side(environment, join, where)
     where = where if kind == "INNER" else []
     on = split_condition(join["condition"])
     with_subqueries = [condition for condition in on if find(condition, is_subquery)]
     on = [condition for condition in on if condition not in with_subqueries]
     right, row_source, lateral = _plan_right_side(environment, left, join["right"], kind)
     if kind in ("LEFT", "SEMI", "ANTI") and not row_source:
+        ambiguous = _find_ambiguous(builder, with_subqueries, right, join["left"])
+        if ambiguous and builder.corrects(Fault.TABLE_OR_COLUMN):
+            raise NotDivisibleError(Obstacle.SUBQUERY_IN_OUTER_JOIN)
         right = environment.subqueries.filter_early(right, with_subqueries)
     pairs = _pair_common_fields(join, left, right)
     paired = {one for pair in pairs for one in pair}
@@ -228,6 +231,33 @@ def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relat
         node, (column,) = builder.compute(node, [parse_expression(value)])
         fields.insert(fields.index(replace(first, is_hidden=True)), Field(first.name, column))
     return Relation(node, tuple(fields))
+
+
+def _plan_left_side(environment: Environment, join: Tree, where: list[Tree]) -> Relation:
+    """Return the left side of a join after the conditions that name only its columns, and remove these from ``where``."""
+    builder = environment.builder
+    conditions = list(where)
+    left = plan_from(environment, join["left"], where)
+    ambiguous = _find_ambiguous(builder, conditions, left, join["right"])
+    postponed = ambiguous if ambiguous and builder.corrects(Fault.TABLE_OR_COLUMN) else []
+    if postponed:  # the joins inside of the left side must not apply them either
+        where[:] = [condition for condition in conditions if condition not in postponed]
+        left = plan_from(environment, join["left"], where)
+    node = plan_filter(builder, left.node, take_conditions(builder, left.fields, where))
+    where += postponed
+    return Relation(node, left.fields)
+
+
+def _find_ambiguous(builder: Builder, conditions: Sequence[Tree], side: Relation, other_side: Tree) -> list[Tree]:
+    """Return the conditions that name a table of the other side of a join, which is also a column of this side."""
+    tables = _list_aliases(other_side)
+    return [one for one in conditions if tables & find_shadowed_tables(one, side.fields, builder.types)]
+
+
+def _list_aliases(table: Tree) -> set[str]:
+    if table["type"] == "JOIN":
+        return _list_aliases(table["left"]) | _list_aliases(table["right"])
+    return {(table["alias"] or table.get("table_name") or function_of(table.get("function", {}))).lower()}
 
 
 def _pair_common_fields(join: Tree, left: Relation, right: Relation) -> list[tuple[Field, Field]]:

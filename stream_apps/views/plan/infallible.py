@@ -22,7 +22,7 @@ def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
     """Return whether an expression over the columns of a node is known to succeed, for times of the years 1 to 9999."""
     if column := column_of(expression):
         return can_be_scope(builder.types[column])
-    if find(expression, is_subquery):
+    if find(expression, lambda part: is_subquery(part) or part["class"] == "LAMBDA" or function_of(part) == "error"):
         return False
     if not columns_of(expression):
         return bool(fetch_value(f"try({print_expression(expression)}) IS NOT NULL"))

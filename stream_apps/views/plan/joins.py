@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, columns_of, exchange, measure_interval
 from fluvial.stream_apps.views.plan.clock import reads_clock
+from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.filters import filter_here, plan_filter
 from fluvial.stream_apps.views.plan.nodes import (
     ID,
@@ -39,6 +40,8 @@ from fluvial.stream_apps.views.plan.syntax import (
     parse_expression,
     print_expression,
 )
+
+_SPREAD_US = 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +96,8 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
     joins_changes = kind == "INNER" and set(equalities) == {"COMPARE_EQUAL"}
     if joins_changes:
         joined = replace(joined, is_changing=any(one.is_changing for one in traits))
+    elif not has_one_match and kind != "FULL" and accesses[anchor].position != ID:
+        accesses = _spread_ties(accesses, anchor) if builder.corrects(Fault.TIED_TIMES) else accesses
     return (DeltaJoin if joins_changes else Join)(
         kind="join",
         join_type=kind,
@@ -201,6 +206,16 @@ def _access_interval(builder: Builder, sides: _Sides, anchor: int) -> list[Acces
         accesses[anchor] = Access(sides.keys[anchor], own_time)
         accesses[1 - anchor] = Access(sides.keys[1 - anchor], other_time, Reach(before), Reach(after))
     return accesses
+
+
+def _spread_ties(accesses: Sequence[Access], anchor: int) -> list[Access]:
+    """Return accesses with which the many rows of one date need not be joined at once."""
+    return [
+        replace(access, spread=_SPREAD_US)
+        if side == anchor
+        else replace(access, before=Reach(min(access.before.distance + _SPREAD_US, UNLIMITED)))
+        for side, access in enumerate(accesses)
+    ]
 
 
 def _access_by_key(sides: _Sides, anchor: int) -> list[Access]:

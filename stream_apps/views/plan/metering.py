@@ -27,8 +27,8 @@ from fluvial.stream_apps.views.plan.syntax import (
     is_unnesting,
     parse_expression,
     parse_query,
+    print_deep,
     print_expression,
-    print_query,
     reference,
     rewrite,
     walk,
@@ -59,8 +59,6 @@ _SLICE_COPIES = VECTOR_ROWS // 8
 # These readers return an item of a list or map. It counts like a slice if one vector of its copies would exceed the limit.
 _ITEM_READER = re.compile(r"(list|array|map)_(extract\w*|element|aggr|aggregate|min|max|first|last|median)|element_at")
 _LARGE_ITEM_BYTES = MAX_VALUE_BYTES // VECTOR_ROWS
-# DuckDB prints trees of up to 256 levels.
-_PRINTED_LEVELS = 128
 _SCHEMAS = ("main", "system", "pg_catalog")
 
 
@@ -94,7 +92,7 @@ def count_copies(query: str) -> int:
 def _meter(query: str, formulas: Mapping[str, Formula]) -> str:
     tree = _Rewriter(formulas).visit(parse_query(query))
     try:
-        return _print_deep(tree) if _is_metered(tree) else query
+        return print_deep(tree) if _is_metered(tree) else query
     except duckdb.SerializationException:  # its subqueries alone are at DuckDB's limit of nesting
         return query
 
@@ -241,24 +239,6 @@ def _keep_name(original: Tree, metered: Tree) -> Tree:
 def _has_unpacked_arguments(call: Tree) -> bool:
     """Only the binder knows which arguments ``*COLUMNS(…)`` stands for."""
     return bool(function_of(call)) and any(argument["type"] == "OPERATOR_UNPACK" for argument in arguments_of(call))
-
-
-def _print_deep(tree: Tree) -> str:
-    """Return the text of a query or expression of any depth. Deep calls are printed separately."""
-    calls: list[Tree] = []
-
-    def shorten(part: Any, level: int) -> Any:
-        if isinstance(part, list):
-            return [shorten(child, level + 1) for child in part]
-        if not isinstance(part, dict) or part.get("type") == "TABLE_FUNCTION":
-            return part
-        if level > _PRINTED_LEVELS and (function_of(part) not in ("", "row") or part.get("class") == "CASE"):
-            calls.append(part)
-            return reference(f"__deep_call{len(calls) - 1}") | {"alias": part["alias"]}
-        return {key: shorten(child, level + 1) for key, child in part.items()}
-
-    text = print_expression(shorten(tree, 0)) if "class" in tree else print_query(shorten(tree, 0))
-    return re.sub(r"__deep_call(\d+)", lambda match: _print_deep(calls[int(match[1])]), text) if calls else text
 
 
 def _fill(template: Tree, values: Mapping[str, Tree]) -> Tree:

@@ -28,6 +28,7 @@ from fluvial.stream_apps.views.plan.syntax import (
 
 # These name a member after the column that is their argument.
 _NAMING_FUNCTIONS = ("struct_pack", "struct_insert", "struct_update", "union_value")
+_TYPES_WITH_MEMBERS = ("STRUCT", "JSON", "MAP", "UNION", "VARIANT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +66,13 @@ def find_fields(fields: Sequence[Field], name: str, table: str = "") -> list[Fie
     """Return the fields that a name can mean."""
     named = [one for one in fields if one.name.lower() == name.lower()]
     return [one for one in named if (one.table == table.lower() if table else not one.is_hidden)]
+
+
+def find_shadowed_tables(tree: Tree, fields: Sequence[Field], types: Mapping[str, str]) -> set[str]:
+    """Return each ``a`` for which ``a.b`` in a tree could be a member of one of some fields, as well as a column of a table."""
+    paths = [part.get("column_names") or part.get("path", [])[:-1] for part in walk(tree)]
+    qualifiers = {path[0].lower() for path in paths if len(path) > 1}
+    return qualifiers & {one.name.lower() for one in fields if types[one.column].startswith(_TYPES_WITH_MEMBERS)}
 
 
 @dataclass(frozen=True, slots=True)

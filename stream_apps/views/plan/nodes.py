@@ -56,6 +56,11 @@ def columns_in(*texts: str) -> set[str]:
     return {column for text in texts for column in _COLUMN.findall(text)}
 
 
+def replace_columns(text: str, replacements: Mapping[str, str]) -> str:
+    """Return a piece of SQL with other expressions in the place of some columns."""
+    return _COLUMN.sub(lambda column: replacements.get(column[0], column[0]), text)
+
+
 def is_time(sql_type: str) -> bool:
     """Return whether a type is a date or an instant. Its positions are microseconds."""
     return sql_type in ("DATE", "TIMESTAMP", "TIMESTAMP WITH TIME ZONE")
@@ -126,6 +131,7 @@ class Access:
         before: only rows that are so far before its position,
         after: or so far after it.
         head: if not 0, only so many rows from the start of the scope.
+        spread: if not 0, a row's id moves its position on by less than this, so that rows with equal times can be divided.
     """
 
     scope: tuple[str, ...] = ()
@@ -135,6 +141,7 @@ class Access:
     head: int = 0
     is_descending: bool = False
     has_nulls_first: bool = False
+    spread: int = 0
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -20,6 +20,7 @@ class Obstacle(Enum):
     GROUP_BY_ALL = "GROUP BY ALL with a subquery, or without columns"
     INVALID_PARTS = "parts that are not valid on their own"
     JOIN_TYPE = "this kind of join"
+    LOSSY_TYPE = "a VARIANT, a UNION, a nested BIT or an aggregate's state that a step would have to store"
     NESTED_STAR = "* or #1 inside an expression"
     NESTED_SUBQUERY = "a subquery in a correlated subquery, or in a table function"
     OPERAND_OF_IN = "a subquery or window function before IN"

@@ -10,6 +10,7 @@ from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.digests import digest_plan
 from fluvial.stream_apps.views.plan.duckdb_version import add_duckdb_version
+from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import (
     SHUFFLE,
     ClockFilter,
@@ -82,6 +83,7 @@ class PlannedView:
         event_times: the time field of the topic of each table.
         alert_columns: of an alert, those of the last node with its key as a text, its time in ms, its value and its bound.
         earlier_plans: its ``nodes`` in each earlier version of the planner.
+        faults: those of its plans before version 4. Without any, it has no fourth plan.
     """
 
     declared: View
@@ -98,6 +100,7 @@ class PlannedView:
     event_times: Mapping[str, str] = field(default_factory=dict)
     alert_columns: tuple[str, ...] = ()
     earlier_plans: tuple[tuple[Node, ...], ...] = ()
+    faults: frozenset[Fault] = frozenset()
 
     @property
     def name(self) -> str:
@@ -188,7 +191,7 @@ class PlannedView:
     def route(self) -> list[str]:
         """The topics in the order in which changes pass them. The shuffle topic recurs for each exchange of the longest way."""
         exchanges: dict[Node, int] = {}
-        for node in (node for view in (*self.parts, *self.versions) for node in view.nodes):
+        for node in (node for version in self.versions for part in version.parts for node in part.nodes):
             inputs = node.view.nodes[-1:] if isinstance(node, ViewScan) else node.inputs
             exchanges[node] = isinstance(node, Exchange) + max((exchanges[one] for one in inputs), default=0)
         return [*self.table_topics.values(), *[self.shuffle_topic] * max(exchanges.values())]

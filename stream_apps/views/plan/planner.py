@@ -7,25 +7,32 @@ from functools import partial
 from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.alerts import plan_alert
-from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.builder import Builder, exchange
 from fluvial.stream_apps.views.plan.clock_checks import check_clock_is_planned
+from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.from_clause import tables_in
+from fluvial.stream_apps.views.plan.lossy_types import inline_lossy_columns, is_lossy, loses_values
 from fluvial.stream_apps.views.plan.names import Field, Relation
-from fluvial.stream_apps.views.plan.nodes import Node, Scan, is_time
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Node, Scan, is_time
+from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
+from fluvial.stream_apps.views.plan.planned import SHARING_VERSION, PlannedView
+from fluvial.stream_apps.views.plan.pruning import prune_columns
 from fluvial.stream_apps.views.plan.queries import QueryPlanner, Readable
 from fluvial.stream_apps.views.plan.syntax import (
     PlanTooLargeError,
+    Tree,
     has_collation,
     parse_expression,
     parse_query,
     print_query,
+    walk,
 )
 from fluvial.stream_apps.views.plan.time_column import choose_time
-from fluvial.stream_apps.views.plan.traversal import count_tree_nodes, list_nodes
+from fluvial.stream_apps.views.plan.traversal import count_tree_nodes, list_nodes, rewrite_nodes
 from fluvial.stream_apps.views.plan.versions import apply_newest_rules, apply_rules
-from fluvial.stream_apps.views.plan.view_scans import is_worth_scanning, rename_outputs, scan_view
+from fluvial.stream_apps.views.plan.view_scans import is_worth_scanning, keeps_types, rename_outputs, scan_view
 from fluvial.stream_apps.views.plan.windows import plan_windows
+from fluvial.stream_apps.views.results.layout import NULL_TYPE
 
 MAX_STEPS = 10_000
 
@@ -43,18 +50,79 @@ def plan_view(
         table.name.lower(): Readable(partial(_describe_table, table), partial(_read_table, builder, table))
         for table in tables
     }
-    table_planner = QueryPlanner(builder, readables)
+    planner = QueryPlanner(builder, readables)
     upstream = _find_upstream(view, earlier)
-    scanned = {other.name: other for other in materialized if is_worth_scanning(other)}
-    planner = _add_views(table_planner, upstream, {})
-    query = parse_query(view.select)
+    scannable = list(materialized)
     if has_collation([parse_query(other.select) for other in upstream]):
+        scannable = []
+    plan_first_versions = partial(_plan_first_versions, planner, view, tables, upstream, result_topic)
+    try:
+        planned = plan_first_versions()
+    except NotDivisibleError:
+        planned = None
+    if planned is not None:
+        planned = _plan_with_scans(planner, planned, [other.versions[SHARING_VERSION - 1] for other in scannable])
+        builder.faults.update(*(other.faults for other in scannable))
+        if not builder.faults:
+            return planned
+    builder.is_correcting = True
+    corrected = _replan(planner, planned, {}) if planned else None
+    if planned is None or corrected is None:
+        # The earlier versions have no plan, or one with wrong types of columns. No table of theirs can be kept.
+        return replace(plan_first_versions(), faults=frozenset(builder.faults))
+    corrected = _plan_with_scans(planner, corrected, list(filter(keeps_types, scannable)))
+    return replace(corrected, earlier_plans=(*planned.earlier_plans, planned.nodes), faults=frozenset(builder.faults))
+
+
+def _divide(
+    planner: QueryPlanner, view: View, upstream: Sequence[View], scanned: Mapping[str, PlannedView]
+) -> Relation:
+    """Return the rows of a view, before any rule. The planner knows only tables."""
+    builder = planner.builder
+    builder.planned_queries = 0
+    query = parse_query(view.select)
+    upstream_queries = [parse_query(other.select) for other in upstream]
+    if builder.is_correcting and any(part.get("export_state") for part in walk([query, upstream_queries])):
+        return planner.plan_as_one_statement(_include_views(query, upstream))  # SQL has no name for the type of a state
+    if has_collation(upstream_queries):
         # The types of nodes have no collations, so all that reads such a column must be in one statement.
-        definitions = (f"{quote_name(other.name)} AS ({print_query(parse_query(other.select))})" for other in upstream)
-        query = parse_query(f"WITH {', '.join(definitions)} FROM ({print_query(query)})")
-        planner = table_planner
-        scanned = {}
-    result = planner.plan_query(query)
+        result = planner.plan_query(_include_views(query, upstream))
+    else:
+        result = _add_views(planner, upstream, scanned).plan_query(query)
+    if _is_lossless(builder, result) or not builder.corrects(Fault.LOSSY_TYPE):
+        return result
+    sources = {builder.new_column(builder.types[one.column], one.name): one.column for one in result.fields}
+    fields = tuple(Field(one.name, column) for one, column in zip(result.fields, sources, strict=True))
+    last = rewrite_nodes(rename_outputs(result.node, sources), partial(inline_lossy_columns, builder.types))
+    result = Relation(last, fields)
+    return result if _is_lossless(builder, result) else planner.plan_as_one_statement(_include_views(query, upstream))
+
+
+def _is_lossless(builder: Builder, result: Relation) -> bool:
+    if not any(map(is_lossy, set(builder.types.values()))):
+        return True
+    return not loses_values(prune_columns(result.node, set(result.columns)), builder.types)
+
+
+def _include_views(query: Tree, views: Sequence[View]) -> Tree:
+    definitions = (f"{quote_name(other.name)} AS ({print_query(parse_query(other.select))})" for other in views)
+    return parse_query(f"WITH {', '.join(definitions)} FROM ({print_query(query)})") if views else query
+
+
+def _list_columns(builder: Builder, result: Relation) -> tuple[SqlColumn, ...]:
+    not_null = result.node.traits.not_null
+    return tuple(
+        SqlColumn(one.name, builder.types[one.column].replace(NULL_TYPE, "INTEGER"), one.column not in not_null)
+        for one in result.fields
+    )
+
+
+def _plan_first_versions(
+    planner: QueryPlanner, view: View, tables: Sequence[SqlTable], upstream: tuple[View, ...], result_topic: str
+) -> PlannedView:
+    """Return a view with the plans of versions 1 to 3, which include the queries of the views that it reads."""
+    builder = planner.builder
+    result = _divide(planner, view, upstream, {})
     traits = result.node.traits
     names = {one.column: one.name for one in reversed(result.fields)}
     visible_key = [column for column in dict.fromkeys(traits.key) if column in names]
@@ -72,9 +140,7 @@ def plan_view(
         upstream=upstream,
         tables={node.table: by_name[node.table] for node in nodes if isinstance(node, Scan)},
         result_topic=result_topic,
-        columns=tuple(
-            SqlColumn(one.name, builder.types[one.column], one.column not in traits.not_null) for one in result.fields
-        ),
+        columns=_list_columns(builder, result),
         key=key,
         time=time,
         nodes=nodes,
@@ -83,8 +149,7 @@ def plan_view(
         labels=builder.labels,
         alert_columns=tuple(alert_columns),
     )
-    planned = replace(planned, nodes=later_plans[-1], earlier_plans=(nodes, *later_plans[:-1]))
-    return _plan_with_scans(_add_views(table_planner, upstream, scanned), planned) if scanned else planned
+    return replace(planned, nodes=later_plans[-1], earlier_plans=(nodes, *later_plans[:-1]))
 
 
 def _add_views(planner: QueryPlanner, views: Sequence[View], scanned: Mapping[str, PlannedView]) -> QueryPlanner:
@@ -97,18 +162,27 @@ def _add_views(planner: QueryPlanner, views: Sequence[View], scanned: Mapping[st
     return planner
 
 
-def _plan_with_scans(planner: QueryPlanner, view: PlannedView) -> PlannedView:
-    """Return a view with the same outputs, whose nodes scan other views."""
+def _plan_with_scans(planner: QueryPlanner, view: PlannedView, materialized: Sequence[PlannedView]) -> PlannedView:
+    """Return a view whose nodes scan other views, where that is worth it."""
+    scanned = {other.name: other for other in materialized if is_worth_scanning(other)}
+    scanning = _replan(planner, view, scanned) if scanned else None
+    return scanning if scanning and scanning.topics == view.topics else view
+
+
+def _replan(planner: QueryPlanner, view: PlannedView, scanned: Mapping[str, PlannedView]) -> PlannedView | None:
+    """Return a view with new nodes for the same outputs; None if these would have other types."""
     builder = planner.builder
-    builder.planned_queries = 0
-    result = planner.plan_query(parse_query(view.declared.select))
+    result = _divide(planner, view.declared, view.upstream, scanned)
+    if [column.type for column in _list_columns(builder, result)] != [column.type for column in view.columns]:
+        return None
     alert = view.declared.alert
     last, alert_columns = plan_alert(builder, result, alert, view.key, view.time) if alert else (result.node, [])
     check_clock_is_planned(view.declared, view.upstream, list_nodes(last))
     sources = dict(zip((*view.outputs, *view.alert_columns), (*result.columns, *alert_columns), strict=True))
     last = apply_newest_rules(builder, last, set(sources.values()), view.tables)
-    scanning = replace(view, nodes=list_nodes(rename_outputs(last, sources)))
-    return scanning if scanning.topics == view.topics else view
+    if not scanned and SHUFFLE in view.topics and last.traits.place != SHUFFLE:
+        last = exchange(last, (ID,))  # the newest plan decides whether the shuffle topic exists for the others
+    return replace(view, nodes=list_nodes(rename_outputs(last, sources)))
 
 
 def _describe_table(table: SqlTable | PlannedView) -> list[tuple[str, str]]:

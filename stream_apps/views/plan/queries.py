@@ -11,6 +11,7 @@ from fluvial.stream_apps.views.plan.aggregates import plan_aggregation
 from fluvial.stream_apps.views.plan.builder import Builder, exchange
 from fluvial.stream_apps.views.plan.filters import split_condition
 from fluvial.stream_apps.views.plan.from_clause import plan_from, tables_in
+from fluvial.stream_apps.views.plan.lossy_types import describe_storable
 from fluvial.stream_apps.views.plan.names import Field, Relation
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SHUFFLE, Access, Node, Recompute, Traits, Union
 from fluvial.stream_apps.views.plan.obstacles import Fallback, NotDivisibleError, Obstacle
@@ -20,7 +21,6 @@ from fluvial.stream_apps.views.plan.subqueries import SubqueryPlanner
 from fluvial.stream_apps.views.plan.syntax import (
     PlanTooLargeError,
     Tree,
-    describe,
     has_collation,
     parse_expression,
     parse_query,
@@ -66,7 +66,8 @@ class QueryPlanner:
 
     def describe(self, query: Tree) -> Described:
         """Return the columns of a query. Raises DuckDB's error if it is invalid on its own."""
-        return describe(_with_tables({name: self.readables[name].stand_in for name in self._inputs_of(query)}, query))
+        stand_ins = {name: self.readables[name].stand_in for name in self._inputs_of(query)}
+        return self.builder.describe([], _with_tables(stand_ins, query))
 
     def plan_table(self, name: str) -> Relation:
         """Return the rows of a table, view or common table expression."""
@@ -99,6 +100,12 @@ class QueryPlanner:
             if "__c" in self.builder.labels[one.column]:
                 self.builder.labels[one.column] = one.name
         return relation
+
+    def plan_as_one_statement(self, query: Tree) -> Relation:
+        """Return the rows of a view whose values cannot pass from one node to the next."""
+        stand_ins = {name: self.readables[name].stand_in for name in self._inputs_of(query)}
+        described = describe_storable(_with_tables(stand_ins, query))
+        return self._plan_whole(query, described, Fallback(Obstacle.LOSSY_TYPE) if stand_ins else None)
 
     def _with_common_table(self, entry: Tree) -> "QueryPlanner":
         if entry["value"]["query_node"]["type"] != "RECURSIVE_CTE_NODE":

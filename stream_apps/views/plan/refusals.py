@@ -12,6 +12,7 @@ from fluvial.stream_apps.views.plan.clock_checks import check_clock_places
 from fluvial.stream_apps.views.plan.database import MACRO_PARAMETERS
 from fluvial.stream_apps.views.plan.from_clause import macro_arguments
 from fluvial.stream_apps.views.plan.references import locate
+from fluvial.stream_apps.views.plan.single_rows import find_single_row_queries
 from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, fetch_value, function_of, parse_query, walk
 
 # The part of a query, what is wrong with it, and the way out.
@@ -52,6 +53,7 @@ def check_deterministic(view: View) -> None:
     check_clock_places(view)
     parts = list(walk(parse_query(view.select)))
     unordered = {id(child) for part in parts for child in _children_whose_order_is_lost(part)}
+    unordered |= set(map(id, find_single_row_queries(parse_query(view.select))))
     for part in parts:
         refusals = [*_check_source(part), *_check_call(part), *(() if id(part) in unordered else _check_order(part))]
         for culprit, problem, hint in refusals:

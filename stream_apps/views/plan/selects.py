@@ -3,8 +3,11 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+import duckdb
+
 from fluvial.stream_apps.views.plan.aggregates import plan_aggregation
 from fluvial.stream_apps.views.plan.builder import columns_of
+from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.from_clause import Environment
 from fluvial.stream_apps.views.plan.names import Field, Namespace, Relation
 from fluvial.stream_apps.views.plan.nodes import Node
@@ -18,7 +21,9 @@ from fluvial.stream_apps.views.plan.syntax import (
     find,
     integer_of,
     is_aggregate,
+    is_deep,
     is_subquery,
+    is_unnesting,
     is_window,
     parse_expression,
     print_expression,
@@ -49,6 +54,8 @@ class SelectPlanner:
         select, namespace = Namespace(source.fields, self._subqueries.resolve).resolve_select(query["select_list"])
         if len(select) != len(self._names):
             raise NotDivisibleError(Obstacle.SEVERAL_COLUMNS)
+        if is_deep(query | {"select_list": select}) and not is_deep(query):
+            raise duckdb.SerializationException("its aliases are too deep to expand")  # as in the deployed plans
         node = self._subqueries.filter(source.node, [namespace.resolve(part) for part in where])
         groups = self._resolve_groups(select, namespace)
         if len(query["group_sets"]) > 1 and not all(map(columns_of, groups)):
@@ -64,13 +71,16 @@ class SelectPlanner:
         if is_grouped:
             namespace = replace(namespace, groups=frozenset(map(signature, groups)))
         targets = self._modifiers.get("DISTINCT_MODIFIER", {}).get("distinct_on_targets", ())
+        is_ordered = bool(targets) or "LIMIT_MODIFIER" in self._modifiers
+        if not is_ordered and find(query["modifiers"], is_unnesting):
+            is_ordered = self._builder.corrects(Fault.REPEATED_UNNEST)
         # The expressions that are still to be computed. Each node replaces some of their parts by its columns.
         clauses = {
             "select": select,
             "having": [in_having.resolve(part) for part in conjuncts_of(query["having"])],
             "qualify": [namespace.resolve(part) for part in conjuncts_of(query["qualify"])],
             "distinct_on": [self._resolve_output(target, select, namespace) for target in targets],
-            "orders": self._resolve_orders(select, namespace) if targets or "LIMIT_MODIFIER" in self._modifiers else [],
+            "orders": self._resolve_orders(select, namespace) if is_ordered else [],
         }
         if is_grouped:
             node, columns = self._subqueries.lift(node, [groups, find(clauses, is_aggregate)])
@@ -80,11 +90,28 @@ class SelectPlanner:
             )
             clauses = substitute(clauses, columns)
             node = self._subqueries.filter(node, clauses.pop("having"))
-        node, columns = self._subqueries.lift(node, clauses)
+        # Several unnest calls advance side by side, so one node must run them all.
+        has_scattered_unnest = bool(find([clauses["distinct_on"], find(clauses, is_subquery)], is_unnesting))
+        unnests_first = has_scattered_unnest and self._builder.corrects(Fault.REPEATED_UNNEST)
+        before_unnest = [clauses["qualify"], find(clauses, is_window)]
+        node, columns = self._subqueries.lift(node, before_unnest if unnests_first else clauses)
         clauses = substitute(clauses, columns)
         node, columns = plan_windows(self._builder, node, find(clauses, is_window))
         clauses = substitute(clauses, columns)
-        return self._plan_output(self._subqueries.filter(node, clauses["qualify"]), clauses)
+        node = self._subqueries.filter(node, clauses["qualify"])
+        if unnests_first:
+            node, clauses = self._plan_unnesting(node, clauses)
+        return self._plan_output(node, clauses)
+
+    def _plan_unnesting(self, node: Node, clauses: dict[str, list[Tree]]) -> tuple[Node, dict[str, list[Tree]]]:
+        """Compute the subqueries inside of unnest calls, then these calls, and then the subqueries that read them."""
+        node, columns = self._subqueries.lift(node, find(clauses, is_unnesting))
+        clauses = substitute(clauses, columns)
+        calls = find(clauses, is_unnesting)
+        node, items = self._builder.compute(node, calls)
+        clauses = substitute(clauses, dict(zip(map(signature, calls), items, strict=True)))
+        node, columns = self._subqueries.lift(node, clauses)
+        return node, substitute(clauses, columns)
 
     def _plan_output(self, node: Node, clauses: dict[str, list[Tree]]) -> Relation:
         """Compute the columns, and apply ``DISTINCT`` and ``LIMIT``."""

@@ -2,11 +2,13 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 
+from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.filters import filter_here, plan_filter, split_condition
 from fluvial.stream_apps.views.plan.from_clause import Correlated, Environment, plan_from, tables_in, take_conditions
 from fluvial.stream_apps.views.plan.joins import plan_subquery
-from fluvial.stream_apps.views.plan.names import Namespace, Relation
+from fluvial.stream_apps.views.plan.names import Namespace, Relation, find_shadowed_tables
 from fluvial.stream_apps.views.plan.nodes import Node
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError, Obstacle
 from fluvial.stream_apps.views.plan.syntax import (
@@ -59,6 +61,11 @@ class SubqueryPlanner:
             raise NotDivisibleError(Obstacle.COMPOUND_SUBQUERY)
         where = split_condition(query["where_clause"])
         inner = self.filter_early(plan_from(self._environment, query["from_table"], where), where)
+        # The members of an inner column hide an outer table of its name.
+        hidden = find_shadowed_tables(query, inner.fields, self._builder.types) & {one.table for one in outer.fields}
+        if hidden and self._builder.corrects(Fault.TABLE_OR_COLUMN):
+            fields = (replace(one, table="") if one.table in hidden else one for one in outer.fields)
+            outer = replace(outer, fields=tuple(fields))
         select, namespace = Namespace(inner.fields, outer=outer).resolve_select(query["select_list"])
         field_names = {one.column: one.name for one in (*outer.fields, *inner.fields)}
         names = [item["alias"] or field_names.get(column_of(item) or "", "") for item in select]

@@ -1,6 +1,7 @@
 """DuckDB's syntax trees: parsing, searching, rewriting and printing them."""
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from functools import cache, lru_cache
 from typing import Any
@@ -13,6 +14,10 @@ from fluvial.stream_apps.views.plan.database import open_database
 Tree = dict[str, Any]
 
 PLANNING_BYTES = 256 << 20
+# DuckDB prints no tree with more than 256 levels, of which each operator takes three.
+_PRINTED_LEVELS = 128
+# Workers must be able to meter a statement within Python's limit of recursion.
+_MAX_LEVELS = 464
 # Built-in macros that the catalogue does not list as aggregates, or as functions that multiply rows.
 _AGGREGATE_MACROS = (
     "geomean", "geometric_mean", "json_group_array", "json_group_object", "json_group_structure", "variant_group_array",
@@ -41,8 +46,20 @@ def describe(query: str) -> tuple[tuple[str, str], ...]:
     """Return the name and type of each column of a query, without running it. Raises DuckDB's error if it is invalid."""
     with _planning_database().cursor() as cursor:
         relation = cursor.sql(query)
-        types = [str(kind).replace('"NULL"', "INTEGER") for kind in relation.types]
-        return tuple(zip(relation.columns, types, strict=True))
+        return tuple(zip(relation.columns, map(str, relation.types), strict=True))
+
+
+def describe_exported(query: str) -> list[str]:
+    """Return the types that the columns of a query have after a round trip through Arrow."""
+    with _planning_database().cursor() as cursor:
+        return list(map(str, cursor.from_arrow(cursor.sql(query).limit(0).to_arrow_table()).types))
+
+
+@lru_cache(1024)
+def parse_type(sql_type: str) -> Any:
+    """Return DuckDB's object for a type, which has an ``id`` and may have ``children``."""
+    with _planning_database().cursor() as cursor:
+        return cursor.sql(f"SELECT NULL::{sql_type}").types[0]
 
 
 @lru_cache(1024)
@@ -77,6 +94,53 @@ def parse_expression(expression: str) -> Tree:
 
 def print_query(query: Tree) -> str:
     """Return the canonical text of a query."""
+    try:
+        return _print_tree(query)
+    except duckdb.SerializationException:
+        if _count_levels(query) > _MAX_LEVELS:
+            raise
+    return print_deep(query)
+
+
+def is_deep(query: Tree) -> bool:
+    """Return whether a query can only be printed in pieces."""
+    try:
+        if _count_levels(query) > _PRINTED_LEVELS:
+            _print_tree(query)
+    except duckdb.SerializationException:
+        return True
+    return False
+
+
+def _count_levels(tree: Tree) -> int:
+    levels = 0
+    parts: list[Any] = [tree]
+    while parts:
+        levels += 1
+        children = (child for part in parts for child in (part.values() if isinstance(part, dict) else part))
+        parts = [child for child in children if isinstance(child, dict | list)]
+    return levels
+
+
+def print_deep(tree: Tree) -> str:
+    """Return the text of a query or expression of any depth. Deep calls are printed separately."""
+    calls: list[Tree] = []
+
+    def shorten(part: Any, level: int) -> Any:
+        if isinstance(part, list):
+            return [shorten(child, level + 1) for child in part]
+        if not isinstance(part, dict) or part.get("type") == "TABLE_FUNCTION":
+            return part
+        if level > _PRINTED_LEVELS and (function_of(part) not in ("", "row") or part.get("class") == "CASE"):
+            calls.append(part)
+            return reference(f"__deep_call{len(calls) - 1}") | {"alias": part["alias"]}
+        return {key: shorten(child, level + 1) for key, child in part.items()}
+
+    text = print_expression(shorten(tree, 0)) if "class" in tree else _print_tree(shorten(tree, 0))
+    return re.sub(r"__deep_call(\d+)", lambda match: print_deep(calls[int(match[1])]), text) if calls else text
+
+
+def _print_tree(query: Tree) -> str:
     return _print_statement(json.dumps({"error": False, "statements": [{"node": query, "named_param_map": []}]}))
 
 
@@ -142,13 +206,23 @@ def walk(tree: Any) -> Iterator[Tree]:
 
 def rewrite(tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:
     """Return a copy in which the outermost expressions are replaced for which ``replace`` returns one. Skips subqueries."""
-    if isinstance(tree, list):
-        return [rewrite(child, replace) for child in tree]
-    if not isinstance(tree, dict):
-        return tree
-    if "class" in tree and (replacement := replace(tree)) is not None:
-        return replacement | {"alias": tree.get("alias", "")}
-    return rewrite_children(tree, replace)
+    # Without recursion, because a long chain of operators is a deep tree.
+    root = [tree]
+    pending: list[tuple[Any, Any]] = [(root, 0)]
+    while pending:
+        parent, key = pending.pop()
+        part = parent[key]
+        if isinstance(part, list):
+            parent[key] = list(part)
+            pending += [(parent[key], index) for index in reversed(range(len(part)))]
+        elif not isinstance(part, dict):
+            continue
+        elif "class" in part and (replacement := replace(part)) is not None:
+            parent[key] = replacement | {"alias": part.get("alias", "")}
+        else:
+            parent[key] = dict(part)
+            pending += [(parent[key], name) for name in reversed(part) if name != "subquery"]
+    return root[0]
 
 
 def rewrite_children(tree: Tree, replace: Callable[[Tree], Tree | None]) -> Tree:
@@ -172,13 +246,12 @@ def find(tree: Any, is_match: Callable[[Tree], bool]) -> list[Tree]:
 
 def signature(expression: Tree) -> str:
     """Return a text that is equal for equal expressions, wherever they are written."""
+    copy = json.loads(json.dumps(expression | {"alias": ""}), object_hook=_drop_locations)
+    return json.dumps(copy, sort_keys=True)
 
-    def without_locations(tree: Any) -> Any:
-        if isinstance(tree, dict):
-            return {key: without_locations(child) for key, child in tree.items() if "query_location" not in key}
-        return [without_locations(child) for child in tree] if isinstance(tree, list) else tree
 
-    return json.dumps(without_locations(expression | {"alias": ""}), sort_keys=True)
+def _drop_locations(part: Tree) -> Tree:
+    return {key: child for key, child in part.items() if "query_location" not in key}
 
 
 def substitute(tree: Any, columns: dict[str, str]) -> Any:

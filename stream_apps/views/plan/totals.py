@@ -8,6 +8,7 @@ import re
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import (
     IS_STALE,
     POSITION,
@@ -24,6 +25,8 @@ from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, column_of,
 # A sum of doubles is recomputed after a removal if its terms were so much larger than it is: its rounding error is then about
 # 1e-12 of its value. Otherwise, adding and removing 1e20 would lose all other terms.
 MOST_CANCELLATION = 1e4
+# The high bits of a double are a multiple of one over this, so their sums are exact up to 2^53 / 2^18, about 3e10.
+_HIGH_STEPS = 1 << 18
 BASIC_FUNCTIONS = ("count", "sum", "min", "max")
 _HAS_REMOVALS = f"min({SIGN}) < 0"
 
@@ -49,6 +52,18 @@ def only_if(condition: str | None, value: str) -> str:
     return f"CASE WHEN {condition} THEN {value} END" if condition else value
 
 
+def print_mean(builder: Builder, total: str, count: str, sql_type: str) -> str:
+    """Return the mean of values of a type. Converting an exact sum to a double before the division would round it twice."""
+    decimal = re.fullmatch(r"DECIMAL\(\d+,\d+\)", sql_type)
+    fault = Fault.DECIMAL_MEAN if decimal else Fault.INTEGER_MEAN
+    if (decimal or sql_type in ("BIGINT", "UBIGINT", "HUGEINT")) and builder.corrects(fault):
+        # Through a text, because multiplying by a power of ten could overflow.
+        digits = f"translate({total}::VARCHAR, '.', '')::HUGEINT" if decimal else f"{total}::HUGEINT"
+        state = f"{{'count': {count}::UBIGINT, 'value': {digits}}}"
+        return f"finalize(to_aggregate_state({state}, 'avg', ['{sql_type if decimal else 'HUGEINT'}']))"
+    return f"{total}::DOUBLE / {count}"
+
+
 class TotalPlanner:
     """Collects the partial columns of the aggregates over ``node``, grouped by ``key``."""
 
@@ -60,6 +75,8 @@ class TotalPlanner:
         # By partial column: its value for a changed row, and how its values are merged.
         self._of_row: dict[str, str] = {}
         self._merged: dict[str, str] = {}
+        # The sums of doubles that a partition computes from `_add_exact_parts` instead.
+        self._exact_sums: dict[str, str] = {}
         # Aggregates over all that is merged into a group, which the merges can read.
         self._group_values: list[str] = []
         # Only an erasure removes events, which is too rare to keep further columns for.
@@ -82,7 +99,9 @@ class TotalPlanner:
             return f"coalesce({count}, 0)"
         total = self._add_sum(value)
         self._partials[total] = Partial("sum", argument, condition)
-        return f"CASE WHEN {count} > 0 THEN {total if function == 'sum' else f'{total}::DOUBLE / {count}'} END"
+        if function == "sum":
+            return only_if(f"{count} > 0", total)
+        return only_if(f"{count} > 0", print_mean(self._builder, total, count, self._builder.types[argument]))
 
     def merge_partitions(self, formula: str) -> str:
         """Return what `add` has returned as an aggregate over the partials of several partitions."""
@@ -92,7 +111,7 @@ class TotalPlanner:
         """Return the node that keeps the partials."""
         of_row = ", ".join(f"{value} AS {column}" for column, value in self._of_row.items())
         parts = f"SELECT {self._groups}, {SIGN}, {of_row} FROM __input0 UNION ALL BY NAME FROM __input1"
-        select = {column: column for column in (SCOPE, POSITION, *self._key)} | self._merged
+        select = {column: column for column in (SCOPE, POSITION, *self._key)} | self._merged | self._exact_sums
         select[IS_STALE] = f"coalesce({_HAS_REMOVALS} AND ({' OR '.join(self._stale_conditions)}), false)"
         if self._group_values:
             # A join is several times as fast as window functions, which sort.
@@ -140,7 +159,18 @@ class TotalPlanner:
             self._stale_conditions.append(
                 f"NOT isfinite(sum({total})) OR {magnitude} > {MOST_CANCELLATION} * abs(sum({total}))"
             )
+            if self._builder.corrects(Fault.REMOVED_DOUBLES):
+                self._exact_sums[total] = self._add_exact_parts(term)
         return total
+
+    def _add_exact_parts(self, term: str) -> str:
+        """Return a sum from which a term can be removed without a trace.
+
+        The high and the low bits of the terms are added separately. Neither sum is rounded while its bits fit into a double.
+        """
+        low = f"CASE WHEN abs({term}) < 1e15 THEN {term} - trunc({term} * {_HIGH_STEPS}) / {_HIGH_STEPS} ELSE 0 END"
+        parts = [self._add_partial("DOUBLE", f"{SIGN} * ({part})", "sum({})") for part in (f"{term} - {low}", low)]
+        return " + ".join(self._merged[part] for part in parts)
 
     def _add_extreme(self, function: str, value: str, sql_type: str) -> str:
         extreme = self._add_partial(sql_type, value, f"{function}({{}})")

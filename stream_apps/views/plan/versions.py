@@ -2,6 +2,8 @@
 
 Another plan has another state and other ids of rows. So a view keeps the version with which it began, until it is rebuilt, and a
 released version never changes. All plans of a view have the same result topic and the same table.
+
+Version 4 has the rules of version 3, and corrects the `faults` of the others.
 """
 
 from collections.abc import Callable, Mapping, Set
@@ -21,19 +23,20 @@ from fluvial.stream_apps.views.plan.rules.partial_results import keep_partial_re
 from fluvial.stream_apps.views.plan.rules.running_values import carry_running_values
 from fluvial.stream_apps.views.plan.rules.shared_subplans import share_subplans
 from fluvial.stream_apps.views.plan.rules.summaries import drop_stored_input, summarize
+from fluvial.stream_apps.views.plan.rules.unused_columns import prune_unused
 from fluvial.stream_apps.views.plan.rules.window_limits import filter_in_window, order_top_rows, put_off_merges
 from fluvial.stream_apps.views.plan.traversal import as_tree, rewrite_nodes
 
 
 def apply_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> list[Node]:
-    """Return the last node of the plan in each version, from version 1 on."""
+    """Return the last node of the plan in versions 1 to 3."""
     tree = as_tree(root)
     first, second = (plan(builder, tree, outputs, tables) for plan in (_plan_version_1, _plan_version_2))
     return [first, second, _add_version_3(second)]
 
 
 def apply_newest_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
-    """Return the last node in the newest version, the only one whose nodes may scan other views."""
+    """Return the last node in version 3 or 4, whose nodes may scan other views."""
     return _add_version_3(_plan_version_2(builder, as_tree(root), outputs, tables))
 
 
@@ -45,7 +48,7 @@ def _plan_version_1(builder: Builder, root: Node, outputs: Set[str], tables: Map
 def _plan_version_2(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
     root = _apply(
         builder,
-        prune_columns(share_subplans(builder, root), outputs),
+        prune_unused(builder, share_subplans(builder, root), outputs),
         split_grouping_sets,
         keep_partial_results,
         aggregate_before_join,

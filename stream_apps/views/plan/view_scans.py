@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.faults import Fault
+from fluvial.stream_apps.views.plan.lossy_types import is_lossy
 from fluvial.stream_apps.views.plan.names import Field, Relation
 from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Map, Node, Recompute, Scan, Traits, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -22,6 +24,12 @@ def is_worth_scanning(view: PlannedView) -> bool:
     has_events = any(isinstance(node, Scan) and not node.traits.is_changing for node in view.nodes)
     stateful = (node for node in view.nodes if isinstance(node, Recompute) and node.inputs)
     return any(not (has_events and isinstance(node, DeltaJoin)) for node in stateful)
+
+
+def keeps_types(view: PlannedView) -> bool:
+    """Return whether a reader gets from its rows the same types and values as from its query."""
+    has_lossy_column = any(is_lossy(column.type) for column in view.columns)
+    return not has_lossy_column and view.faults.isdisjoint((Fault.LOSSY_TYPE, Fault.UNTYPED_NULL))
 
 
 def scan_view(builder: Builder, view: PlannedView) -> Relation:

@@ -5,11 +5,13 @@ a partition that has lost its checkpoint computes the same rows again.
 """
 
 import logging
+from collections.abc import Iterable
 
 from fluvial.operations.rebuild.deployed import Deployed, read_deployed
 from fluvial.plan.graph import Catalog
 from fluvial.settings.services import Settings
 from fluvial.stream_apps.views.deployed import read_recorded_digests, record_digests
+from fluvial.stream_apps.views.plan.faults import MINOR_FAULTS
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic
@@ -32,10 +34,29 @@ def settle_versions(settings: Settings, catalog: Catalog, deployment: Deployment
         record_digests(settings, versions)
         digests |= {view.name: view.digest for view in versions}
     for view in views:
-        name = view.name
-        if view.as_deployed([digests[name]]) is not view and view.has_improved_plan:
-            log.info("view %s keeps its earlier plan; `fluvial apply --rebuild %s` gives it a cheaper one", name, name)
+        advise_rebuild(view, digests[view.name])
     return catalog.with_versions(digests)
+
+
+def advise_rebuild(view: PlannedView, deployed_digest: str) -> None:
+    """Log what a view would gain from the newest plan, if it has an earlier one."""
+    name = view.name
+    if warning := _describe_faults(view, deployed_digest):
+        log.warning("%s", warning)
+    elif view.as_deployed([deployed_digest]) is not view and view.has_improved_plan:
+        log.info("view %s keeps its earlier plan; `fluvial apply --rebuild %s` gives it a better one", name, name)
+
+
+def list_fault_notes(views: Iterable[PlannedView], deployed: Deployed) -> list[str]:
+    """Return a note for each view whose checkpoints have a plan that can give wrong rows."""
+    return [note for view in views if (note := _describe_faults(view, _find_version(view, deployed).digest))]
+
+
+def _describe_faults(view: PlannedView, deployed_digest: str) -> str | None:
+    problems = ", and ".join(sorted(fault.value for fault in view.faults - MINOR_FAULTS))
+    if not problems or view.as_deployed([deployed_digest]) is view:
+        return None
+    return f"View {view.name} may have wrong rows: its plan {problems}; run `fluvial apply --rebuild {view.name}`."
 
 
 def _find_version(view: PlannedView, deployed: Deployed) -> PlannedView:

@@ -41,6 +41,9 @@ OFFSET = "fluvial_offset"
 # In archives: whether a record deletes its row.
 DELETED = "fluvial_deleted"
 
+# The type of a bare NULL. It becomes whatever type its reader needs, and is stored as an integer.
+NULL_TYPE = '"NULL"'
+
 _COMMENT_PREFIX = "Rows of a view: "
 # Arrow would lose values of these types.
 _TEXT_TYPES = ("ENUM(", "UNION(", "VARIANT", "BIGNUM", "UHUGEINT", "TIME WITH TIME ZONE", "GEOMETRY")
@@ -71,7 +74,9 @@ _CELL_TYPES = {
 
 def carrier_type(sql_type: str) -> str:
     """Return the SQL type in which the values of a type are kept in Arrow."""
-    return "VARCHAR" if sql_type.rstrip("[]") == "BIT" or any(name in sql_type for name in _TEXT_TYPES) else sql_type
+    if sql_type.rstrip("[]") == "BIT" or any(name in sql_type for name in _TEXT_TYPES):
+        return "VARCHAR"
+    return sql_type.replace(NULL_TYPE, "INTEGER")
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """Hashes and positions of Arrow values. Checkpoints and tables store them, so they must never change."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -10,7 +10,7 @@ from fluvial.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.hashing import hash_spans
 from fluvial.formats.columnar.records import F64, I64, Mask, Spans
-from fluvial.stream_apps.views.plan.nodes import Access
+from fluvial.stream_apps.views.plan.nodes import ID, Access
 from fluvial.stream_apps.views.storage.kernels import mix_into
 
 # Positions are between −LAST and LAST, so that adding any distance fits an int64.
@@ -40,6 +40,15 @@ def hash_contents(rows: pa.Table, columns: Iterable[str]) -> I64:
     return _hash_columns(rows, columns, 0, zero=-0.0)
 
 
+def fingerprint_rows(rows: pa.Table, columns: Sequence[str]) -> I64:
+    """Return a second hash of keys. Unlike another seed alone, it tells null from the integer that stands for null."""
+    hashes = hash_rows(rows, columns, seed=1)
+    for number, column in enumerate(columns):
+        if rows[column].null_count:
+            hashes = np.where(find_valid(as_array(rows[column])), hashes, mix(hashes, number))
+    return hashes
+
+
 def _hash_columns(rows: pa.Table, columns: Iterable[str], seed: int, zero: float) -> I64:
     hashes = np.full(len(rows), seed, np.int64)
     for column in columns if len(rows) else ():
@@ -59,9 +68,12 @@ def positions_of(rows: pa.Table, access: Access) -> I64:
     else:
         if pa.types.is_decimal(values.type):  # through text, whose rounding keeps the order
             values = values.cast(pa.string())
-        bits = _as_double_bits(values)
+        bits = as_double_bits(values)
         positions = np.where(bits < 0, bits ^ np.iinfo(np.int64).max, bits) >> 2
     positions = np.minimum(np.maximum(positions, 1 - LAST), LAST - 1)
+    if access.spread:
+        shifts = hash_rows(rows, [ID]) % access.spread
+        positions = np.minimum(positions + shifts, LAST - 1)
     if access.is_descending:
         positions = -positions
     return _with_nulls(values, positions, -LAST if access.has_nulls_first else LAST)
@@ -79,7 +91,7 @@ def as_integers(values: pa.Array) -> I64:
     return numbers.astype(np.int64, copy=False)
 
 
-def _as_double_bits(values: pa.Array, zero: float = 0.0) -> I64:
+def as_double_bits(values: pa.Array, zero: float = 0.0) -> I64:
     """Return the bits of numbers as doubles, with ``zero`` in the place of −0.0."""
     if not pa.types.is_float64(values.type):
         values = values.cast(pa.float64(), safe=False)
@@ -110,7 +122,7 @@ def _hash_values(values: pa.Array, seed: int, zero: float) -> I64:
     elif kind.id in _STRING_TYPES:
         hashes = hash_spans(spans_from_arrow(values), seed).view(np.int64)
     elif pa.types.is_floating(kind):
-        hashes = _as_double_bits(values, zero)
+        hashes = as_double_bits(values, zero)
     elif pa.types.is_struct(kind):
         hashes = np.zeros(len(values), np.int64)
         for member in values.flatten():

@@ -38,6 +38,7 @@ from fluvial.stream_apps.views.deployed import read_deployed_catalog
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, SHUFFLE_SUFFIX, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.plan import Damage, ViewPlanner, find_altered_tables, plan_retentions
+from fluvial.stream_apps.views.rebuild.plan_versions import list_fault_notes
 from fluvial.stream_apps.views.rebuild.removals import (
     find_abandoned_topics,
     find_irreplaceable_states,
@@ -160,11 +161,13 @@ class _ChangePlanner:
             for name in list_undeclared_tables(self._catalog, self._deployed)
             if removed and name not in discarded
         ]
+        unchanged_views = [view for view in self._catalog.newest.views if view.name not in changed]
+        view_notes = list_fault_notes(unchanged_views, self._deployed)
         return ChangePlan(
             tuple(changes),
             replace(self._deployment, rebuilds=rebuilds, recorded_generation=self._settings.worker.generation),
             tuple(name for name in (*self._tables, *self._views) if name not in changed),
-            (*rule_notes(self._plans, self._catalog.alerts, self._deployed), *table_notes),
+            (*rule_notes(self._plans, self._catalog.alerts, self._deployed), *table_notes, *view_notes),
             (*self._lost_topics, *sorted(abandoned_topics)),
             tuple(dropped),
             tuple(self._copies),

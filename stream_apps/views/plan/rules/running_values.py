@@ -18,6 +18,7 @@ from fluvial.stream_apps.views.plan.nodes import (
 )
 from fluvial.stream_apps.views.plan.rules.folds import can_fold
 from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, parse_expression, print_expression
+from fluvial.stream_apps.views.plan.totals import print_mean
 from fluvial.stream_apps.views.plan.windows import BY_ID
 
 # How the value over the earlier rows is combined with that over the rows which are read.
@@ -82,7 +83,9 @@ class _RunningPlanner:
             return _MERGES["count"].format(earlier=f"{self._row_number}_earlier", own=print_expression(call))
         if function in ("avg", "mean"):
             total = self.add(_with_function(call, "sum"))
-            return f"({total})::DOUBLE / ({self.add(_with_function(call, 'count'))})"
+            count = self.add(_with_function(call, "count"))
+            sql_type = self._builder.types[print_expression(arguments_of(call)[0])]
+            return print_mean(self._builder, f"({total})", f"({count})", sql_type)
         return self.carried[self._carry(call, _ALIASES.get(function, function))]
 
     def print_clauses(self) -> str:

@@ -26,7 +26,7 @@ REFUSED = {
     "many layers": (in_layers(300, "FROM v{0}"), "200 layers"),
     "100 subqueries": (f"{'FROM (' * 100}FROM v0{')' * 100}", TOO_DEEP),
     "300 subqueries": (f"{'FROM (' * 300}FROM v0{')' * 300}", TOO_DEEP),
-    **{f"{count} terms": (f"SELECT n{' + n' * count} AS x FROM v0", TOO_DEEP) for count in (95, 250, 600, 2_000)},
+    **{f"{count} terms": (f"SELECT n{' + n' * count} AS x FROM v0", TOO_DEEP) for count in (160, 250, 600, 2_000)},
     "macros": (f"SELECT {'nullif(' * 30}n{', 1)' * 30} AS x FROM v0", "macros such as nullif"),
     "aliases": (f"SELECT n AS c0, {', '.join(f'c{n} + c{n} AS c{n + 1}' for n in range(40))} FROM v0", "aliases"),
     "cube": (f"SELECT count(*) FROM v0 GROUP BY CUBE ({', '.join(f'n + {n}' for n in range(13))})", "grouping sets"),
