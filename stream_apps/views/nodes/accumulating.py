@@ -16,14 +16,14 @@ from fluvial.stream_apps.views.storage.changes import (
     with_columns,
     with_sign,
 )
+from fluvial.stream_apps.views.storage.equality import group_equal_rows, make_distinct
 from fluvial.stream_apps.views.storage.hashing import hash_rows
-from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS, Store
 from fluvial.stream_apps.views.workspace import Workspace
 
 
 class Accumulator(Summary):
-    """Groups are told apart by two hashes of their key: the scope and the id."""
+    """A group's scope and id are two hashes of its key."""
 
     def __init__(self, node: Accumulate, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         schema = workspace.schema_of([*KEY_COLUMNS, *node.groups, *node.partials], types)
@@ -34,14 +34,14 @@ class Accumulator(Summary):
 
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
         node = self._node
-        changes = with_columns(changes, {ID: hash_rows(changes, node.groups, seed=1 + self._partition)})
-        keys = pa.concat_tables([rows.select([SCOPE, POSITION, ID, *node.groups]) for rows in (previous, changes)])
+        keys = pa.concat_tables([rows.select([SCOPE, POSITION, *node.groups]) for rows in (previous, changes)])
         # The previous rows come first, so their groups keep their numbers.
-        index = PairIndex(numbers_of(keys, SCOPE), numbers_of(keys, ID))
+        index = group_equal_rows(keys.select(node.groups), numbers_of(keys, SCOPE), numbers_of(keys, POSITION))
         groups = take_rows(keys, index.first_rows)
         group_of_change = index.numbers[len(previous) :]
         signs = numbers_of(changes, SIGN).astype(np.int64)
-        columns = {}
+        new_ids = hash_rows(groups[len(previous) :], node.groups, seed=1 + self._partition)
+        columns = {ID: make_distinct(np.concatenate([numbers_of(previous, ID), new_ids]))}
         for column, partial in node.partials.items():
             of_new_groups = pa.nulls(len(groups) - len(previous), previous[column].type)
             results = pa.concat_arrays([*previous[column].chunks, of_new_groups])

@@ -11,9 +11,10 @@ from fluvial.stream_apps.views.nodes.mapping import Mapper
 from fluvial.stream_apps.views.nodes.partials import fold_partial
 from fluvial.stream_apps.views.nodes.recomputing import Recomputer
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Fold
-from fluvial.stream_apps.views.storage.changes import ADDED, Failure, numbers_of, starts_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.changes import ADDED, Failure, numbers_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, hash_rows, positions_of
-from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
+from fluvial.stream_apps.views.storage.pairs import ABSENT
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.tables.packing import EVENT_IDS, floor_times, unpack_events
 from fluvial.stream_apps.views.workspace import Workspace
@@ -28,6 +29,7 @@ class Folder(Recomputer):
     def __init__(self, node: Fold, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         super().__init__(node, types, workspace, partition)
         self._fold = node
+        self._keys = [column for column in node.groups if column != node.bucket]
         self._mapper = None
         if node.mapping is not None:
             mapping = replace(node.mapping, columns=(_GROUP, *node.arguments))
@@ -46,7 +48,9 @@ class Folder(Recomputer):
         positions = numbers_of(groups, POSITION)
         old = self._output.read(Regions(scopes, positions, positions).merged())
         is_added = numbers_of(packs, SIGN) == ADDED
-        old_rows = PairIndex(numbers_of(old, SCOPE), numbers_of(old, POSITION)).find(scopes, positions)
+        old_rows = self._match_groups(old, groups)
+        is_unchanged = np.ones(len(old), np.bool_)  # other groups with the same hash
+        is_unchanged[old_rows[old_rows != ABSENT]] = False
         old_rows[group_of_pack[~is_added]] = ABSENT
         previous = old.select(list(self._fold.partials)).take(pa.array(old_rows, mask=old_rows == ABSENT))
         events = self._read_events(take_rows(with_columns(packs, {_GROUP: group_of_pack}), is_added), failures)
@@ -55,19 +59,29 @@ class Folder(Recomputer):
             for column, partial in self._fold.partials.items()
         }
         new = with_columns(groups, partials)
-        return self._replace(old, [take_rows(new, numbers_of(new, next(iter(partials))) > 0)])
+        results = [take_rows(new, numbers_of(new, next(iter(partials))) > 0)]
+        if is_unchanged.any():
+            results.append(take_rows(old, is_unchanged).select(new.schema.names))
+        return self._replace(old, results)
+
+    def _match_groups(self, old: pa.Table, groups: pa.Table) -> I64:
+        """Return the old row of each group, or `ABSENT`."""
+        both = pa.concat_tables([old.select(groups.schema.names), groups])
+        index = group_equal_rows(both.select(self._keys), numbers_of(both, SCOPE), numbers_of(both, POSITION))
+        first_rows = index.first_rows[index.numbers[len(old) :]]
+        return np.where(first_rows < len(old), first_rows, ABSENT)
 
     def _find_groups(self, packs: pa.Table) -> tuple[pa.Table, I64]:
         """Return the groups of sorted packs with their scopes and positions, and the number of each pack's group."""
         fold = self._fold
         buckets = floor_times(numbers_of(packs, POSITION), fold.width_us)
-        is_first = starts_of(numbers_of(packs, SCOPE), buckets)
-        columns = {column: packs[fold.fields[column]] for column in fold.groups if column != fold.bucket}
+        columns = {column: packs[fold.fields[column]] for column in self._keys}
+        index = group_equal_rows(pa.table(columns), numbers_of(packs, SCOPE), buckets)
         columns[fold.bucket] = pa.array(buckets, self._output.schema.field(fold.bucket).type)
-        groups = take_rows(pa.table(columns), is_first)
+        groups = take_rows(pa.table(columns), index.first_rows)
         [access] = fold.accesses
         groups = with_columns(groups, {SCOPE: hash_rows(groups, access.scope), POSITION: positions_of(groups, access)})
-        return groups, np.cumsum(is_first) - 1
+        return groups, index.numbers
 
     def _read_events(self, packs: pa.Table, failures: list[Failure]) -> pa.Table:
         """Return the group and the arguments of each event that passes the filter."""

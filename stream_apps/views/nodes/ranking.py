@@ -18,6 +18,7 @@ from fluvial.stream_apps.views.storage.changes import (
     take_rows,
     with_columns,
 )
+from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import mix, positions_of
 from fluvial.stream_apps.views.storage.kernels import find_nth_least
 from fluvial.stream_apps.views.storage.pairs import PairIndex
@@ -118,7 +119,7 @@ class Ranker(Summary):
             return np.ones(len(rows), np.bool_)
         scopes = numbers_of(rows, SCOPE)
         positions = positions_of(rows, self._access)
-        index = PairIndex(scopes, np.zeros_like(scopes))
+        index = group_equal_rows(rows.select(self._access.scope), scopes, np.zeros_like(scopes))
         order, bounds = index.group_rows()
         is_contender: Mask = positions <= find_nth_least(positions[order], bounds, self._access.head)[index.numbers]
         return is_contender

@@ -22,6 +22,7 @@ from fluvial.stream_apps.views.nodes.portions import (
     split_region,
 )
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time, list_changed
+from fluvial.stream_apps.views.nodes.shared_scopes import SharedScopes
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.memory_meter import (
     MAX_ITERATIONS,
@@ -39,6 +40,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     SCOPE,
     SIGN,
     UNLIMITED,
+    Access,
     Join,
     Recompute,
     Total,
@@ -107,6 +109,8 @@ class Recomputer(StatefulNode):
         # The totals whose statement has failed. They have no row to update, so their next change recomputes them.
         self._failed = NO_REGIONS
         self.oversized = NO_REGIONS
+        self._shared = SharedScopes()
+        self._counts_rows = any(access.head or access.before.rows or access.after.rows for access in node.accesses)
         self._memory_mb = INITIAL_MEMORY_MB
         self._credit = 0
         # Where the last refresh has stopped, so that busy scopes do not keep the others waiting.
@@ -132,7 +136,8 @@ class Recomputer(StatefulNode):
             if isinstance(self._node, Total):
                 outputs.append(self._update_totals(changes))
             else:
-                self.dirty |= find_affected(store, access, list_changed(store, access, changes))
+                self._observe_keys(changes, access)
+                self.dirty |= self._shared.widen(find_affected(store, access, list_changed(store, access, changes)))
         self._credit += READS_PER_CHANGE * changed_rows
         self.rows_read = 0
         if len(self.dirty):
@@ -141,6 +146,7 @@ class Recomputer(StatefulNode):
             most_rows = min(most_rows, self._fitting_rows // 2)
             outputs.append(self._recompute_dirty(most_rows, failures, is_backlog=is_backlog))
             self.dirty = limit_regions(self.dirty)
+        self._shared.forget_clean(self.dirty)
         self._credit = max(self._credit - self.rows_read, 0) if len(self.dirty) else 0
         return concat_rows(outputs).select([ID, SIGN, *self._node.columns])
 
@@ -160,6 +166,10 @@ class Recomputer(StatefulNode):
     def _row_bytes(self) -> int:
         """The size of a row of each input together, as in the result of a join."""
         return max(sum(store.row_bytes for store in self.stores[:-1]), 1)
+
+    def _observe_keys(self, rows: pa.Table, access: Access) -> None:
+        if self._counts_rows and access.scope and len(shared := self._shared.observe(rows, access.scope)):
+            self.dirty |= shared
 
     def _retry_failed(self, changed_scopes: I64) -> None:
         if len(self._failed):
@@ -277,7 +287,8 @@ class Recomputer(StatefulNode):
 
     def _find_needed(self, regions: Regions) -> list[Regions]:
         return [
-            find_needed(store, access, regions) for store, access in zip(self.stores, self._node.accesses, strict=False)
+            self._shared.widen(find_needed(store, access, regions))
+            for store, access in zip(self.stores, self._node.accesses, strict=False)
         ]
 
     def _compute(
@@ -296,6 +307,8 @@ class Recomputer(StatefulNode):
             statements += 1
             regions, needed = pending.pop()
             inputs = [store.read(some.merged()) for store, some in zip(self.stores, needed, strict=False)]
+            for rows, access in zip(inputs, self._node.accesses, strict=True):
+                self._observe_keys(rows, access)
             limits = self._choose_limits(regions, inputs, most_rows)
             earlier_failures = len(failures)
             try:
@@ -363,6 +376,7 @@ class Recomputer(StatefulNode):
             "dirty": self.dirty.as_array().T.copy(),
             "failed": self._failed.as_array().T.copy(),
             **({"oversized": self.oversized.as_array().T.copy()} if len(self.oversized) else {}),
+            **({"scope_keys": self._shared.keys} if len(self._shared.keys) else {}),
             "progress": np.array([self._credit, self._last_scope], np.int64),
         }
 
@@ -372,4 +386,5 @@ class Recomputer(StatefulNode):
         self._failed = Regions(*arrays["failed"].T.copy())
         if "oversized" in arrays:
             self.oversized = Regions(*arrays["oversized"].T.copy())
+        self._shared = SharedScopes(arrays["scope_keys"].copy() if "scope_keys" in arrays else None)
         self._credit, self._last_scope = arrays["progress"].tolist()

@@ -8,13 +8,14 @@ from fluvial.stream_apps.views.nodes import portions
 from fluvial.stream_apps.views.nodes.summaries import Summary
 from fluvial.stream_apps.views.plan.nodes import ID, IS_STALE, Reduce
 from fluvial.stream_apps.views.storage.changes import ADDED, measure_each_row, with_columns, with_sign
+from fluvial.stream_apps.views.storage.equality import make_distinct
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS, Store
 from fluvial.stream_apps.views.workspace import Workspace, select_list
 
 
 class Reducer(Summary):
-    """Groups are told apart by two hashes of their key: the scope and the id."""
+    """A group's scope and id are two hashes of its key."""
 
     def __init__(self, node: Reduce, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         select = {column: text for column, text in node.select.items() if column != IS_STALE}
@@ -30,7 +31,7 @@ class Reducer(Summary):
 
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
         new = self._workspace.run(self._query, [changes.combine_chunks(), previous.combine_chunks()], self._types)
-        ids = hash_rows(new, self._groups, seed=1 + self._partition)
+        ids = make_distinct(hash_rows(new, self._groups, seed=1 + self._partition))
         return with_sign(with_columns(new, {ID: ids}), ADDED).select(previous.schema.names)
 
     def _select_stale(self, parts: Iterator[pa.Table]) -> Iterator[pa.Table]:

@@ -8,8 +8,8 @@ import pyarrow as pa
 
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.nodes.recomputing import Recomputer
-from fluvial.stream_apps.views.plan.nodes import Access, Reach, RunningWindow
-from fluvial.stream_apps.views.storage.changes import Failure
+from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access, Reach, RunningWindow
+from fluvial.stream_apps.views.storage.changes import Failure, numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.workspace import Workspace
@@ -24,17 +24,27 @@ class RunningRecomputer(Recomputer):
         super().__init__(node, types, workspace, partition)
         self._input = self.stores[0]
         self._divisible = [self._input]
+        self._counts_rows = True
 
     def _find_needed(self, regions: Regions) -> list[Regions]:
-        return [regions]
+        return [self._shared.widen(regions)]
 
     def _compute(
         self, regions: Regions, needed: Sequence[Regions], most_rows: int, failures: list[Failure]
     ) -> pa.Table:
         del needed, most_rows, failures  # the statement cannot fail, and only adds numbers to each row
-        firsts = find_needed(self._output, _PRECEDING_ROW, regions).firsts
-        preceding = self._output.read(Regions(regions.scopes, firsts, regions.firsts - 1))
-        rows = self._workspace.run(self._query, [self._input.read(regions), preceding], self._types)
+        [access] = self._node.accesses
+        computed = self._shared.widen(regions).merged()
+        before = Regions(
+            computed.scopes, find_needed(self._output, _PRECEDING_ROW, computed).firsts, computed.firsts - 1
+        )
+        preceding = self._output.read(before)
+        rows = self._input.read(computed)
+        self._observe_keys(rows, access)
+        self._observe_keys(preceding if set(access.scope) <= set(self._values) else self._input.read(before), access)
+        rows = self._workspace.run(self._query, [rows, preceding], self._types)
+        if len(self._shared.scopes):
+            rows = take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION)))
         return self._replace(self._output.read(regions), [rows])
 
     def _leave_out(self, region: Regions) -> pa.Table:

@@ -18,9 +18,7 @@ from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import ROW_ID, SHARD, ViewLayout
 from fluvial.stream_apps.views.results.rows import cells_to_fields, fields_to_cells, store_rows
-from fluvial.stream_apps.views.storage.changes import ADDED, numbers_of, take_rows
-from fluvial.stream_apps.views.storage.hashing import hash_contents
-from fluvial.stream_apps.views.storage.pairs import PairIndex
+from fluvial.stream_apps.views.storage.changes import ADDED, group_versions, numbers_of, take_rows
 from fluvial.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_left_out_row
 
 # Below the limit of result topics, and the least `kafka.max_request_bytes`.
@@ -126,8 +124,7 @@ def _drop_replaced(layout: ViewLayout, rows: pa.Table) -> pa.Table:
     has_float_key = any(name in layout.key and ("FLOAT" in kind or "DOUBLE" in kind) for name, kind in layout.columns)
     if has_float_key or is_addition.all():
         return rows
-    keys = hash_contents(rows, filter(None, (*layout.key, layout.time)))
-    groups = PairIndex(keys, numbers_of(rows, ID)).numbers
+    groups = group_versions(rows, list(filter(None, (*layout.key, layout.time)))).numbers
     return take_rows(rows, is_addition | (np.bincount(groups)[groups] == 1))
 
 

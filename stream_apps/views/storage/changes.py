@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import hash_contents
 from fluvial.stream_apps.views.storage.kernels import Keys, sort_keys, sort_net_changes
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
@@ -224,9 +225,14 @@ def drop_unchanged(changes: pa.Table) -> pa.Table:
     """Return changes without the updates that replace a row with an equal one."""
     if not has_removals(changes):
         return changes
-    contents = hash_contents(changes, [name for name in changes.schema.names if name not in (ID, SIGN)])
-    versions = PairIndex(contents, numbers_of(changes, ID)).numbers
+    compared = [name for name in changes.schema.names if name not in (ID, SIGN)]
+    versions = group_versions(changes, compared).numbers
     return take_rows(changes, np.bincount(versions)[versions] == 1)
+
+
+def group_versions(changes: pa.Table, compared: Sequence[str]) -> PairIndex:
+    """Number the changes that agree in their ids and in some columns."""
+    return group_equal_rows(changes.select(compared), hash_contents(changes, compared), numbers_of(changes, ID))
 
 
 def are_distinct(numbers: I64) -> bool:
@@ -250,7 +256,7 @@ def find_difference(old: pa.Table, new: pa.Table, compared: Sequence[str]) -> pa
     if not len(old):
         return new
     changes = pa.concat_tables([with_sign(old, REMOVED), new]).combine_chunks()
-    index = PairIndex(hash_contents(changes, compared), numbers_of(changes, ID))
+    index = group_versions(changes, compared)
     if len(index.first_rows) == len(changes):
         return changes
     # Both have an item for each distinct version of a row.

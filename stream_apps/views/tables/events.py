@@ -16,13 +16,12 @@ from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, Access
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
-    keys_of,
     numbers_of,
-    starts_of,
     take_rows,
     with_columns,
     with_sign,
 )
+from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, find_valid, hash_rows, positions_of
 from fluvial.stream_apps.views.storage.kernels import sort_keys
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -99,16 +98,27 @@ class EventTable(StoredTable):
         # Without the time, 64 bits alone could collide among billions of events.
         positions = self._find_times(events) if index is self.store else hash_rows(identities, names, seed=1) >> 3
         order = sort_keys((scopes, positions, ids))
-        order = order[starts_of(scopes[order], positions[order])]
-        if searched_index is not None:
-            regions = Regions(scopes[order], positions[order], positions[order])
-            begins, ends = regions.locate(keys_of(searched_index.read(regions, KEY_COLUMNS)))
-            order = order[begins == ends]
         entries = match_names(with_columns(events, {SCOPE: scopes, POSITION: positions}), index.schema)
+        regions = Regions.of_sorted((scopes[order], positions[order], ids))
+        compared = table.identity_columns if index is self.store else ()
+        columns = [*KEY_COLUMNS, *compared]
+        stored = index.empty.select(columns) if searched_index is None else searched_index.read(regions, columns)
+        if len(stored) or len(regions) < len(events):
+            order = order[self._find_first_occurrences(stored, entries.select(stored.schema.names))[order]]
         index.write(take_rows(entries, order))
         is_new = np.zeros(len(events), np.bool_)
         is_new[order] = True
         return take_rows(events, is_new)
+
+    def _find_first_occurrences(self, stored: pa.Table, entries: pa.Table) -> Mask:
+        """Return which entries of the index repeat neither a stored nor an earlier one."""
+        both = pa.concat_tables([stored, entries])
+        identities = both.drop_columns(list(KEY_COLUMNS))
+        if identities.num_columns:
+            identities, _ = self._choose_identities(identities)
+        is_first = np.zeros(len(both), np.bool_)
+        is_first[group_equal_rows(identities, numbers_of(both, SCOPE), numbers_of(both, POSITION)).first_rows] = True
+        return is_first[len(stored) :]
 
     def _choose_identities(self, events: pa.Table) -> tuple[pa.Table, Mask]:
         """Return events in which only the deciding one of alternative columns has a value, and which have an identity."""

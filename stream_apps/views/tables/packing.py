@@ -21,10 +21,12 @@ from fluvial.stream_apps.views.storage.changes import (
     consolidate,
     keys_of,
     measure_rows,
+    number_repetitions,
     numbers_of,
     take_rows,
     with_columns,
 )
+from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, hash_rows
 from fluvial.stream_apps.views.storage.kernels import expand_ranges, sort_keys
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
@@ -106,7 +108,7 @@ class Packer(Projection):
     def project(self, changes: pa.Table) -> pa.Table:
         scopes, starts = self._find_buckets(changes, self._period_us)
         events = with_columns(changes, {SCOPE: scopes, POSITION: starts, EVENT_IDS: changes[ID]}).select(self.names)
-        periods = PairIndex(scopes, starts)
+        periods = group_equal_rows(changes.select(self._keys), scopes, starts)
         order, bounds = periods.group_rows()
         items = take_rows(events.select(self._lists), order)
         return self._attach_items(take_rows(events.select(self._shared), periods.first_rows), items, bounds)
@@ -127,11 +129,15 @@ class Packer(Projection):
 
     def project_erasure(self, removals: pa.Table, table: StoredTable) -> pa.Table:
         groups = PairIndex(*self._find_buckets(removals, self._width_us))
+        erased_keys = removals.select([*self._keys, self._time])
         packs = [self.project(removals)]
         for events in table.scan():
-            is_affected = groups.find(*self._find_buckets(events, self._width_us)) != ABSENT
-            if is_affected.any():
-                packs.append(self.project(take_rows(events, is_affected)))
+            candidates = take_rows(events, groups.find(*self._find_buckets(events, self._width_us)) != ABSENT)
+            if len(candidates):
+                keys = pa.concat_tables([erased_keys, candidates.select(erased_keys.schema.names)])
+                index = group_equal_rows(keys.select(self._keys), *self._find_buckets(keys, self._width_us))
+                is_affected = index.first_rows[index.numbers[len(removals) :]] < len(removals)
+                packs.append(self.project(take_rows(candidates, is_affected)))
         return pa.concat_tables(packs)
 
     def consolidate(self, inputs: pa.Table) -> pa.Table:
@@ -139,13 +145,15 @@ class Packer(Projection):
         if not len(removal_rows):
             return consolidate(inputs) if len(inputs) < MANY_PACKS else self._sort_packs(inputs.combine_chunks())
         starts = floor_times(numbers_of(inputs, POSITION), self._width_us)
-        groups = PairIndex(numbers_of(inputs, SCOPE), starts).numbers
+        groups = group_equal_rows(inputs.select(self._keys), numbers_of(inputs, SCOPE), starts).numbers
         last_removals = np.zeros(len(inputs), np.int64)
         np.maximum.at(last_removals, groups[removal_rows], removal_rows)
         # A removal becomes the first pack of its group, so that the result can be consolidated again with later inputs.
         keys = {POSITION: numbers_of(inputs, POSITION).copy(), ID: numbers_of(inputs, ID).copy()}
         keys[POSITION][removal_rows] = starts[removal_rows]
-        keys[ID][removal_rows] = np.iinfo(np.int64).min
+        kept_rows = np.unique(last_removals[groups[removal_rows]])
+        places = PairIndex(numbers_of(inputs, SCOPE)[kept_rows], starts[kept_rows]).numbers
+        keys[ID][kept_rows] = np.iinfo(np.int64).min + number_repetitions(places, kept_rows)
         return consolidate(take_rows(with_columns(inputs, keys), np.arange(len(inputs)) >= last_removals[groups]))
 
     def _find_buckets(self, events: pa.Table, width_us: int) -> tuple[I64, I64]:

@@ -1,0 +1,74 @@
+"""Different keys, identities and rows stay apart although their hashes are equal."""
+
+from datetime import timedelta
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from fluvial import Declaration
+from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.views.storage.equality import group_equal_rows
+from fluvial.stream_apps.views.storage.hashing import _NULL_HASH, hash_rows
+from support.dataflows import START, Partitions, assert_same_rows, reference_database, rows_by_sql
+
+pytestmark = pytest.mark.slow
+# Found by sorting the hashes of a million values of a.
+PAIRS = [{"a": 797138, "b": 44780879}, {"a": 348720, "b": 1}]
+NULL_AND_ITS_HASH = [{"a": 1, "b": None}, {"a": 1, "b": _NULL_HASH}]
+TABLES = """
+CREATE TABLE events (a BIGINT NOT NULL, b BIGINT, t TIMESTAMPTZ NOT NULL, n BIGINT)
+WITH (key = 'a', time = 't', identity = 'a, b, t');
+CREATE TABLE changing (a BIGINT, b BIGINT, t TIMESTAMPTZ, n BIGINT PRIMARY KEY);
+"""
+IN_TIME = "OVER (PARTITION BY a, b ORDER BY t)"
+VIEWS = {
+    "identity": "FROM events",
+    "fold": "SELECT a, b, date_trunc('day', t) AS day, sum(n) AS total FROM events GROUP BY ALL",
+    "accumulate": "SELECT a, b, sum(n) AS total FROM events GROUP BY ALL",
+    "reduce": "SELECT a, b, arg_max(n, t) AS latest FROM events GROUP BY ALL",
+    "leaders": f"FROM events QUALIFY rank() {IN_TIME} <= 2",
+    "top": f"FROM changing QUALIFY rank() {IN_TIME} <= 2",
+    "lag": f"SELECT n, lag(t) {IN_TIME} AS previous FROM changing",
+    "running": f"SELECT n, sum(n) {IN_TIME} AS total FROM changing",
+    "nearest": "SELECT e.n, c.t FROM events e ASOF JOIN changing c ON e.a = c.a AND e.b = c.b AND e.t > c.t",
+    "contents": "SELECT DISTINCT ON (n % 1) a, b FROM changing ORDER BY t DESC, n",
+}
+
+
+@pytest.mark.parametrize("keys", [PAIRS, pytest.param(NULL_AND_ITS_HASH, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("case", VIEWS)
+def test_view_tells_colliding_keys_apart(case, keys, monkeypatch):
+    assert len(set(hash_rows(pa.Table.from_pylist(keys), "ab"))) == 1
+    monkeypatch.setattr("support.dataflows.PARTITIONS", 1)
+    [view] = Catalog([Declaration.from_sql(f"{TABLES} CREATE MATERIALIZED VIEW v AS {VIEWS[case]}")]).views
+    partitions = Partitions(view)
+    sent = []
+
+    def check(records):
+        partitions.refresh(is_backlog=True)
+        partitions.restart()
+        partitions.settle()
+        assert_same_rows(partitions.rows.values(), rows_by_sql(view, dict.fromkeys(view.tables, records)))
+
+    for batch in ([(0, 1), (0, 2), (0, 3)], [(1, 5)], [(0, 5), (0, 7), (1, 7)], [(1, 8)], [(0, 9)]):
+        records = [keys[key] | {"t": START + timedelta(seconds=second), "n": 2 * second + key} for key, second in batch]
+        sent += records
+        for table in view.tables:
+            partitions.send(table, records)
+        check(sent)
+    partitions.erase("n", "10")
+    partitions.erase("n", "11")
+    check([record for record in sent if record["n"] not in (10, 11)])
+
+
+def test_values_of_every_type_are_compared():
+    values = (
+        reference_database()
+        .sql("SELECT * EXCLUDE ('union', bignum, geometry), 'nan'::DOUBLE + int FROM test_all_types()")
+        .to_arrow_table()
+    )
+    hashes = np.zeros(6, np.int64)
+    for name in values.schema.names:
+        numbers = group_equal_rows(pa.concat_tables([values.select([name])] * 2), hashes, hashes).numbers
+        assert numbers.tolist() == 2 * ([0, 0, 1] if "nan" in name else [0, 1, 2]), name
