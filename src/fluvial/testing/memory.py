@@ -45,6 +45,7 @@ from fluvial.stream_apps.views.epochs.pacing import EpochPacer
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
+from fluvial.testing.rounds import divide_into_rounds
 from fluvial.testing.view_tables import ViewTable
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -198,6 +199,7 @@ def run(
     """Run a pipeline, or all of a declaration, on events and return the rows, alerts, late events and dead letters.
 
     The rows are those to which the tables converge: late events are repaired, unless a pipeline declares ``late="drop"``.
+    Views are refreshed before a record replaces or deletes a row, up to 16 times for each table.
 
     Args:
         declared: a pipeline whose event's Avro file is in ``schema_dir``, or a declaration, which names its own directory.
@@ -222,12 +224,25 @@ def run(
     with announced_compilation(lambda message: sys.stderr.write(f"fluvial: {message}\n")):
         worker = MemoryWorker(deployment, lookups_in_memory(deployment, lookups or {}), milliseconds(until))
         by_topic, not_copied = deployment.read_inputs(events if isinstance(events, Mapping) else {topic: events})
-        for name, some in by_topic.items():
-            worker.publish_records(name, some)
-        if until is not None:
-            worker.publish_ticks(milliseconds(until))
-        result = worker.run()
+        result = _run_in_rounds(worker, deployment, by_topic, milliseconds(until))
     return replace(result, dead_letters=[*not_copied, *result.dead_letters])
+
+
+def _run_in_rounds(
+    worker: "MemoryWorker", deployment: Deployment, records: Mapping[str, Sequence[EncodedEvent]], until_ms: int | None
+) -> Result:
+    tables = {table.topic: table for table in deployment.catalog.tables.values()}
+    later_rounds = []
+    for topic, own in records.items():
+        first, *others = divide_into_rounds(tables.get(topic), deployment.schemas[topic], own)
+        worker.publish_records(topic, first)
+        later_rounds += [(topic, other) for other in others]
+    if until_ms is not None:
+        worker.publish_ticks(until_ms)
+    for topic, changes in later_rounds:
+        worker.catch_up()
+        worker.publish_records(topic, changes)
+    return worker.run()
 
 
 def declaration_of(declared: Pipeline | Declaration, schema_dir: Path) -> Declaration:
@@ -337,7 +352,7 @@ class MemoryWorker:
                 for key in dict.fromkeys([*(record.key for record in log if record.key is not None), None]):
                     self._append(place, key, None, headers)
 
-    def run(self) -> Result:
+    def catch_up(self) -> None:
         """Process every topic until no new records result from it."""
         while True:
             while unread := [place for place, log in self._logs.items() if len(log) > self._stages[place].next_offset]:
@@ -345,6 +360,10 @@ class MemoryWorker:
                     self._process(place)
             if not self._repair() and not self._correct_alerts() and not self._mark_views():
                 break
+
+    def run(self) -> Result:
+        """Catch up, and return all results, including those of open windows."""
+        self.catch_up()
         for stage in self._stages.values():
             self._write_rows(stage.flush(Flush(FlushReason.END_OF_RUN)))
         self._repair()

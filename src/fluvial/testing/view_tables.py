@@ -6,6 +6,7 @@ from typing import Any
 from fluvial.stream_apps.operators.protocol import ResultChanges
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.python_values import list_values
 from fluvial.stream_apps.views.results.records import ViewChanges
 from fluvial.stream_apps.views.results.rows import find_expired
 
@@ -17,20 +18,24 @@ class ViewTable:
         self._layout = view.layout
         self._now_ms = now_ms
         self._name = view.name
-        self._order = [*view.key, *filter(None, [view.time]), *(column.name for column in view.columns)]
-        self._rows: dict[int, dict[str, Any]] = {}
+        self._key = [*view.key, *filter(None, [view.time])]
+        self._order = [*self._key, *(column.name for column in view.columns)]
+        self._rows: dict[tuple[int, str], dict[str, Any]] = {}
 
     def apply(self, changes: ResultChanges) -> None:
         """Add and remove rows, if the changes are those of its view."""
         if not isinstance(changes, ViewChanges) or changes.view.name != self._name:
             return
         is_expired = find_expired(self._layout, changes.rows, self._now_ms)
-        for row in changes.rows.filter(~is_expired).to_pylist():
-            row_id = row.pop(ID)
+        rows = changes.rows.filter(~is_expired)
+        names = rows.schema.names
+        for values in zip(*map(list_values, rows.columns), strict=True):
+            row = dict(zip(names, values, strict=True))
+            primary_key = row.pop(ID), repr([row[name] for name in self._key])
             if row.pop(SIGN) > 0:
-                self._rows[row_id] = row
+                self._rows[primary_key] = row
             else:
-                del self._rows[row_id]
+                del self._rows[primary_key]
 
     def list_rows(self) -> list[dict[str, Any]]:
         """Return the rows in the order of key, time and the other columns."""

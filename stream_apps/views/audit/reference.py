@@ -20,6 +20,7 @@ from fluvial.stream_apps.views.plan.clock import CLOCK_FUNCTIONS
 from fluvial.stream_apps.views.plan.memory_meter import MAX_RESULT_BYTES, Limits, enforce_limits
 from fluvial.stream_apps.views.plan.metering import meter_query
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns
+from fluvial.stream_apps.views.results.python_values import list_values
 
 Row = Sequence[Any]
 
@@ -191,7 +192,7 @@ class RowDifference:
 
 def list_rows(rows: pa.Table) -> list[Row]:
     """Return each row as a tuple."""
-    return list(zip(*(column.to_pylist() for column in rows.columns), strict=True))
+    return list(zip(*map(list_values, rows.columns), strict=True))
 
 
 def compare_rows(expected: Iterable[Row], actual: Iterable[Row]) -> RowDifference:

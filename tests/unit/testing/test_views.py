@@ -1,5 +1,6 @@
 """`fluvial.testing.run` for views."""
 
+from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pyarrow as pa
@@ -7,7 +8,9 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.errors import SchemaError
+from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.testing import run
+from fluvial.testing.view_tables import ViewTable
 
 pytestmark = pytest.mark.slow
 TABLES = """
@@ -51,3 +54,19 @@ def test_last_row_of_a_primary_key_counts(convert):
 def test_row_that_does_not_fit_is_refused():
     with pytest.raises(SchemaError, match="price"):
         run(declare("FROM prices"), [{"shop": 1, "item": "tea", "price": "cheap"}])
+
+
+def test_view_sees_each_update_and_removal(monkeypatch):
+    seen = []
+    monkeypatch.setattr(ViewTable, "apply", lambda _, changes: seen.extend(changes.rows.to_pylist()))
+    tea = {"shop": 1, "item": "tea"}
+    records = [tea | {"price": 2}, tea | {"price": 3}, tea | {"__deleted": True}]
+    run(declare("SELECT item, sum(price) AS total FROM prices GROUP BY item"), records)
+    assert [row[SIGN] * row["total"] for row in seen] == [2, -2, 3, -3]
+
+
+def test_infinite_times_become_the_ends_of_the_range_of_python():
+    declaration = declare("SELECT greatest(t, 'infinity') AS until, [{'day': '-infinity'::DATE}] AS days FROM levels")
+    assert run(declaration, EVENTS[:1]).rows == [
+        {"until": datetime.max.replace(tzinfo=UTC), "days": [{"day": date.min}]}
+    ]
