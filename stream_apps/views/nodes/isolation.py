@@ -3,6 +3,7 @@
 Most expressions are computed row by row beforehand, and never get here. Of the others:
 
     a join                  the pairs of rows for which the condition fails count as no match
+    a scalar subquery       is run without the outer rows for which it has several rows
     an undivided query      is run without the input rows that make it fail
     any other node          its regions are halved, until one group or position remains to be left out
 """
@@ -18,8 +19,11 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.nodes.neighbours import replace_windows
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits
-from fluvial.stream_apps.views.plan.nodes import IDENTITY, POSITION, Join, Recompute
-from fluvial.stream_apps.views.storage.changes import Failure, numbers_of, take_rows
+from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, Join, Recompute, columns_in
+from fluvial.stream_apps.views.plan.syntax import parse_expression, print_query
+from fluvial.stream_apps.views.storage.changes import Failure, numbers_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.equality import group_equal_rows
+from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.workspace import ExpressionError, Workspace, format_rows, select_list
 
@@ -52,6 +56,8 @@ class FailureIsolator:
             with suppress(ExpressionError):  # the first error is the one that users can understand
                 if isinstance(self._node, Join) and isinstance(error, ExpressionError):
                     return self._join_valid_pairs(self._node, inputs, str(error), failures, limits)
+                if self._node.kind == "subquery" and "More than one row returned" in str(error):
+                    return self._run_on_single_matches(inputs, str(error), failures, limits)
                 if self._node.kind.startswith("whole"):
                     return self._run_on_valid_rows(inputs, failures, limits)
             raise
@@ -101,6 +107,36 @@ class FailureIsolator:
         cause = Failure(message if len(pairs) == 1 else f"an error such as {message}", {})
         failures += self._report(pairs, list(columns), cause)
         return rows
+
+    def _run_on_single_matches(
+        self, inputs: Sequence[pa.Table], message: str, failures: list[Failure], limits: Limits
+    ) -> pa.Table:
+        outer, inner = inputs
+        *_, text = self._node.select.values()
+        expression = parse_expression(text)
+        if expression.get("subquery_type") != "SCALAR":
+            raise ExpressionError(message)
+        count = f"SELECT count(*) FROM ({print_query(expression['subquery']['node'])})"
+        numbered = with_columns(outer, {ID: np.arange(len(outer))})
+        query = f"SELECT {ID} FROM __input0 WHERE ({count}) > 1"
+        is_failing = np.zeros(len(outer), np.bool_)
+        is_failing[numbers_of(self._workspace.run(query, [numbered, inner], self._types, limits), ID)] = True
+        # DuckDB runs an uncorrelated subquery even without outer rows.
+        rows = self._run([take_rows(outer, ~is_failing), inner[:0] if is_failing.all() else inner], limits)
+        if is_failing.any():
+            failures += self._report_by_arguments(take_rows(outer, is_failing), text, message)
+        return rows
+
+    def _report_by_arguments(self, rows: pa.Table, subquery: str, message: str) -> list[Failure]:
+        """Report one of the rows that give a subquery the same values."""
+        columns = self._node.inputs[0].columns
+        arguments = sorted(columns_in(subquery).intersection(columns))
+        groups = group_equal_rows(rows.select(arguments), hash_rows(rows, arguments), np.zeros(len(rows), np.int64))
+        reports = self._report(take_rows(rows, groups.first_rows), columns, Failure(message, {}))
+        return [
+            replace(report, message=f"for {count:,} rows such as this one: {message}") if count > 1 else report
+            for report, count in zip(reports, np.bincount(groups.numbers).tolist(), strict=True)
+        ]
 
     def _run_on_valid_rows(self, inputs: Sequence[pa.Table], failures: list[Failure], limits: Limits) -> pa.Table:
         # The rows of all inputs are numbered through. If a pair fails, the later row is blamed, so each input is last once.
