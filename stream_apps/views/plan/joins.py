@@ -103,6 +103,7 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
         join_type=kind,
         safe_condition=_print_all([condition for condition in conditions if condition not in fallible]),
         fallible_condition=_print_all(fallible),
+        has_unused_equality=any(_equates_sides(condition, left, right) for condition in sides.others),
         inputs=sides.nodes,
         columns=columns,
         traits=joined,
@@ -110,6 +111,11 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
         clauses=clauses,
         accesses=tuple(accesses),
     )
+
+
+def _equates_sides(condition: Tree, left: Node, right: Node) -> bool:
+    reads_both = all(columns_of(condition).intersection(side.columns) for side in (left, right))
+    return reads_both and condition["type"] in ("COMPARE_EQUAL", "COMPARE_NOT_DISTINCT_FROM")
 
 
 def _print_all(conditions: Sequence[Tree]) -> str:

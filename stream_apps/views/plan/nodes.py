@@ -229,12 +229,14 @@ class Recompute(Node):
 class Join(Recompute):
     """A join. If its statement fails, the pairs of rows for which ``fallible_condition`` fails count as no match.
 
-    ``safe_condition`` is the rest of its ``ON``, and ``join_type`` what precedes ``JOIN``.
+    ``safe_condition`` is the rest of its ``ON``, and ``join_type`` what precedes ``JOIN``. ``has_unused_equality`` says
+    that it equates values of both sides which cannot be a scope.
     """
 
     join_type: str
     safe_condition: str
     fallible_condition: str
+    has_unused_equality: bool = field(default=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from fluvial.stream_apps.views.plan.costs import describe_node, estimate_costs
-from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Distinct, Node, Recompute, Scan, ViewScan, is_time
+from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Distinct, Join, Node, Recompute, Scan, ViewScan, is_time
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
@@ -17,6 +17,17 @@ def describe_rereads(view: PlannedView) -> Iterator[str]:
             is_frequent = not cost.is_rare and not busy.isdisjoint(cost.changed_inputs or node.inputs)
             if cost.grows_with_history and is_frequent and not growing.isdisjoint(cost.read_inputs or node.inputs):
                 yield f"in step {number} ({describe_node(view, node)}), {cost.work}"
+
+
+def describe_unkeyed_steps(view: PlannedView) -> Iterator[str]:
+    """Yield the cause and the way out for each step whose SQL seems to have a key, but which has none."""
+    for node in view.nodes:
+        if not isinstance(node, Recompute) or any(access.scope for access in node.accesses):
+            continue
+        if isinstance(node, Join) and node.has_unused_equality:
+            yield "a join cannot use its equality as a key; compare single values of the same plain type"
+        elif len(node.grouping_sets) > 1:
+            yield "its grouping sets have no partial results; compute each set in a query of its own"
 
 
 def _classify_nodes(view: PlannedView) -> tuple[set[Node], set[Node]]:

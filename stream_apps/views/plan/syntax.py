@@ -256,6 +256,8 @@ def _drop_locations(part: Tree) -> Tree:
 
 def substitute(tree: Any, columns: dict[str, str]) -> Any:
     """Replace expressions by the columns that have their values. ``columns`` are by `signature`."""
+    if not columns:
+        return tree
     return rewrite(tree, lambda part: reference(column) if (column := columns.get(signature(part))) else None)
 
 

@@ -10,7 +10,7 @@ from functools import cache
 from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_SCHEMA, SHUFFLE_SCHEMA, PlannedView
-from fluvial.stream_apps.views.plan.rereads import describe_rereads
+from fluvial.stream_apps.views.plan.rereads import describe_rereads, describe_unkeyed_steps
 
 
 def plan_views(graph: GraphDraft) -> None:
@@ -50,6 +50,11 @@ def plan_views(graph: GraphDraft) -> None:
             graph.notices.append(
                 f"{view.location}: view {view.name} can become slower as events accumulate: {reread}, however old; "
                 f"unless these are few, add a time bucket or a time limit (see `fluvial explain {view.name}`)"
+            )
+        elif cause := next(describe_unkeyed_steps(planned), None):
+            graph.notices.append(
+                f"{view.location}: view {view.name} keeps all rows of a step in one partition: {cause} "
+                f"(see `fluvial explain {view.name}`)"
             )
         graph.views[view.name] = replace(
             planned,

@@ -70,3 +70,17 @@ def test_undivided_query_has_a_notice():
 )
 def test_reading_the_history_for_each_event_has_a_notice(select, is_warned):
     assert ["can become slower as events accumulate" in notice for notice in plan(select).notices] == [True] * is_warned
+
+
+@pytest.mark.parametrize(
+    ("select", "is_warned"),
+    [
+        ("FROM m a JOIN m b ON a.meter::UUID = b.site", True),
+        ("FROM m a JOIN m b ON (a.site, a.floor) = (b.site, b.floor)", True),
+        ("SELECT site, median(area) FROM m GROUP BY ROLLUP (site)", True),
+        ("SELECT site, count(*) FROM m GROUP BY ROLLUP (site)", False),
+        ("FROM m, (SELECT max(area) FROM m)", False),
+    ],
+)
+def test_step_that_only_seems_to_have_a_key_has_a_notice(select, is_warned):
+    assert ["in one partition" in notice for notice in plan(select).notices] == [True] * is_warned
