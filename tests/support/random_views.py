@@ -250,6 +250,68 @@ class ClockGrammar(Grammar):
         return f"SELECT * FROM ({super().draw_query(depth)}) WHERE {comparison}{self._pick('', ' OR x > 2')}"
 
 
+class UnusualGrammar(Grammar):
+    """Alternates ordinary productions with those that depend on DuckDB's names, types and rounding."""
+
+    def draw_query(self, depth):
+        if depth <= 0 or depth % 2 == 0:
+            return super().draw_query(depth)
+        productions = (self._round, self._shadow, self._carry, self._carry, self._unnest, self._ignore, self._stretch)
+        return self._pick(*productions)(depth - 1)
+
+    def _round(self, depth):
+        # The hash shows the last bit, which the comparison of doubles would forgive.
+        mean = f"avg(((n % 100) * 0.07)::DECIMAL({self._pick('4, 2', '12, 2', '30, 6')}))"
+        source = self._input(depth)
+        return self._pick(
+            f"SELECT k, max(t) AS t, (hash({mean}) % 99)::BIGINT AS n, x FROM {source} GROUP BY k, x",
+            f"SELECT k, t, (hash({mean} OVER ({self._partition()} ORDER BY t)) % 99)::BIGINT AS n, x FROM {source}",
+            f"SELECT k, max(t) AS t, (sum(0.1::DOUBLE) > count(*) / 10)::BIGINT AS n, x FROM {source} "
+            "GROUP BY k, x HAVING count(*) < 3",
+        )
+
+    def _shadow(self, depth):
+        left, right = self._inputs(depth)
+        column = self._pick("{'n': n + 1}", "to_json({'n': n + 1})", "MAP {'n': n + 1}")
+        join = f"(SELECT *, {column} AS b FROM {left}) a {self._pick('', 'LEFT')} JOIN {right} b ON a.x = b.x"
+        return f"SELECT a.k, b.t, a.n, b.x FROM {join} WHERE b.n {self._pick('= 2', 'IS NULL')}"
+
+    def _carry(self, depth):
+        packed, unpacked = self._pick(
+            ("NULL", "length(coalesce(packed, k))"),
+            ("[]", "length(list_append(packed, k)[1])"),
+            ("{'n': n}::VARIANT", "packed.n"),
+            ("n::UNION(num BIGINT, word VARCHAR)", "packed.num"),
+            ("{'bits': n::BIT}", "bit_count(packed.bits)"),
+            ("to_hours(n % 9 * 3000000)", "epoch(packed) / 3600 % 7"),
+            ("~(abs(n)::UHUGEINT)", "packed % 7"),
+            ("if(n > 2, 'infinity', t)", "isinf(packed)"),
+        )
+        step = self._pick("", "QUALIFY rank() OVER (PARTITION BY k ORDER BY t) < 9")
+        source = f"(SELECT *, {packed} AS packed FROM {self._input(depth)})"
+        return f"SELECT k, t, ({unpacked})::BIGINT AS n, x FROM (FROM {source} {step})"
+
+    def _unnest(self, depth):
+        left, right = self._inputs(depth)
+        item = "unnest([n, n + 1])"
+        return self._pick(
+            f"SELECT DISTINCT ON (3) k, t, {item} AS n, x FROM {left} ORDER BY ALL",
+            f"SELECT k, t, {item} AS n, ({item} IN (SELECT n FROM {right}))::DOUBLE AS x FROM {left}",
+        )
+
+    def _ignore(self, depth):
+        source = self._input(depth)
+        with_failing_column = self._pick(
+            f"SELECT k, min(t) AS t, count(*) AS n, x, {self._pick('sum', 'max')}(k::INT) FROM {source} GROUP BY ALL",
+            f"SELECT k, t, unnest([n, 1]) AS n, x, {self._pick('k', 'unnest([k])')}::INT FROM {source}",
+        )
+        return f"SELECT k, t, n, x FROM ({with_failing_column})"
+
+    def _stretch(self, depth):
+        total = f"count(*){' + 1' * self._pick(1, 100)}"
+        return f"SELECT min(k) AS k, max(t) AS t, {total} AS n, max(x) AS x FROM {self._input(depth)} LIMIT 5"
+
+
 def draw_view(seed, depth, grammar_class=Grammar):
     """Return a query with so many nested productions, and the views that it reads."""
     grammar = grammar_class(seed)

@@ -1,7 +1,7 @@
 """Each statement in cases/*.sql gives DuckDB's rows. Its comment names the nodes with a state that it is planned as.
 
 Deployments store the digest of a plan, so digests.txt pins that of each version: another one costs users a rebuild. Running
-this file adds the digests of new statements.
+this file adds the digests of new statements and versions.
 """
 
 from pathlib import Path
@@ -54,5 +54,10 @@ def test_collation_of_another_view_applies():
 
 
 if __name__ == "__main__":
-    digests = {identify(case.values[0]): list_digests(plan(case.values[0])) for case in CASES} | read_digests()
+    digests = read_digests()
+    for case in CASES:
+        pinned = digests.setdefault(identify(case.values[0]), [])
+        current = list_digests(plan(case.values[0]))
+        assert current[: len(pinned)] == pinned, case.id
+        pinned[:] = current
     DIGESTS.write_text("".join(f"{statement} {' '.join(pinned)}\n" for statement, pinned in digests.items()))

@@ -71,4 +71,4 @@ def test_values_of_every_type_are_compared():
     hashes = np.zeros(6, np.int64)
     for name in values.schema.names:
         numbers = group_equal_rows(pa.concat_tables([values.select([name])] * 2), hashes, hashes).numbers
-        assert numbers.tolist() == 2 * ([0, 0, 1] if "nan" in name else [0, 1, 2]), name
+        assert numbers.tolist() == 2 * ([0, 0, 1] if "nan" in name or name == "empty_struct" else [0, 1, 2]), name

@@ -3,7 +3,7 @@
 import pytest
 
 from support.dataflows import check_view, plan, use_tiny_thresholds
-from support.random_views import IncrementalGrammar, draw_view
+from support.random_views import IncrementalGrammar, UnusualGrammar, draw_view
 from support.seeds import split_seeds
 
 
@@ -27,3 +27,10 @@ def test_random_incremental_view_equals_sql(seed, monkeypatch):
     view = plan(select, **earlier)
     check_view(view, seed)
     assert view.topics.keys() == view.original.topics.keys()
+
+
+@pytest.mark.parametrize("seed", split_seeds(range(25), default=2, unit=0))
+def test_random_unusual_view_equals_sql(seed):
+    select, earlier = draw_view(seed, (1, 1, 1, 2, 3)[seed % 5], UnusualGrammar)
+    print(earlier, select)
+    check_view(plan(select, **earlier), seed)

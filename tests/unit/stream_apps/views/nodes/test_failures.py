@@ -74,7 +74,7 @@ def test_rows_return_when_their_subquery_is_valid_again(monkeypatch):
         plan("SELECT (SELECT id FROM orders) AS id FROM readings"), {"readings": readings, "orders": orders}
     )
     assert not partitions.rows
-    assert len(partitions.failures) >= len(readings)
+    assert partitions.failures[0].message.startswith(f"for {len(readings)} rows")
     partitions.send("orders", [{"id": 1, "version": 2, "gone": True}])
     partitions.settle()
     assert list(partitions.rows.values()) == [(2,)] * len(readings)
