@@ -161,6 +161,11 @@ class Dataflow:
         return self._scans if self.backfill or TABLE in self.inbox else []
 
     @property
+    def _unfinished_nodes(self) -> list[int]:
+        """The nodes that have work left without being dirty themselves."""
+        return [*self._postponed, *self._unfinished_scans]
+
+    @property
     def needs_memory(self) -> bool:
         """Whether it leaves out groups that a higher memory limit may bring back."""
         return any(len(runner.oversized) for runner in self._recomputers)
@@ -173,7 +178,7 @@ class Dataflow:
     def list_busy_nodes(self) -> set[int]:
         """Return the numbers of the nodes to which the last refresh has left work."""
         dirty = (number for number, runner in self.stateful.items() if runner.is_dirty)
-        return {*dirty, *self._postponed, *self.purges.pending, *self._unfinished_scans}
+        return {*dirty, *self.purges.pending, *self._unfinished_nodes}
 
     def count_oversized(self) -> int:
         """Return how many rows and groups are left out because they exceed a limit."""
@@ -250,7 +255,7 @@ class Dataflow:
         results = [one.last_changes for one in passes if one.last_changes is not None]
         if results and len(result := chain_changes(results)):
             refreshed.last_changes = result
-        refreshed.purged = self.purges.advance(self.stateful, [*self._postponed, *self._unfinished_scans])
+        refreshed.purged = self.purges.advance(self.stateful, self._unfinished_nodes)
         return refreshed
 
     def _add_keys(self, failures: list[Failure], table_changes: pa.Table | None) -> list[Failure]:

@@ -33,7 +33,7 @@ from fluvial.stream_apps.views.parts.sharing import SharedBatch
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import CLOCK_MS, ViewStep
+from fluvial.stream_apps.views.plan.step import CLOCK_MS, FROZEN_AT, FROZEN_STEPS, ViewStep
 from fluvial.stream_apps.views.schedule import BatchPart, cut_batch
 from fluvial.stream_apps.views.shuffle import name_recipient
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
@@ -92,7 +92,12 @@ class ViewOperator(Operator):
         part.holders.add(self._recipient)
         return part
 
-    def begin_with(self, table: StoredTable, running: Mapping[str, Arrays] | None = None) -> None:
+    def begin_with(
+        self,
+        table: StoredTable,
+        running: Mapping[str, Arrays] | None = None,
+        frozen: Mapping[str, Arrays] | None = None,
+    ) -> None:
         """Begin with the rows that a table has at the offset of this new operator.
 
         The files of the table decide what is published at each mark. So only store the resulting state, for all workers.
@@ -100,8 +105,11 @@ class ViewOperator(Operator):
         Args:
             table: its partition.
             running: the states of some scanned views at the same offset, by name. It continues these, and so shares them.
+            frozen: frozen states at the table's horizon, by the digests of their steps.
         """
         self.fork = table.fork()
+        if table.history.horizon_ms:  # the stores of running views lack their old rows
+            running = None
         scanned_rows: dict[str, list[pa.Table]] = {}
         for number, part in enumerate(self.parts):
             name = part.view.name
@@ -113,7 +121,7 @@ class ViewOperator(Operator):
                     self.parts[number] = continued
                     scanned_rows[name] = list(rows)
                     continue
-            part.begin_with(self.fork, scanned_rows)
+            part.begin_with(self.fork, scanned_rows, frozen or {})
         self._update_progress()
 
     def can_share(self, source: Operator) -> bool:
@@ -230,10 +238,10 @@ class ViewOperator(Operator):
         return not part.erasure.applies_to(self.view.fields_of(self._declared_table.name))
 
     def _count_update(self, update: TableUpdate) -> None:
-        self._counts.update(ticks=update.part.ticks, filtered=update.part.filtered)
+        self._counts.update(ticks=update.part.ticks, filtered=update.part.filtered + len(update.refused_rows))
         if update.changes is not None:
             self._newest_event_ms = max(self._newest_event_ms, update.part.newest_ms)
-            events = len(update.part.event_rows)
+            events = len(update.part.event_rows) - len(update.refused_rows)
             aggregated = events if update.table.declared.primary_key else len(update.changes)
             self._counts.update(aggregated=aggregated, duplicates=events - aggregated)
         if update.erased is not None:
@@ -373,6 +381,7 @@ class ViewOperator(Operator):
 
     def _list_stores(self, parts: Sequence[ViewPart]) -> list[Store]:
         stores = [store for part in parts for runner in part.dataflow.stateful.values() for store in runner.stores]
+        stores += [store for part in parts for one in [*part.dataflow.frozen.values()] for store in one.runner.stores]
         fork = self.fork
         return stores if fork is None else [*stores, *fork.stores.values()]
 
@@ -387,6 +396,11 @@ class ViewOperator(Operator):
 
     def summarize(self) -> dict[str, Any]:
         summary: dict[str, Any] = {} if self.fork is None else {SOURCE_HISTORY: self.fork.history.to_json()}
+        table = self.fork if self._table_operator is None else self._table_operator.table
+        if table is not None and table.history.horizon_ms:
+            states = [frozen for part in self.parts for frozen in part.dataflow.frozen.values()]
+            summary[FROZEN_AT] = table.history.horizon_ms
+            summary[FROZEN_STEPS] = {frozen.step.digest: frozen.complete_from for frozen in states}
         return summary | ({CLOCK_MS: self.progress.finished_epoch} if self.view.has_clock else {})
 
     def _fork_state(self) -> State:

@@ -7,6 +7,7 @@ import pyarrow as pa
 from fluvial.diagnostics import metrics
 from fluvial.stream_apps.operators.protocol import OperatorContext, StageOutput
 from fluvial.stream_apps.views.dataflow import name_results
+from fluvial.stream_apps.views.expiry.frozen_rows import drop_frozen
 from fluvial.stream_apps.views.parts.part import PartOutcome, PartRefresh
 from fluvial.stream_apps.views.plan.nodes import SIGN, Exchange
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -34,6 +35,7 @@ class ViewOutputs:
     def __init__(self, step: ViewStep, context: OperatorContext) -> None:
         self._view = step.view
         self._declared_table = step.view.tables.get(step.place)
+        self._place = step.place
         self._context = context
 
     def add(self, output: StageOutput, part: PlannedView, outcome: PartOutcome) -> None:
@@ -56,6 +58,8 @@ class ViewOutputs:
 
     def _add_rows(self, output: StageOutput, last_changes: pa.Table, offset: int, time_ms: int) -> None:
         context = self._context
+        if not len(last_changes := drop_frozen(self._view, last_changes, context.deployment)):
+            return
         signs = last_changes[SIGN].to_numpy()
         for change, sign in _CHANGE_SIGNS.items():
             output.counts.append((metrics.VIEW_CHANGES, (self._view.name, change), int((signs == sign).sum())))
@@ -81,7 +85,7 @@ class ViewOutputs:
             if number in refreshed.purged:
                 pieces += list_purge_pieces(partitions)
             if number in step.barriers:
-                pieces += list_barrier_pieces(step.barriers[number], partitions)
+                pieces += list_barrier_pieces(step.barriers[number], partitions, refresh.horizons.get(self._place, 0))
             sending = Sending(origin | {"node": number}, part.name, recipients, pieces)
             self._open_shuffled(output).sendings.append(sending)
 

@@ -11,6 +11,7 @@ import numpy as np
 from fluvial.formats.columnar.records import EARLIEST_MS, I64
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED
 from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.stream_apps.views.expiry.marks import read_horizons
 from fluvial.stream_apps.views.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.storage.hashing import mix
 from fluvial.transport.record_batches import null_value_longs
@@ -65,6 +66,7 @@ class BatchPart:
         newest_ms: the latest broker time of its events, or 0.
         first_record: the row of its first record in `Flow.records`, and ``last_record`` that of the last.
         erasure: the last record, if it is one.
+        horizon_ms: that of the last record, if it is an expiry mark.
     """
 
     event_rows: I64
@@ -76,6 +78,7 @@ class BatchPart:
     last_record: int
     erasure: ErasureMark | None
     refreshes: Mapping[RefreshSchedule, RefreshCause]
+    horizon_ms: int = 0
 
 
 def sum_offsets(offsets: I64) -> int:
@@ -95,7 +98,7 @@ def list_refreshes(flow: Flow, schedule: RefreshSchedule, own_rows: I64 | None) 
 
 
 def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | None = None) -> list[BatchPart]:
-    """Cut a batch after each erasure, and wherever one of some views refreshes. Their schedules move past the batch.
+    """Cut a batch after each erasure and expiry mark, and wherever one of some views refreshes. Their schedules move past it.
 
     With ``own_rows``, only the bytes of these events count.
     """
@@ -108,6 +111,8 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
         int(batch.offset.searchsorted(offset)): mark
         for offset, mark in read_erasure_marks(records, record_rows[mark_rows]).items()
     }
+    horizons = read_horizons(records) if len(mark_rows) else {}
+    expiry_rows = [row for row in mark_rows.tolist() if batch.offset[row] in horizons] if horizons else []
     is_counted = is_event if own_rows is None else np.bincount(own_rows, minlength=len(batch))
     sizes = np.append(0, np.cumsum((records.value.length[record_rows] + RECORD_OVERHEAD_BYTES) * is_counted))
     refreshes = defaultdict[int, dict[RefreshSchedule, RefreshCause]](dict)
@@ -123,7 +128,7 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
         for row, cause in schedule.advance(sizes, stops):
             refreshes[row][schedule] = cause
     parts = []
-    for begin, end in pairwise(sorted({0, len(batch), *(row + 1 for row in (*refreshes, *erasures))})):
+    for begin, end in pairwise(sorted({0, len(batch), *(row + 1 for row in (*refreshes, *erasures, *expiry_rows))})):
         event_rows = begin + np.flatnonzero(is_event[begin:end])
         filtered = int((batch.kind[begin:end] == FILTERED).sum())
         part = BatchPart(
@@ -136,6 +141,7 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
             last_record=int(record_rows[end - 1]),
             erasure=erasures.get(end - 1),
             refreshes=refreshes[end - 1],
+            horizon_ms=horizons[int(batch.offset[end - 1])] if end - 1 in expiry_rows else 0,
         )
         parts.append(part)
     return parts

@@ -23,8 +23,8 @@ from fluvial.stream_apps.views.storage.segments import serialize_rows
 # Well below Kafka's limit for a record. A row may be larger than this.
 PIECE_BYTES = 512 << 10
 ROWS_PER_STREAM = 20_000
-# A barrier is a stream with only its epoch, as a big-endian number. Every Arrow stream is longer.
-_BARRIER_BYTES = 8
+# A barrier is a stream with only its epoch and any horizon, as big-endian numbers. Every Arrow stream is longer.
+_NUMBER_BYTES = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,13 @@ class Stream:
     @property
     def epoch(self) -> int | None:
         """The epoch that it ends, if it is a barrier."""
-        return int.from_bytes(self.content.to_pybytes()) if self.content.size == _BARRIER_BYTES else None
+        is_barrier = self.content.size in (_NUMBER_BYTES, 2 * _NUMBER_BYTES)
+        return int.from_bytes(self.content.to_pybytes()[:_NUMBER_BYTES]) if is_barrier else None
+
+    @property
+    def horizon_ms(self) -> int:
+        """Of a barrier, the horizon of the table that has sent it, or 0."""
+        return int.from_bytes(self.content.to_pybytes()[_NUMBER_BYTES:])
 
 
 def list_purge_pieces(partitions: int) -> list[Piece]:
@@ -56,9 +62,10 @@ def list_purge_pieces(partitions: int) -> list[Piece]:
     return [Piece(partition, b"", is_last=True) for partition in range(partitions)]
 
 
-def list_barrier_pieces(epoch: int, partitions: int) -> list[Piece]:
+def list_barrier_pieces(epoch: int, partitions: int, horizon_ms: int = 0) -> list[Piece]:
     """Return the records that end an epoch for all receivers."""
-    return [Piece(partition, epoch.to_bytes(_BARRIER_BYTES), is_last=True) for partition in range(partitions)]
+    content = epoch.to_bytes(_NUMBER_BYTES) + (horizon_ms.to_bytes(_NUMBER_BYTES) if horizon_ms else b"")
+    return [Piece(partition, content, is_last=True) for partition in range(partitions)]
 
 
 @dataclass(frozen=True, slots=True)

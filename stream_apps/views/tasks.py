@@ -16,6 +16,7 @@ from fluvial.stream_apps.views.epochs.copier_watch import POLL_SECONDS, CopierWa
 from fluvial.stream_apps.views.epochs.pacing import EpochPacer
 from fluvial.stream_apps.views.epochs.progress import list_positions, list_progress
 from fluvial.stream_apps.views.epochs.rounds import Round
+from fluvial.stream_apps.views.expiry.pacing import ExpiryPacer
 from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import ViewStep
@@ -51,6 +52,7 @@ class ViewTasks(WorkerExtension):
         self._cpu_budget = CpuBudget(worker.clients.clock, worker.clients.process_clock)
         self._early_flush = Trigger(self._flush_early, FLUSH_SECONDS)
         self._pacer = EpochPacer(worker.plans, worker.partitions)
+        self._expiry_pacer = ExpiryPacer()
         self._copiers = CopierWatch(worker.kafka, worker.clients.wall_clock)
         self._started_ms = int(1000 * worker.clients.wall_clock())
         self._newest_delayed_ms = 0
@@ -196,7 +198,9 @@ class ViewTasks(WorkerExtension):
             earliest_ms = min(earliest_ms, self._started_ms)
         elif not clients.is_simulated:
             waiting_views = self._copiers.list_waiting_views(self._list_clock_views())
-        return self._pacer.list_barriers(self._worker.stages.values(), request, earliest_ms, waiting_views)
+        stages = self._worker.stages.values()
+        expiry_marks = self._expiry_pacer.list_marks(stages, self._worker.partitions, earliest_ms)
+        return [*expiry_marks, *self._pacer.list_barriers(stages, request, earliest_ms, waiting_views)]
 
     def _list_clock_views(self) -> set[PlannedView]:
         return {view for plan in self._worker.plans.values() for view in plan.views if view.has_clock}

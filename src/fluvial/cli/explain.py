@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fluvial.cli.options import TextOrJsonOption
+from fluvial.declare.durations import format_duration
 from fluvial.serving.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
@@ -99,6 +100,7 @@ def _describe_stored_tables(catalog: "Catalog", topic: str) -> list[dict[str, An
             "table": name,
             "columns": [column.name for column in table.columns],
             "views": [view.name for view in catalog.views if name in view.tables],
+            "retention_ms": table.retention_ms or None,
         }
         for name, table in catalog.tables.items()
         if table.topic == topic
@@ -180,7 +182,10 @@ def _topic_lines(topic: dict[str, Any]) -> list[str]:
     for table in topic["stored_tables"]:
         is_last = table is topic["stored_tables"][-1] and not topic["readers"]
         views = ", ".join(table["views"]) or "no view"
-        lines.append(f"{'└─' if is_last else '├─'} table {table['table']}: all columns are stored, read by {views}")
+        lifetime = format_duration(table["retention_ms"]) if table["retention_ms"] else "ever"
+        lines.append(
+            f"{'└─' if is_last else '├─'} table {table['table']}: all columns are stored for {lifetime}, read by {views}"
+        )
     return [*lines, *_reader_lines(topic["readers"])]
 
 

@@ -12,6 +12,9 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 
 def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]:
     """Return the plan of a view, its table and its costs, as plain values."""
+    from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes  # loads DuckDB
+
+    lifetimes = Lifetimes(view)
     numbers = {node: number for number, node in enumerate(view.nodes, 1)}
     costs = {node: estimate_costs(view, node) for node in view.nodes}
     repartitions = sum(isinstance(node, Exchange) for node in view.nodes)
@@ -30,6 +33,7 @@ def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]
                 "description": describe_node(view, node),
                 "strategy": name_strategy(node),
                 "stores": name_stored_rows(node),
+                "keeps": lifetimes.describe(node),
                 "costs": [cost.work for cost in costs[node]],
             }
             for node, number in numbers.items()
@@ -38,6 +42,8 @@ def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]
         "shuffle_topic": view.shuffle_topic if repartitions else None,
         "grows_with": list(dict.fromkeys(growth)),
         "stored_columns": {table: view.fields_of(table) for table in view.tables},
+        "table_retentions_ms": {name: table.retention_ms for name, table in view.tables.items() if table.retention_ms},
+        "keeps_frozen_totals": lifetimes.needs_all_totals(),
         "stored_steps": [number for node, number in numbers.items() if isinstance(node, Recompute)],
         "memory_mb": settings.view_memory_mb,
         "disk_mb": settings.view_disk_mb,
@@ -71,6 +77,7 @@ def format_view(view: dict[str, Any]) -> list[str]:
         "cost grows with": view["grows_with"] or ["the changed rows only"],
         "memory": [f"what a change reads must fit into {view['memory_mb']:,} MB (worker.view_memory_mb)"],
         "disk": [*stored, f"a cache of up to {view['disk_mb']:,} MB for all views of a worker (worker.view_disk_mb)"],
+        "as events expire": _format_expiry(view),
         "needs its input": ["until a checkpoint covers it; a rebuild reads the stored tables"],
         "table": [f"{view['view']}, primary key ({primary_key})"],
         "keeps rows": [_format_retention(view)],
@@ -83,6 +90,15 @@ def _format_retention(view: dict[str, Any]) -> str:
     if not view["retention_ms"]:
         return "as long as its SELECT has them"
     return f"in Cassandra for {format_duration(view['retention_ms'])} after their {view['time']}; other views read all"
+
+
+def _format_expiry(view: dict[str, Any]) -> list[str]:
+    retentions = view["table_retentions_ms"]
+    lines = [f"{table} keeps its events for {format_duration(retentions[table])}" for table in retentions]
+    lines += [f"step {step['step']} keeps {step['keeps']}" for step in view["steps"] if step["keeps"]]
+    if view["keeps_frozen_totals"]:
+        lines.append("the first totals of expired events stay for ever, for rebuilds")
+    return lines
 
 
 def _format_step(step: dict[str, Any]) -> list[str]:

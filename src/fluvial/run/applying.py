@@ -435,12 +435,11 @@ class Application:
 
         s = self._settings
         schema = self._catalog.schema_of(view.result_topic)
-        generation = self._deployment.generation(view.name)
         with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
             rows = StoredRows(session, s.cassandra.keyspace)
             encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
             report = partial(self._report_deleted, view.name)
-            deletion = delete_old_view_rows(s.kafka, view, generation, rows, encoder, report)
+            deletion = delete_old_view_rows(s.kafka, view, self._deployment, rows, encoder, report)
             self._applied.deleted_rows[view.name] = asyncio.run(deletion)
 
     def _hand_over_alerts(self, views: Sequence[PlannedView]) -> None:

@@ -24,7 +24,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing
 from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.protocol import Arrays, StageOutput
 from fluvial.stream_apps.publishing import publish_output
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
@@ -32,6 +32,7 @@ from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.operator import ViewOperator
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.rebuild import rewriting
+from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
 from fluvial.stream_apps.views.tables.batches import open_table
@@ -55,6 +56,7 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
     rebuilds = dict(plan.deployment.rebuilds)
     # No other run has used this number, so no worker has read a seed that is written here.
     number = max([now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.tables)])
+    expired: dict[str, ExpiredEvents] = {}
     with lease_files(settings), Registry(settings.registry) as registry:
         for recipe in plan.recipes:
             step = recipe.step
@@ -62,10 +64,17 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
             former = FormerTable(FormerCheckpoints(settings, recorded), catalog.plans()[topic], step, registry)
             last_rebuild = recorded.rebuilds.get(step.name, Rebuild("", 0))
             inputs = TableInputs(settings, registry, catalog.schema_of(topic), former, last_rebuild, recipe)
-            for name, seeded in TableSeeding(catalog, plan.deployment, inputs, report).store(number).items():
+            seeding = TableSeeding(catalog, plan.deployment, inputs, report)
+            for name, seeded in seeding.store(number).items():
                 tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].tables)
                 rebuilds[name] = replace(rebuilds[name], tables=tables)
+            expired[step.table.name] = seeding.expired
             failpoints.hit("apply.after-seed")
+    # Horizons may have moved since the plan was made.
+    for view in {view for recipe in plan.recipes for view in recipe.views}:
+        remaining = ExpiredInput(view, [expired[name] for name in view.tables if name in expired])
+        remaining.require_planned(next(change for change in plan.changes if change.name == view.name))
+        rebuilds[view.name] = replace(rebuilds[view.name], frozen_rows=remaining.frozen_rows)
     return replace(plan.deployment, rebuilds=rebuilds)
 
 
@@ -81,6 +90,9 @@ class TableSeeding:
         self._inputs = inputs
         self._report = report
         self._running_views = _load_scanned_views(inputs, deployment)
+        #: As of the seeds, after `store`.
+        self.expired = ExpiredEvents(inputs)
+        self._frozen_states: Mapping[int, Mapping[str, Arrays]] = {}
         self._recipe = inputs.recipe
         self._former = inputs.former
         self._step = inputs.recipe.step
@@ -111,6 +123,10 @@ class TableSeeding:
         partitions = list(map(self._fill, self._inputs.partitions))
         if recipe.redistributes or recipe.log != "same":
             partitions = self._renumber(partitions)
+        self.expired = ExpiredEvents(
+            self._inputs, {one.table.partition: one.table.history.horizon_ms for one in partitions}
+        )
+        self._frozen_states = self.expired.load_frozen_states(recipe.views)
         forks = {view.name: self._inputs.choose_forks(view) for view in recipe.views}
         offsets = asyncio.run(self._write(number, partitions, forks))
         self._report(ProgressStep(self._step.name, "ready: the workers can begin with its rows"))
@@ -247,7 +263,7 @@ class TableSeeding:
                 branch.head.begin_with(self._former.open(fork))
                 branch.next_offset = fork.next_offset
             else:
-                branch.head.begin_with(partition.table, running)
+                branch.head.begin_with(partition.table, running, self._frozen_states.get(stage.partition))
                 branch.head.share(table_operator)
         return stage
 

@@ -42,6 +42,7 @@ from fluvial.stream_apps.pipelines.repair.protocol import Correction, EventCorre
 from fluvial.stream_apps.pipelines.repair.slices import Offsets, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.epochs.pacing import EpochPacer
+from fluvial.stream_apps.views.expiry.pacing import ExpiryPacer
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
@@ -416,8 +417,10 @@ class MemoryWorker:
 
     def _mark_views(self) -> bool:
         """Write a mark into each partition in which a view has dirty rows; return whether there was any."""
-        pacer = EpochPacer(self._deployment.plans, dict.fromkeys(self._deployment.plans, PARTITIONS))
+        partitions = dict.fromkeys(self._deployment.plans, PARTITIONS)
+        pacer = EpochPacer(self._deployment.plans, partitions)
         barriers = pacer.list_barriers(self._stages.values(), Flush(FlushReason.END_OF_RUN), self.now_ms)
+        barriers += ExpiryPacer().list_marks(self._stages.values(), partitions, self.now_ms)
         self._append_copies(barriers)
         has_marked = bool(barriers)
         for stage in self._stages.values():

@@ -8,10 +8,11 @@ import duckdb
 import numpy as np
 
 from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.columnar.records import I64
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.audit.reference import Row, ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER, compute_horizon
 from fluvial.stream_apps.views.marks import EPOCH_HEADER, REFRESH_HEADER
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError
@@ -52,9 +53,21 @@ class PrefixQuery:
             place: new_stage(*place).validate(columns_of(*place, log, ends[place]))[0]
             for place, log in self._logs.items()
         }
+        self._is_accepted = {place: self._find_accepted(place) for place in self._logs}
         self.whole_logs = Prefix(ends, max(self.list_epochs(0), default=0))
         self._database = open_database(REFERENCE_BYTES)
         self._results: dict[tuple[int, ...], list[Row]] = {}
+
+    def _find_accepted(self, place: Place) -> Mask:
+        """Return which records are events that did not arrive behind the horizon. Those that expire later still count."""
+        batch = self._batches[place]
+        [time] = (table.time for table in self._view.tables.values() if table.topic == place[0])
+        is_accepted: Mask = batch.kind == EVENT
+        for record in self._logs[place]:
+            if time and (retention := dict(record.headers).get(RETENTION_HEADER)):
+                horizon_ms = compute_horizon(record.timestamp, int(retention))
+                is_accepted &= (batch.offset < record.offset) | (batch.events.longs(time).values >= horizon_ms)
+        return is_accepted
 
     def close(self) -> None:
         """Free the database."""
@@ -63,7 +76,7 @@ class PrefixQuery:
     def compute(self, prefix: Prefix) -> list[Row]:
         """Return the rows of the view. Raises DuckDB's error if an expression fails, or a `LimitExceededError`."""
         events = {
-            place: np.flatnonzero((batch.kind == EVENT) & (batch.offset < prefix.ends.get(place, 0)))
+            place: np.flatnonzero(self._is_accepted[place] & (batch.offset < prefix.ends.get(place, 0)))
             for place, batch in self._batches.items()
         }
         inputs = (*map(len, events.values()), prefix.clock_ms if self._view.has_clock else 0)

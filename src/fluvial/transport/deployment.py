@@ -48,6 +48,14 @@ class Horizon:
 
 
 @dataclass(frozen=True, slots=True)
+class FrozenRows:
+    """The rows of a view in which a column is before a time."""
+
+    column: str
+    before_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class RebuildInput:
     """A further topic of a `Rebuild`, which describes the attributes."""
 
@@ -100,6 +108,7 @@ class Rebuild:
         losses: of a view or stored table, why it is incomplete.
         seed: the number of the checkpoints with its state at ``first_offsets``, which `fluvial apply` has made from a stored
             table. 0: there are none.
+        frozen_rows: of a view, those that it neither computes nor deletes, because their events have expired.
     """
 
     digest: str
@@ -121,6 +130,7 @@ class Rebuild:
     tables: tuple[RebuildInput, ...] = ()
     losses: tuple[AcceptedLoss, ...] = ()
     seed: int = 0
+    frozen_rows: FrozenRows | None = None
 
     def by_topic(self) -> "list[Rebuild]":
         """Return itself for each topic that is read again, with the offsets of that topic."""
@@ -164,6 +174,7 @@ class DeploymentRecord:
         reloads: how many of the last revisions they can follow without a restart.
         live_former_views: the held views whose former versions go on updating their tables.
         is_altering: the topics, schemas and tables of the new declarations may not exist yet.
+        retentions: those of tables that the user has accepted, in ms by name. 0 is unlimited.
     """
 
     worker_generation: int = 0
@@ -173,6 +184,7 @@ class DeploymentRecord:
     reloads: int = 0
     live_former_views: tuple[str, ...] = ()
     is_altering: bool = False
+    retentions: Mapping[str, int] = field(default_factory=dict)
 
     def can_reload_from(self, earlier: "DeploymentRecord") -> bool:
         """Return whether only views and the columns of tables have changed since an earlier record."""
@@ -234,6 +246,8 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
                 stored["format"] = SEEDED_FORMAT
             else:
                 del part["seed"]
+        if not rebuild["frozen_rows"]:
+            del rebuild["frozen_rows"]
         if not rebuild["tables"]:  # version 0.2 rejects attributes that it does not know
             del rebuild["tables"]
     return json.dumps(stored, separators=(",", ":")).encode()
@@ -262,6 +276,7 @@ def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
         stored.get("reloads", 0),
         tuple(stored.get("live_former_views", ())),
         stored.get("is_altering", False),
+        stored.get("retentions", {}),
     )
 
 
@@ -270,6 +285,8 @@ def _unpack_rebuild(stored: Mapping[str, Any]) -> Rebuild:
         name: tuple(value) if isinstance(value, list) else value for name, value in stored.items()
     }
     values |= {name: Horizon(**stored[name]) for name in ("horizon", "lost_log") if stored[name]}
+    if frozen_rows := stored.get("frozen_rows"):
+        values["frozen_rows"] = FrozenRows(**frozen_rows)
     if right := stored.get("right"):
         values["right"] = _unpack_input(right)
     values["tables"] = tuple(map(_unpack_input, stored.get("tables", ())))

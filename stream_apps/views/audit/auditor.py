@@ -22,6 +22,7 @@ from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.errors import CheckpointError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.registry import Registry
+from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.audit.ledger import has_published
 from fluvial.operations.audit.options import RowAuditOptions
 from fluvial.plan.graph import Catalog
@@ -39,12 +40,14 @@ from fluvial.stream_apps.views.audit.inputs import TableInput
 from fluvial.stream_apps.views.audit.results import AuditedView, ViewDifference
 from fluvial.stream_apps.views.audit.stored_input import StoredInput
 from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import CLOCK_MS, TABLE_PREFIX
 from fluvial.stream_apps.views.read.versions import scan_versions
 from fluvial.stream_apps.views.results.rows import fields_to_cells, restore_rows
+from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin, partition_counts
-from fluvial.transport.deployment import APPLY_HINT, read_deployment
+from fluvial.transport.deployment import APPLY_HINT, FrozenRows, read_deployment
 from fluvial.transport.erased import read_marked_fields
 from fluvial.transport.groups import GroupProgress, Patience
 
@@ -78,6 +81,7 @@ class ViewAuditor:
         self._checkpoints = CheckpointFollower(settings.kafka, checkpoints, counts[checkpoints], places)
         # The tables whose stored rows are the input.
         self._stored_names: set[str] = set()
+        self._frozen_rows: FrozenRows | None = None
 
     def audit(self) -> AuditedView:
         """Return the result."""
@@ -94,9 +98,16 @@ class ViewAuditor:
         rebuild = self._deployment.rebuilds.get(TABLE_PREFIX + name)
         if rebuild is not None and any(one.seed for one in rebuild.by_topic()):
             return True  # it may have rows of a former topic
+        is_recomputed = self._rebuild is not None or self._read_erased_fields(TABLE_PREFIX + name, table.topic)
+        if is_recomputed and self._has_horizon(name):
+            return True  # neither a rebuild nor an erasure has had the expired events
         # Without the erased record, the log offers another version or a repetition of its row.
         row_key = table.primary_key or table.identity_columns
         return bool(row_key and self._read_erased_fields(TABLE_PREFIX + name, table.topic) - set(row_key))
+
+    def _has_horizon(self, name: str) -> bool:
+        states = (one.values["components"].get(TABLE_PREFIX + name) for one in self._checkpoints.poll().values())
+        return any(TableHistory.from_json(state["history"]).horizon_ms for state in states if state)
 
     def _read_erased_fields(self, step: str, topic: str) -> set[str]:
         return read_marked_fields(self._settings.kafka, topic, step, self._deployment.generation(step))
@@ -158,6 +169,14 @@ class ViewAuditor:
             inputs[name] = StoredInput(self._settings, self._catalog, view, name, self._report)
         for table in inputs.values():
             table.read_history(comparison.reference)
+        horizons = {
+            name: one.horizon_ms for name, one in inputs.items() if isinstance(one, StoredInput) and one.horizon_ms
+        }
+        completeness = Completeness(view, horizons, {}, min(self._read_clocks()) or int(1000 * time.time()))
+        self._frozen_rows = comparison.frozen_rows = completeness.find_incomplete_rows()
+        if not completeness.is_whole and self._frozen_rows is None:
+            note = f"no row is compared, because each may include expired events of {', '.join(horizons)}"
+            return AuditedView(view.name, notes=(note,))
         if view.has_clock:
             doubts += self._wait_for_workers()
             comparison.reference.set_clock(min(self._read_clocks()))
@@ -209,6 +228,8 @@ class ViewAuditor:
     def _list_notes(self) -> Iterator[str]:
         if self._stored_names:
             yield f"compared with the stored rows of {', '.join(sorted(self._stored_names))}, instead of the log"
+        if (frozen := self._frozen_rows) is not None:
+            yield f"rows whose {frozen.column} is before {iso_from_ms(frozen.before_ms)} are not compared: events have expired"
         span = self._options.selection.span
         if self._view.time is None and (span.begin is not None or span.end is not None):
             yield "it has no time, so --from and --to do not apply"

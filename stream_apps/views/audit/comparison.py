@@ -18,6 +18,7 @@ from fluvial.stream_apps.views.audit.results import ViewDifference
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.expiry import write_expired_condition
 from fluvial.stream_apps.views.results.layout import carrier_type
+from fluvial.transport.deployment import FrozenRows
 
 # A time to live has whole seconds, and counts from the clock of a Cassandra node.
 EXPIRY_TOLERANCE_MS = 60_000
@@ -31,6 +32,8 @@ class ViewComparison:
         self._database = database
         self._view = view
         self._selection = selection
+        #: Those to leave out. Set it before any rows are computed or added.
+        self.frozen_rows: FrozenRows | None = None
         self._values = {
             column.name: f"{quote_name(column.name)}::{carrier_type(column.type)}" for column in view.columns
         }
@@ -109,6 +112,8 @@ class ViewComparison:
             has_doubles = "DOUBLE" in column.type or "FLOAT" in column.type
             columns.append(f"{self._values[column.name]}{'' if has_doubles else '::VARCHAR'} AS value{number}")
         conditions = ["true"]
+        if (frozen := self.frozen_rows) is not None:
+            conditions.append(f"(epoch_ms(source.{self._values[frozen.column]}) < {frozen.before_ms}) IS NOT true")
         for operator, bound in ((">=", self._selection.span.begin), ("<", self._selection.span.end)):
             if bound is not None and self._view.time is not None:
                 conditions.append(f"epoch_ms(source.{self._values[self._view.time]}) {operator} {bound}")

@@ -7,17 +7,18 @@ import numpy as np
 
 from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
 from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.columnar.records import before_offset
+from fluvial.formats.columnar.records import Mask, RecordColumns, before_offset
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.storage.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.operators.batch import EVENT
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.validation import validate_records
 from fluvial.stream_apps.views.audit.reference import ViewReference
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.expiry.marks import trace_horizon
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.erased import read_erased, without_erased
@@ -45,6 +46,7 @@ class TableInput:
         self._archived = (
             archived_ranges(archive, table.topic, self._log) if archive and any(self._log.first_offsets) else {}
         )
+        self._horizons: dict[int, int] = {}
         self._erased = read_erased(settings.kafka, [table.topic])
 
     def find_doubt(self, manifests: Mapping[StateId, Manifest]) -> str | None:
@@ -82,6 +84,13 @@ class TableInput:
     def _read_log(self) -> Log:
         return read_logs(self._settings, [self._table.topic])[self._table.topic]
 
+    def _find_refused(self, records: RecordColumns, batch: StageBatch) -> Mask:
+        """Return which events of the next records have arrived behind the horizon."""
+        earlier_ms = self._horizons.get(records.partition, 0)
+        horizons = trace_horizon(records, earlier_ms)[records.offset.searchsorted(batch.offset)]
+        self._horizons[records.partition] = int(horizons.max(initial=earlier_ms))
+        return (horizons > 0) & (batch.events.longs(self._plan.event_time).values < horizons)
+
     async def _read(self, source: LogSource, ranges: Mapping[int, tuple[int, int]], reference: ViewReference) -> int:
         ranges = {partition: (first, end) for partition, (first, end) in ranges.items() if first < end}
         if not ranges:
@@ -101,7 +110,9 @@ class TableInput:
                     max_ahead_ms=max_ahead_ms,
                     upstream_partitions=len(self._plan.upstream_topics),
                 )
-                rows = np.flatnonzero((batch.kind == EVENT) & (batch.offset >= first))
+                rows = np.flatnonzero(
+                    (batch.kind == EVENT) & (batch.offset >= first) & ~self._find_refused(records, batch)
+                )
                 if len(rows):
                     reference.add_records(
                         self._table.name, events_to_arrow(self._table, batch.events, rows, schema), fetched.partition

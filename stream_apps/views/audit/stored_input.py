@@ -31,6 +31,8 @@ class StoredInput:
         self._fields = view.fields_of(name)
         self._report = report
         self._total_offsets = 0
+        #: The rows that it has read lack the events before this time, unless it is 0.
+        self.horizon_ms = 0
 
     def read_history(self, reference: ViewReference) -> None:
         """Add the rows that the table has after all acknowledged records."""
@@ -47,6 +49,7 @@ class StoredInput:
                     f"table {table.name} lacks {'; and '.join(descriptions)}",
                     hint="set worker.archive to an archive that has all its records",
                 )
+            self.horizon_ms = max(one.history.horizon_ms for one in tables)
             new_offsets = sum(partition.next_offset for partition in partitions) - self._total_offsets
             if new_offsets:
                 reference.replace_rows(table, self._scan(tables))

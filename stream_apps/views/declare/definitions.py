@@ -68,6 +68,7 @@ class SqlTable:
         version: of the records of a primary key, the greatest in these columns counts, and then the last in the log.
         deleted: a boolean column that says that the primary key has no row.
         source: a topic of another system, whose records are copied into this one.
+        retention_ms: events expire so long after their time; 0 keeps them.
     """
 
     name: str
@@ -81,6 +82,7 @@ class SqlTable:
     deleted: str | None = None
     source: External | None = None
     location: Location = field(default=Location(), compare=False)
+    retention_ms: int = 0
 
     @property
     def has_change_data(self) -> bool:

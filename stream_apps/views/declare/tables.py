@@ -7,6 +7,7 @@ from typing import Any
 
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
+from fluvial.formats.avro.sql_types import TIMESTAMPS
 from fluvial.stream_apps.views.declare.columns import read_columns
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.declare.habits import CLAUSE_HABITS, refuse_habit
@@ -31,7 +32,7 @@ def read_table(cursor: Cursor, name: Token) -> SqlTable:
     """Read what follows the name of a table."""
     refuse_habit(cursor, CLAUSE_HABITS)
     columns, primary_key = read_columns(cursor)
-    options = read_options(cursor, (*_COLUMN_OPTIONS, "external", *_SOURCE_OPTIONS))
+    options = read_options(cursor, (*_COLUMN_OPTIONS, "retention", "external", *_SOURCE_OPTIONS))
     refuse_habit(cursor, CLAUSE_HABITS)
     cursor.expect(";", "options follow as WITH (…), and a semicolon ends the statement")
     table = SqlTable(name.name, name.name, columns, primary_key=primary_key, location=name.location)
@@ -43,6 +44,7 @@ def read_table(cursor: Cursor, name: Token) -> SqlTable:
         version=_resolve_columns(table, options.get("version")),
         deleted=_resolve_column(table, options.get("deleted")),
         source=_read_source(table, options),
+        retention_ms=options["retention"].read_duration() if "retention" in options else 0,
     )
     if primary_key:
         _check_changing_table(table, options)
@@ -83,6 +85,11 @@ def _check_event_table(table: SqlTable, options: Mapping[str, Option]) -> None:
             options[name].location.refuse(f"{name} is an option of changing tables", hint)
     if table.has_change_data:
         options["format"].location.refuse("change data needs a changing table", hint)
+    time_type = next((column.type for column in table.columns if column.name == table.time), None)
+    if table.retention_ms and time_type and time_type not in TIMESTAMPS:
+        options["retention"].location.refuse(
+            f"events cannot expire by a {time_type}", f"make {table.time} a TIMESTAMPTZ"
+        )
     if table.time is None:
         times = (column.name for column in table.columns if re.fullmatch(_TIME_TYPES, column.type))
         table.location.refuse(
@@ -92,6 +99,11 @@ def _check_event_table(table: SqlTable, options: Mapping[str, Option]) -> None:
 
 
 def _check_changing_table(table: SqlTable, options: Mapping[str, Option]) -> None:
+    if "retention" in options:
+        options["retention"].location.refuse(
+            "a table with a primary key has no retention, because its rows stay until they are deleted",
+            "remove retention; if rows never change, replace the PRIMARY KEY with time and identity",
+        )
     if "identity" in options:
         options["identity"].location.refuse(
             "a table with a primary key has no identity", "remove identity, or the PRIMARY KEY if rows never change"

@@ -16,6 +16,7 @@ from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, Refreshed
 from fluvial.stream_apps.views.epochs.alignment import Aligner, Barrier, Lane
 from fluvial.stream_apps.views.epochs.outbox import Outbox
 from fluvial.stream_apps.views.epochs.recent import RecentChanges
+from fluvial.stream_apps.views.expiry.horizons import Horizons
 from fluvial.stream_apps.views.marks import LOCAL_EPOCH
 from fluvial.stream_apps.views.nodes import portions
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Node, ViewScan
@@ -92,6 +93,7 @@ class EpochFlow:
         self._outlets = _find_outlets(view, place, self._table_channels)
         if _needs_epoch_channel(view) and place == min(view.tables) and dataflow.partition == 0:
             self._outlets[EPOCH_CHANNEL] = _Outlet(frozenset(), self._table_channels)
+        self.horizons = Horizons(view, place, senders)
         self._aligner = Aligner(workspace, senders, frozenset(self.view_scans))
         self._recent = RecentChanges(workspace, sorted(view.fields_of(place)) if dataflow.reads_table else [])
         self._collected: list[pa.Table] = []
@@ -111,7 +113,7 @@ class EpochFlow:
     def is_dirty(self) -> bool:
         """Whether anything is not published yet, or not followed by its barrier."""
         is_waiting = bool(self._collected or self._recent or self._aligner or self._outbox)
-        return is_waiting or self._has_begun_epoch or self._dataflow.is_dirty
+        return is_waiting or self.horizons.awaits_epoch or self._has_begun_epoch or self._dataflow.is_dirty
 
     @property
     def is_due(self) -> bool:
@@ -248,6 +250,7 @@ class EpochFlow:
         self._pass_rows(batches)
         next_offset = self._recent.first_offset if self._recent else offset + 1
         self._aligner.add_barrier(_TABLE_LANE, Barrier(epoch, next_offset))
+        self.horizons.end_table_epoch(epoch, next_offset)
 
     def _pass_rows(self, batches: Sequence[pa.Table]) -> None:
         if batches and not self._dataflow.reads_table:
@@ -355,6 +358,7 @@ class EpochFlow:
             **with_prefix("lanes", self._aligner.state()),
             **with_prefix("recent", self._recent.state()),
             **with_prefix("outbox", self._outbox.state()),
+            **with_prefix("horizons", self.horizons.state()),
         }
 
     def restore(self, arrays: Arrays) -> None:
@@ -373,6 +377,7 @@ class EpochFlow:
         self._aligner.restore(part_of("lanes", arrays))
         self._recent.restore(part_of("recent", arrays))
         self._outbox.restore(part_of("outbox", arrays))
+        self.horizons.restore(part_of("horizons", arrays))
 
 
 def _list_exchanges(view: PlannedView) -> dict[int, Exchange]:

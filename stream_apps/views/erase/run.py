@@ -125,7 +125,8 @@ class ViewErasure:
         yield Found(f"table {table.name}", "stored rows", count)
         has_lost_records = any(first for first, _ in self._bounds[table.topic].values())
         # Without the records, nothing shows whether a row has had the id, or an erasure was interrupted after the table.
-        if not (count or table.topic in topics_with_id or has_lost_records or self._stored.is_rebuilt(table)):
+        may_have_had_id = self._stored.is_rebuilt(table) or self._stored.find_horizon(table)
+        if not (count or table.topic in topics_with_id or has_lost_records or may_have_had_id):
             return
         self._marked.append(table)
         if self._stored.find_obstacle(table) is None:
@@ -152,8 +153,17 @@ class ViewErasure:
             *(remaining for view in self._affected for remaining in self._list_unsearched(view)),
         ]
 
+    def _find_horizons(self, view: PlannedView) -> dict[str, int]:
+        """Return the horizons of a view's tables, as far as they have any."""
+        horizons = {name: self._stored.find_horizon(table) for name, table in view.tables.items()}
+        return {name: horizon_ms for name, horizon_ms in horizons.items() if horizon_ms}
+
     def _list_unsearched(self, view: PlannedView) -> Iterator[Remaining]:
         """Yield the places that keep the history of a view, in which a value cannot be traced back to the id."""
+        if horizons := self._find_horizons(view):
+            from fluvial.stream_apps.views.erase.frozen import list_frozen_remains  # loads DuckDB
+
+            yield from list_frozen_remains(view, self._subject.field, horizons)
         if view.key and set(view.key).isdisjoint(id_columns_of_view(view, self._subject.field)):
             until = "you delete them. They hold keys of the view, which may come from the erased records"
             if view.declared.alert:
@@ -202,14 +212,21 @@ class ViewErasure:
         """Clean histories, the catalogue of series and tables without a view. Return the rows that still have the id."""
         views = {view.name: view for view in self._catalog.views}
         left = []
+        self._stored.read_checkpoints()  # for the horizons as of the marks
+        oldest_generations = {}
         with self._connect() as session:
             for name, table in self._open_tables(session).items():
+                if views.get(name) in self.awaited and (horizons := self._find_horizons(views[name])):
+                    from fluvial.stream_apps.views.erase.frozen import delete_frozen_rows  # loads DuckDB
+
+                    delete_frozen_rows(self._settings, views[name], table, horizons)
+                    oldest_generations[name] = table.find_oldest_generation()
                 if name in views:
                     table.delete_series(
                         table.find_computed_series(list_computed_keys(views[name], self._subject.field))
                     )
                 else:
-                    table.delete_rows()
+                    table.delete_rows(table.find_rows())
                 if rows := table.find_rows():
                     left.append(Found(name, "rows", len(rows)))
                 else:
@@ -217,6 +234,7 @@ class ViewErasure:
         with Registry(self._settings.registry) as registry:
             for view in self.awaited:
                 with open_history(view.result_topic, view.layout, registry) as history:
+                    history.oldest_generation = oldest_generations.get(view.name)
                     erase_history(self._settings.kafka, history, self._archives)
         return left
 

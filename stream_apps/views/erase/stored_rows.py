@@ -83,6 +83,10 @@ class StoredRows:
         components = self._components.get((TABLE_PREFIX + table.name, table.topic), ())
         return [TableHistory.from_json(component["history"]) for component in components]
 
+    def find_horizon(self, table: SqlTable) -> int:
+        """Return the time before which events of a table have expired, or 0."""
+        return max((history.horizon_ms for history in self._list_histories(table)), default=0)
+
     def count(self, table: SqlTable, subject: Subject) -> int:
         """Return how many rows of a table have the id. This reads all of its files."""
         from fluvial.stream_apps.views.tables.reader import TableReader  # pipelines do without DuckDB

@@ -1,10 +1,10 @@
 """The rows of an id in the tables of views.
 
 Workers delete those of declared views, because only they know all rows that are derived from the id. A deletion from outside
-could also hide a row that they consider written. Tables that no view writes any more are cleaned here.
+could also hide a row that they consider written. Frozen rows, and tables that no view writes any more, are cleaned here.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -18,6 +18,7 @@ from fluvial.serving.query import key_text, parse_key
 from fluvial.serving.query.tables import all_series, catalogues_of
 from fluvial.sinks.series_catalogue import delete_series
 from fluvial.storage.cassandra.names import protect_name
+from fluvial.storage.log.versions import generation_of
 from fluvial.stream_apps.views.read.versions import VERSION, scan_versions
 from fluvial.stream_apps.views.results.layout import ViewLayout
 
@@ -34,23 +35,30 @@ class SubjectView:
 
     def find_rows(self) -> list[dict[str, Any]]:
         """Return the primary key and the version of each row with the id."""
-        if not self._columns:
-            return []
-        ids = [text.encode() for text in self._ids]
-        rows = []
-        for cells in scan_versions(self._session, self._session.keyspace, self._layout, self._columns):
-            has_id = np.any([arrow_has_id(cells[name].combine_chunks(), ids) for name in self._columns], axis=0)
-            rows += cells.filter(pa.array(has_id)).to_pylist()
-        return rows
+        return [row for cells in self.scan_rows(()) for row in cells.to_pylist()]
 
-    def delete_rows(self) -> None:
-        """Delete their stored versions. A view that is declared again continues with higher ones."""
+    def scan_rows(self, columns: Iterable[str]) -> Iterator[pa.Table]:
+        """Like `find_rows`, in parts and with further cells."""
+        if not self._columns:
+            return
+        ids = [text.encode() for text in self._ids]
+        for cells in scan_versions(self._session, self._session.keyspace, self._layout, [*self._columns, *columns]):
+            has_id = np.any([arrow_has_id(cells[name].combine_chunks(), ids) for name in self._columns], axis=0)
+            yield cells.filter(pa.array(has_id))
+
+    def find_oldest_generation(self) -> int | None:
+        """Return the lowest generation of all rows, if there are any."""
+        parts = scan_versions(self._session, self._session.keyspace, self._layout)
+        return min((generation_of(int(cells[VERSION].to_numpy().min())) for cells in parts), default=None)
+
+    def delete_rows(self, rows: Iterable[Mapping[str, Any]]) -> None:
+        """Delete the stored versions of such rows. A view that is declared again continues with higher ones."""
         primary_key = (*self._layout.partition_key, *self._layout.clustering)
         where = " AND ".join(f"{protect_name(name)} = ?" for name in primary_key)
         statement = self._session.prepare(
             f"DELETE FROM {protect_name(self._layout.name)} USING TIMESTAMP ? WHERE {where}"  # noqa: S608 (quoted)
         )
-        values = [(row[VERSION], *(row[name] for name in primary_key)) for row in self.find_rows()]
+        values = [(row[VERSION], *(row[name] for name in primary_key)) for row in rows]
         execute_concurrent_with_args(self._session, statement, values, CONCURRENCY)
 
     def find_series(self) -> dict[str, int]:

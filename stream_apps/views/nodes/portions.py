@@ -4,12 +4,13 @@ All workers must choose the same portions, so these follow from the rows, and ne
 """
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
+import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.storage.changes import ends_of, starts_of
+from fluvial.stream_apps.views.storage.changes import ends_of, measure_each_row, starts_of
 from fluvial.stream_apps.views.storage.regions import NO_REGIONS, Regions
 from fluvial.stream_apps.views.storage.store import Store
 
@@ -54,3 +55,20 @@ def limit_regions(dirty: Regions) -> Regions:
         return dirty
     is_first = starts_of(dirty.scopes)
     return Regions(dirty.scopes[is_first], dirty.firsts[is_first], dirty.lasts[ends_of(is_first)])
+
+
+def cut_portions(parts: Iterable[pa.Table]) -> Iterator[pa.Table]:
+    """Cut rows by their own sizes: rounding depends on the cuts, and the files of a table differ between workers."""
+    waiting = None
+    for rows in parts:
+        waiting = rows if waiting is None else pa.concat_tables([waiting, rows])
+        while (count := _count_portion(waiting)) < len(waiting):
+            yield waiting[:count]
+            waiting = waiting[count:]
+    if waiting is not None:
+        yield waiting
+
+
+def _count_portion(rows: pa.Table) -> int:
+    fitting_rows = int(measure_each_row(rows).cumsum().searchsorted(BYTES_PER_REFRESH))
+    return min(1 + fitting_rows, ROWS_PER_REFRESH)

@@ -7,7 +7,7 @@ import pyarrow as pa
 from fluvial.stream_apps.views.nodes import portions
 from fluvial.stream_apps.views.nodes.summaries import Summary
 from fluvial.stream_apps.views.plan.nodes import ID, IS_STALE, Reduce
-from fluvial.stream_apps.views.storage.changes import ADDED, measure_each_row, with_columns, with_sign
+from fluvial.stream_apps.views.storage.changes import ADDED, with_columns, with_sign
 from fluvial.stream_apps.views.storage.equality import make_distinct
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS, Store
@@ -35,17 +35,4 @@ class Reducer(Summary):
         return with_sign(with_columns(new, {ID: ids}), ADDED).select(previous.schema.names)
 
     def _select_stale(self, parts: Iterator[pa.Table]) -> Iterator[pa.Table]:
-        """Cut the rows by their own sizes: rounding depends on the cuts, and the files of a table differ between workers."""
-        waiting = None
-        for rows in super()._select_stale(parts):
-            waiting = rows if waiting is None else pa.concat_tables([waiting, rows])
-            while (count := _count_portion(waiting)) < len(waiting):
-                yield waiting[:count]
-                waiting = waiting[count:]
-        if waiting is not None:
-            yield waiting
-
-
-def _count_portion(rows: pa.Table) -> int:
-    fitting_rows = int(measure_each_row(rows).cumsum().searchsorted(portions.BYTES_PER_REFRESH))
-    return min(1 + fitting_rows, portions.ROWS_PER_REFRESH)
+        return portions.cut_portions(super()._select_stale(parts))

@@ -14,8 +14,10 @@ from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of,
 from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, OperatorContext
 from fluvial.stream_apps.views.alerts import ViewAlerts
-from fluvial.stream_apps.views.dataflow import Dataflow, serialize_for_scan
+from fluvial.stream_apps.views.dataflow import serialize_for_scan
 from fluvial.stream_apps.views.epochs.flow import EpochFlow, EpochStep
+from fluvial.stream_apps.views.expiry.dataflow import ExpiringDataflow
+from fluvial.stream_apps.views.expiry.frozen_rows import drop_frozen
 from fluvial.stream_apps.views.marks import REFRESH_HEADER, AlertMark, read_epoch, read_memory_limit
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -34,12 +36,16 @@ _MAX_GENERATION = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class PartRefresh:
-    """A refresh at a record. ``ended_epoch`` is the one that it has finished for the readers of the part, or 0."""
+    """A refresh at a record. ``ended_epoch`` is the one that it has finished for the readers of the part, or 0.
+
+    ``horizons`` has those of that epoch, or of the one whose barriers it sends, by table.
+    """
 
     step: EpochStep
     offset: int
     time_ms: int
     ended_epoch: int
+    horizons: Mapping[str, int]
 
 
 @dataclass(slots=True, eq=False)
@@ -79,7 +85,7 @@ class ViewPart:
         self._place = place
         self._context = context
         self._workspace = workspace
-        self.dataflow = Dataflow(view, place, context.partition, workspace, table)
+        self.dataflow = ExpiringDataflow(view, place, context.partition, workspace, table)
         self.epochs = EpochFlow(view, place, self.dataflow, workspace, context.partitions)
         self._receiver = Receiver()
         self.alerts = None
@@ -106,10 +112,16 @@ class ViewPart:
         part.dirty_since_ms = self.dirty_since_ms
         return part
 
-    def begin_with(self, table: StoredTable, scanned_rows: Mapping[str, Sequence[pa.Table]]) -> None:
+    def begin_with(
+        self, table: StoredTable, scanned_rows: Mapping[str, Sequence[pa.Table]], frozen: Mapping[str, Arrays]
+    ) -> None:
         """Begin with the rows of the table, and with those that some of the scanned views have published before."""
         self.epochs.begin_with(table)
         digest = hashlib.blake2b(repr(table.history.to_json()).encode(), digest_size=7)
+        if horizon_ms := table.history.horizon_ms:
+            self.epochs.horizons.add_mark(-1, horizon_ms)
+            self.dataflow.inherit(horizon_ms, frozen)
+            digest.update(repr([one.step.digest in frozen for one in self.dataflow.frozen.values()]).encode())
         for page in (page for run in table.store.runs for page in run.pages):
             digest.update(page.statistics)
         for number, scan in self.epochs.view_scans.items():
@@ -131,9 +143,14 @@ class ViewPart:
             if update.changes is not None:
                 self._extend_lineage(update.part.checksum)
                 self.epochs.receive_rows(update.changes, update.store_changes)
-            if update.erased is not None:
+            if update.erased is not None and update.part.erasure is not None:
+                self.dataflow.erase_frozen(update.part.erasure, update.erased)
                 self.epochs.receive_erasure(update.erased)
             record_row = update.part.last_record
+            if update.before_expiry is not None:
+                self.dataflow.freeze(update.before_expiry, update.part.horizon_ms, flow.report_progress)
+                self.epochs.horizons.add_mark(int(flow.records.offset[record_row]), update.part.horizon_ms)
+                outcome.has_new_progress = True
             trigger = RefreshCause.BARRIER if self._receive_scanned(scanned, record_row) else None
             self._note_dirty(flow, update.part.first_record)
             self._follow_cause(flow, record_row, update.part.refreshes.get(self.schedule, trigger), outcome)
@@ -166,6 +183,7 @@ class ViewPart:
         """Return whether it is a barrier that makes a refresh due."""
         lane = (stream.exchange, stream.sender)
         if stream.epoch is not None:
+            self.epochs.horizons.add_barrier(lane, stream.epoch, stream.horizon_ms)
             return self.epochs.receive_barrier(lane, stream.epoch, offset)
         self.epochs.receive(lane, stream.content)
         return False
@@ -183,6 +201,7 @@ class ViewPart:
             if step.ends_purge:
                 self.epochs.receive(lane, pa.py_buffer(b""))
             if refresh.ended_epoch and step.finished_before is not None:
+                self.epochs.horizons.add_horizons(lane, refresh.ended_epoch, refresh.horizons)
                 is_triggered |= self.epochs.receive_barrier(lane, refresh.ended_epoch, step.finished_before - 1)
         return is_triggered
 
@@ -233,11 +252,14 @@ class ViewPart:
         step = epochs.refresh(is_backlog=is_backlog)
         self._statement_seconds = self._workspace.cpu_seconds - started
         ended_epoch = 0 if step.finished_before is None or epochs.is_local else epochs.finished_epoch
-        refresh = outcome.refreshes[record_row] = PartRefresh(step, offset, time_ms, ended_epoch)
+        horizons = epochs.horizons.advance_to(max(step.barriers.values(), default=epochs.finished_epoch))
+        if horizons and step.finished_before is not None:
+            self.dataflow.expire(horizons, epochs.finished_epoch, self._context.plan.views)
+        refresh = outcome.refreshes[record_row] = PartRefresh(step, offset, time_ms, ended_epoch, horizons)
         outcome.has_new_progress = True
         outcome.erasures += epochs.has_purged or step.ends_purge
         if self.alerts is not None and step.refreshed.last_changes is not None:
-            self.alerts.observe(step.refreshed.last_changes, offset)
+            self.alerts.observe(drop_frozen(self.view, step.refreshed.last_changes, self._context.deployment), offset)
         if step.finished_before is not None:
             self._update_alerts(refresh, MAX_OFFSET, outcome)
             self.dirty_since_ms = time_ms

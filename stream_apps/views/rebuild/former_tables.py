@@ -183,13 +183,27 @@ class FormerTable:
                 forks.append(fork)
         return forks
 
+    def list_components(self) -> Iterator[tuple[int, str, Mapping[str, Any]]]:
+        """Yield the partition, name and plain values of the newest state of each step, unless a rebuild has replaced it."""
+        seen = set()
+        for stored, listed in self._checkpoints.list_manifests(self._plan.topic):
+            number = stored.place.partition
+            for name, component in listed.manifest.values["components"].items():
+                raised_by = component.get("generation", 0) - stored.place.generation
+                if (number, name) not in seen and raised_by >= self._checkpoints.deployment.raised_by(name):
+                    seen.add((number, name))
+                    yield number, name, component
+
+    def load_components(self, name: str) -> dict[int, Mapping[str, Any]]:
+        """Return these states of one step with their arrays, by partition."""
+        snapshots = self._checkpoints.load_component(self._plan.topic, name)
+        return {number: snapshot["components"][name] for number, snapshot in snapshots.items()}
+
     def load_view(self, view: PlannedView, generation: int) -> dict[int, Mapping[str, Any]]:
         """Return the states of a view that have this plan and generation, and share the table's rows, by partition."""
-        snapshots = self._checkpoints.load_component(self._plan.topic, view.name)
-        components = {number: snapshot["components"][view.name] for number, snapshot in snapshots.items()}
         return {
             number: component
-            for number, component in components.items()
+            for number, component in self.load_components(view.name).items()
             if SHARES in component and (component["fingerprint"], component["generation"]) == (view.digest, generation)
         }
 

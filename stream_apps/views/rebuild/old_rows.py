@@ -2,47 +2,66 @@
 
 from collections.abc import Callable
 
+import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow import arrow_type
+from fluvial.formats.columnar.records import I64
 from fluvial.operations.rebuild.stored_rows import StoredRows, numbers
 from fluvial.settings import KafkaSettings
 from fluvial.storage.log.versions import MAX_OFFSET, last_version
 from fluvial.stream_apps.encoding import as_deletions
+from fluvial.stream_apps.views.expiry.frozen_rows import find_frozen
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.read.versions import VERSION
 from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT
 from fluvial.stream_apps.views.results.records import cells_to_records
+from fluvial.stream_apps.views.results.rows import restore_rows
+from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.publisher import Publisher
 
 
 async def delete_old_view_rows(
     kafka: KafkaSettings,
     view: PlannedView,
-    generation: int,
+    deployment: DeploymentRecord,
     stored: StoredRows,
     encoder: Encoder,
     report: Callable[[int], None],
 ) -> int:
-    """Publish the deletion of all rows below a generation, reporting the number so far, and return it.
+    """Publish the deletion of earlier generations' rows that are not frozen, reporting the number so far, and return it.
 
     Raises:
         QueryError, PublishError: a server does not answer.
     """
+    generation = deployment.generation(view.name)
+    frozen = deployment.rebuilds[view.name].frozen_rows
+    layout = view.layout
     deleted = 0
     async with Publisher(kafka) as publisher:
-        for rows in stored.scan_view(view.name):
-            keys = rows.filter(numbers(rows, VERSION) <= last_version(generation - 1))
-            if not len(keys):
-                continue
-            # The last version before the generation: a row that the workers write meanwhile stays.
-            records = cells_to_records(view, _with_blank_cells(view, keys), generation - 1, MAX_OFFSET)
-            deletions = as_deletions(records.topic, records.keys, encoder.encode(records.columns))
-            await (await publisher.publish_records(deletions.topic, deletions.records))
-            deleted += len(keys)
-            report(deleted)
+        for rows in stored.scan_view(view.name, layout.cql_types if frozen else ()):
+            is_old = numbers(rows, VERSION) <= last_version(generation - 1)
+            if frozen is not None:
+                is_old &= ~find_frozen(restore_rows(layout, rows), frozen)
+            if count := int(is_old.sum()):
+                # The last version before the generation: a row that the workers write meanwhile stays.
+                versions = np.full(count, last_version(generation - 1))
+                await publish_deletions(publisher, encoder, view, rows.filter(is_old), versions)
+                deleted += count
+                report(deleted)
     return deleted
+
+
+async def publish_deletions(
+    publisher: Publisher, encoder: Encoder, view: PlannedView, cells: pa.Table, versions: I64
+) -> None:
+    """Publish a deletion with each version, for the rows that have these cells."""
+    keys = cells.select([*view.layout.partition_key, *view.layout.clustering])
+    generations, offsets = np.divmod(versions, MAX_OFFSET + 1)
+    records = cells_to_records(view, _with_blank_cells(view, keys), generations, offsets)
+    deletions = as_deletions(records.topic, records.keys, encoder.encode(records.columns))
+    await (await publisher.publish_records(deletions.topic, deletions.records))
 
 
 def _with_blank_cells(view: PlannedView, keys: pa.Table) -> pa.Table:

@@ -99,6 +99,8 @@ class ViewPlanner:
 
     def plan(self, reasons: Sequence[str], damage: Damage, tables: "Sequence[TablePlanner]") -> tuple[Rebuild, Change]:
         """Return its rebuild, and the description of that."""
+        from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput  # loads DuckDB
+
         name = self.view.name
         generation = self._choose_generation(damage)
         raised_by = generation - self._sources.settings.worker.generation
@@ -127,9 +129,14 @@ class ViewPlanner:
             losses += [f"what follows from {gap}" for gap in gaps]
             losses += [f"the values of column {column}" for column in self._table.dropped]
             losses += describe_expiring_rows(self.view.layout, self._sources.rows)
+        expired = ExpiredInput(self.view, [table.find_expired_events() for table in tables])
+        effects += expired.list_effects(None if self._is_new else self._table)
+        expiry_losses = {} if self._is_new else expired.list_losses(self._table)
+        losses += expiry_losses
+        needs |= dict.fromkeys(filter(None, expiry_losses.values()))
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
         if keeps_table:
-            effects.append("delete the former rows in the end")
+            effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
             if not self._options.waits:
                 losses.append("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
         elif self._table.replaced_because and not self._is_new:
@@ -146,7 +153,7 @@ class ViewPlanner:
         if keeps_table and not input_losses:
             input_losses = self._find_former_losses()
         is_held = self._options.waits and not (self._is_new or self._table.is_missing)
-        return replace(rebuild, is_held=is_held, losses=tuple(input_losses)), change
+        return replace(rebuild, is_held=is_held, losses=tuple(input_losses), frozen_rows=expired.frozen_rows), change
 
     def _choose_generation(self, damage: Damage) -> int:
         """Return one above all of its rows and states. Workers may have begun a new view without a checkpoint."""

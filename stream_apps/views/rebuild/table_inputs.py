@@ -84,6 +84,8 @@ class TableInputs:
         of_table = [count_lacks(one.history) for one in self.partitions]
         if self.recipe.log != "same" or self.recipe.redistributes or not any(map(any, of_table)):
             return {}
+        if any(one.history.horizon_ms for one in self.former.partitions):  # frozen states complement the table's rows
+            return {}
         forks = self.former.list_forks(view.name)
         return {fork.number: fork for fork in forks if count_lacks(fork.history) < of_table[fork.number]}
 
@@ -111,7 +113,7 @@ class TableInputs:
             return PartitionInput(former, first, history.with_missing(first - former.next_offset))
         has_rows_of_lost_log = bool(self.last_rebuild.keeps_below)
         if not first and not has_rows_of_lost_log:
-            return PartitionInput(former, 0, TableHistory())
+            return PartitionInput(former, 0, TableHistory(horizon_ms=history.horizon_ms))
         first_ms = asyncio.run(self._read_first_timestamp(former.number, first, former.next_offset))
         later_periods = [period for period in history.periods[1:] if (period.first_ms or 0) < first_ms]
         history = replace(history, periods=(*history.periods[:1], *later_periods))

@@ -11,8 +11,10 @@ from fluvial.operations.rebuild.copies import NewCopy, PlanSources
 from fluvial.operations.rebuild.rebuilds import EARLIER_DIGESTS
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerTable
 from fluvial.stream_apps.views.rebuild.plan import ALL_RECORDS, Damage
+from fluvial.stream_apps.views.rebuild.retentions import plan_retention
 from fluvial.stream_apps.views.rebuild.table_changes import LogFate, TableRecipe
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.stream_apps.views.tables.history import TableHistory
@@ -91,6 +93,14 @@ class TablePlanner:
     def redistributes(self) -> bool:
         """Whether the rows of each record key come together."""
         return self._inputs.recipe.redistributes
+
+    def find_expired_events(self) -> ExpiredEvents:
+        """Return what is left of its expired events. A new copy has them again."""
+        return ExpiredEvents(self._inputs, None if self._keeps_rows else {})
+
+    def plan_retention(self) -> Change | None:
+        """Return the change of its retention, if there is one."""
+        return plan_retention(self._former, self._deployment)
 
     def describe_lacks(self) -> list[str]:
         """Return what it lacks after the change; see `TableLacks.describe`."""

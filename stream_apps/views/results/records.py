@@ -104,8 +104,8 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
     return cells_to_records(changes.view, cells, changes.generation, changes.offset), is_removal[is_needed]
 
 
-def cells_to_records(view: PlannedView, cells: pa.Table, generation: int, offset: int) -> TopicColumns:
-    """Return the records for rows of a view's table, all with the same version."""
+def cells_to_records(view: PlannedView, cells: pa.Table, generation: int | I64, offset: int | I64) -> TopicColumns:
+    """Return the records for rows of a view's table, with one version for all or for each."""
     layout = view.layout
     fields = cells_to_fields(layout, cells)
     fields["generation"] = longs(np.full(len(cells), generation))

@@ -250,21 +250,40 @@ class Store:
     def cut_out(self, select: Callable[[pa.Table], Mask]) -> pa.Table:
         """Rewrite the segments that have selected rows without them, and return these. The store must have no removals."""
         selected = [self.empty]
-        runs = []
-        for run in self._runs:
-            pages = []
-            for page in run.pages:
-                rows = page.open(self.schema.names)
-                if (is_selected := select(rows)).any():
-                    selected.append(take_rows(rows, is_selected))
-                    pages += self._cut(take_rows(rows, ~is_selected))
-                else:
-                    pages.append(page)
-            if pages:
-                runs.append(Run(pages))
-        self._replace_runs(0, len(self._runs), runs)
-        self._long_merge = None
+
+        def collect(rows: pa.Table) -> Mask:
+            is_selected = select(rows)
+            selected.append(take_rows(rows, is_selected))
+            return is_selected
+
+        self.drop_rows(collect)
         return pa.concat_tables(selected)
+
+    def drop_rows(self, select: Callable[[pa.Table], Mask]) -> None:
+        """Forget stored changes. Those of one key must be selected together."""
+        self._replace_pages(lambda page: self._filter_page(page, select))
+
+    def drop_before(self, position: int) -> None:
+        """Forget the changes with earlier positions. It only reads the segments that also have others."""
+
+        def shorten(page: Page) -> list[Page]:
+            if page.least_position >= position:
+                return [page]
+            if page.greatest_position < position:
+                return []
+            return self._filter_page(page, lambda rows: numbers_of(rows, POSITION) < position)
+
+        self._replace_pages(shorten)
+
+    def _filter_page(self, page: Page, select: Callable[[pa.Table], Mask]) -> list[Page]:
+        rows = page.open(self.schema.names)
+        is_selected = select(rows)
+        return self._cut(take_rows(rows, ~is_selected)) if is_selected.any() else [page]
+
+    def _replace_pages(self, replace_page: Callable[[Page], list[Page]]) -> None:
+        runs = [Run([new for page in run.pages for new in replace_page(page)]) for run in self._runs]
+        self._replace_runs(0, len(self._runs), [run for run in runs if run.pages])
+        self._long_merge = None
 
     def fork(self) -> "Store":
         """Return a store with the same segments, which changes independently of this one."""

@@ -1,7 +1,7 @@
 """Applies a fetched batch to a stored table, part by part."""
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pyarrow as pa
 from numpy.lib.stride_tricks import sliding_window_view
@@ -34,6 +34,8 @@ class TableUpdate:
         erased: the removals at its end; None if it does not end with an erasure of one of the table's columns.
         table: a fork after both, because the table has processed the whole batch before a view begins.
         before_erasure: a fork between both, if it ends with an erasure that some views may ignore.
+        before_expiry: the same, if it ends with a mark that moves the horizon.
+        refused_rows: the rows in `Flow.batch` of its events behind the horizon.
         store_changes: returns one segment with the changes for all views; None if each view should store its own columns.
     """
 
@@ -42,6 +44,8 @@ class TableUpdate:
     erased: pa.Table | None
     table: StoredTable
     before_erasure: StoredTable | None
+    before_expiry: EventTable | None
+    refused_rows: I64
     store_changes: Callable[[], Segment] | None = None
 
 
@@ -54,12 +58,17 @@ def apply_parts(table: StoredTable, flow: Flow, parts: Iterable[BatchPart]) -> I
     """Apply the parts of ``flow.batch``, and yield the outcome of each."""
     fork = None
     for part in parts:
-        changes = _apply_events(table, flow, part.event_rows) if len(part.event_rows) else None
+        rows, refused_rows = _divide_at_horizon(table, flow, part.event_rows)
+        changes = _apply_events(table, flow, rows) if len(rows) else None
         before_erasure = None if part.erasure is None or part.erasure.is_for_all_views else table.fork()
         erased = None if part.erasure is None else erase_rows(table, part.erasure)
-        if fork is None or changes is not None or erased is not None:
+        before_expiry = None
+        if isinstance(table, EventTable) and part.horizon_ms > table.history.horizon_ms:
+            before_expiry = table.fork()
+            table.expire(part.horizon_ms)
+        if fork is None or changes is not None or erased is not None or before_expiry is not None:
             fork = table.fork()
-        yield TableUpdate(part, changes, erased, fork, before_erasure)
+        yield TableUpdate(part, changes, erased, fork, before_erasure, before_expiry, refused_rows)
 
 
 def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:
@@ -67,6 +76,14 @@ def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:
     if mark.column not in table.history.types:
         return None
     return table.erase(lambda rows: mark.matches(rows[mark.column].combine_chunks()))
+
+
+def _divide_at_horizon(table: StoredTable, flow: Flow, rows: I64) -> tuple[I64, I64]:
+    """Return the events that a table accepts, and the others."""
+    if not table.history.horizon_ms or not isinstance(table, EventTable) or table.declared.time is None:
+        return rows, rows[:0]
+    is_expired = flow.batch.events.longs(table.declared.time).values[rows] < table.history.horizon_ms
+    return rows[~is_expired], rows[is_expired]
 
 
 def _apply_events(table: StoredTable, flow: Flow, rows: I64) -> pa.Table:
@@ -83,6 +100,9 @@ def _apply_events(table: StoredTable, flow: Flow, rows: I64) -> pa.Table:
         first_ms=int(timestamps[0]),
     )
     table.history = table.history.with_records(period)
+    if declared.retention_ms and not table.history.horizon_ms:
+        imported_ms = timestamps[timestamps - times > declared.retention_ms].max(initial=table.history.imported_ms)
+        table.history = replace(table.history, imported_ms=int(imported_ms))
     changes = table.apply(events_to_arrow(table.declared, flow.batch.events, rows, table.schema), offsets)
     if declared.primary_key or len(changes) < len(rows):
         timestamps = timestamps[offsets.searchsorted(numbers_of(changes, RECORD_OFFSET))]

@@ -5,7 +5,8 @@ a run are below those of the next. If the identity includes the time, the scope 
 their own index. Any other identity needs a separate index, so that the files of the rows still cover short times.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -77,6 +78,37 @@ class EventTable(StoredTable):
             erased_ids = numbers_of(changes, ID)
             self.stores[IDENTITIES].cut_out(lambda entries: np.isin(numbers_of(entries, ID), erased_ids))
         return changes.drop_columns([SCOPE, POSITION])
+
+    def expire(self, horizon_ms: int) -> None:
+        """Drop the events before a later horizon."""
+        if IDENTITIES in self.stores and len(bounds := self._list_expiring_ids(horizon_ms)):
+            self.stores[IDENTITIES].drop_rows(
+                lambda entries: bounds.searchsorted(numbers_of(entries, ID), "right") % 2 == 1
+            )
+        self.store.drop_before(1000 * horizon_ms)
+        # A column that only expired rows lacked is complete. The last period shows that the table has had records.
+        periods = self.history.periods
+        earlier = (period for period in periods[:-1] if period.newest_ms is None or period.newest_ms >= horizon_ms)
+        self.history = replace(self.history, horizon_ms=horizon_ms, periods=(*earlier, *periods[-1:]))
+
+    def scan_before(self, horizon_ms: int) -> Iterator[pa.Table]:
+        """Yield the events that `expire` would drop, in the order of their ids."""
+        for events, is_expiring in self._read_expiring_parts(horizon_ms):
+            yield take_rows(events, is_expiring)
+
+    def _read_expiring_parts(self, horizon_ms: int) -> Iterator[tuple[pa.Table, Mask]]:
+        for number, run in enumerate(self.store.runs):
+            if any(page.least_position < 1000 * horizon_ms for page in run.pages):
+                events = self.read_part(number)
+                yield events, self._find_times(events) < 1000 * horizon_ms
+
+    def _list_expiring_ids(self, horizon_ms: int) -> I64:
+        """Return ascending ranges as first id, end, first id and so on. The ids themselves might not fit into the memory."""
+        bounds = [np.zeros(0, np.int64)]
+        for events, is_expiring in self._read_expiring_parts(horizon_ms):
+            ids = numbers_of(events, ID)
+            bounds.append(np.append(ids, ids[-1] + 1)[np.diff(is_expiring, prepend=False, append=False)])
+        return np.concatenate(bounds)
 
     def count_parts(self) -> int:
         return len(self.store.runs)

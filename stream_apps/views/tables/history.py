@@ -4,9 +4,14 @@ A column that was not declared for a while reads as null in the rows of that tim
 not have it, so each period lists the schemas with which its records were written. `completeness` draws the conclusions.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Self
+
+from fluvial.transport.deployment import DeploymentRecord
+
+# They are only stored unless they are 0.
+_EXPIRY_FIELDS = ("horizon_ms", "retention_ms", "imported_ms")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,11 +38,17 @@ class TableHistory:
     Attributes:
         types: the SQL type of each column that was ever stored, also if it is no longer declared.
         missing_records: at most so many were deleted from the log before they were stored.
+        horizon_ms: it neither has nor accepts events before this time. 0: none have expired.
+        retention_ms: the one with which it was first declared.
+        imported_ms: before the first horizon, Kafka's timestamp of the last event that was older than the retention.
     """
 
     types: Mapping[str, str] = field(default_factory=dict)
     periods: tuple[Period, ...] = ()
     missing_records: int = 0
+    horizon_ms: int = 0
+    retention_ms: int = 0
+    imported_ms: int = 0
 
     def with_records(self, period: Period) -> Self:
         """Return the history after further records of the log."""
@@ -54,12 +65,19 @@ class TableHistory:
 
     def to_json(self) -> dict[str, Any]:
         """Return the stored form."""
-        return asdict(self)
+        return {name: value for name, value in asdict(self).items() if value or name not in _EXPIRY_FIELDS}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Self:
         """Return the history whose stored form this is."""
-        return cls(stored["types"], tuple(map(_read_period, stored["periods"])), stored["missing_records"])
+        expiry = (stored.get(name, 0) for name in _EXPIRY_FIELDS)
+        return cls(stored["types"], tuple(map(_read_period, stored["periods"])), stored["missing_records"], *expiry)
+
+
+def find_accepted_retention(table: str, histories: Iterable[TableHistory], deployment: DeploymentRecord) -> int:
+    """Return the retention that `fluvial apply` has recorded, or else that with which the partitions began. 0 is unlimited."""
+    retentions = [history.retention_ms for history in histories]
+    return deployment.retentions.get(table, max(retentions, default=0) if all(retentions) else 0)
 
 
 def _read_period(stored: Mapping[str, Any]) -> Period:

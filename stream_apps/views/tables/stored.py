@@ -48,7 +48,8 @@ class StoredTable(ABC):
         self.declared = table
         self.partition = partition
         self._workspace = workspace
-        self.history = TableHistory({column.name: column.type for column in table.columns})
+        types = {column.name: column.type for column in table.columns}
+        self.history = TableHistory(types, retention_ms=table.retention_ms)
         self.schema = self._derive_schema({**self.history.types, **self._hidden_record_types})
         self.stores = self._open_stores()
         self.key_divisor = ANY_KEY
@@ -103,6 +104,8 @@ class StoredTable(ABC):
 
     def has_same_rows(self, other: "StoredTable", columns: Sequence[str]) -> bool:
         """Return whether both agree in some columns. It reads only the files that they do not share."""
+        if self.history.horizon_ms != other.history.horizon_ms:
+            return False
         return self.store.has_same_rows(other.store, [*columns, *self._hidden_record_types])
 
     def state(self) -> State:

@@ -114,6 +114,8 @@ class _ChangePlanner:
         self._find_changed_declarations()
         damage = Damage(self._emptied, self._widened, self._lost_generations, self._new_copies)
         tables = self._compare_stored_tables(damage)
+        changes += filter(None, (table.plan_retention() for table in tables.values()))
+        retentions = {name: table.step.table.retention_ms for name, table in tables.items()}
         reasons = self._extend_reasons()
         rebuilds = dict(self._deployment.rebuilds)
         pauses = reasons or any(table.reasons for table in tables.values()) or any(map(self._uses_archive, self._added))
@@ -165,7 +167,12 @@ class _ChangePlanner:
         view_notes = list_fault_notes(unchanged_views, self._deployed)
         return ChangePlan(
             tuple(changes),
-            replace(self._deployment, rebuilds=rebuilds, recorded_generation=self._settings.worker.generation),
+            replace(
+                self._deployment,
+                rebuilds=rebuilds,
+                recorded_generation=self._settings.worker.generation,
+                retentions={**self._deployment.retentions, **retentions},
+            ),
             tuple(name for name in (*self._tables, *self._views) if name not in changed),
             (*rule_notes(self._plans, self._catalog.alerts, self._deployed), *table_notes, *view_notes),
             (*self._lost_topics, *sorted(abandoned_topics)),

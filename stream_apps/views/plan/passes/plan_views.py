@@ -20,6 +20,7 @@ def plan_views(graph: GraphDraft) -> None:
         return
     # These load DuckDB, which pipelines do without.
     from fluvial.stream_apps.views.plan.complexity import ComplexityChecker, refusing_oversized
+    from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes
     from fluvial.stream_apps.views.plan.planner import plan_view
     from fluvial.stream_apps.views.plan.resolving import ViewResolver
 
@@ -40,6 +41,8 @@ def plan_views(graph: GraphDraft) -> None:
 
     for view in views:
         planned = plan(view.name)
+        if any(table.retention_ms for table in planned.tables.values()):
+            Lifetimes(planned).check()
         graph.notices += [
             f"{view.location}: view {view.name} recomputes a {node.description}; each change reads all rows of that query, "
             f"in one partition (see `fluvial explain {view.name}`)"

@@ -21,5 +21,5 @@ def test_table_is_explained_with_its_record_key(ending, expected):
     [topic] = describe_graph(catalog, (), ["scores"])
     assert _topic_lines(topic) == [
         f"topic scores: fluvial.tables.scores, {expected}",
-        "└─ table scores: all columns are stored, read by no view",
+        "└─ table scores: all columns are stored for ever, read by no view",
     ]

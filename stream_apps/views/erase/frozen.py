@@ -1,0 +1,72 @@
+"""What an erasure can do about the results of expired events. Nothing says any more whose events these were."""
+
+import asyncio
+import time
+from collections.abc import Iterator, Mapping
+
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.erase.remaining import Remaining
+from fluvial.settings import Settings
+from fluvial.stream_apps.views.erase.tables import SubjectView
+from fluvial.stream_apps.views.expiry.frozen_rows import find_frozen
+from fluvial.stream_apps.views.plan.costs import name_stored_rows
+from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
+from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.results import view_schema
+from fluvial.stream_apps.views.read.versions import VERSION
+from fluvial.stream_apps.views.rebuild.old_rows import publish_deletions
+from fluvial.stream_apps.views.results.rows import restore_rows
+from fluvial.transport.publisher import Publisher
+
+
+def delete_frozen_rows(settings: Settings, view: PlannedView, table: SubjectView, horizons: Mapping[str, int]) -> None:
+    """Delete the rows that still have the id because of expired events, after workers have deleted the others. Blocking.
+
+    The deletions are published first, so that the result topic and its archives lose these rows too.
+    """
+    layout = view.layout
+    frozen = Completeness(view, horizons, {}, int(1000 * time.time())).find_incomplete_rows()
+    with Registry(settings.registry) as registry:
+        schema = view_schema(layout)
+        encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
+
+    async def delete() -> None:
+        async with Publisher(settings.kafka) as publisher:
+            for cells in filter(len, table.scan_rows(layout.cql_types)):
+                rows = cells if frozen is None else cells.filter(find_frozen(restore_rows(layout, cells), frozen))
+                if len(rows):
+                    await publish_deletions(publisher, encoder, view, rows, rows[VERSION].to_numpy() + 1)
+                    table.delete_rows(rows.select([*layout.partition_key, *layout.clustering, VERSION]).to_pylist())
+
+    asyncio.run(delete())
+
+
+def list_frozen_remains(view: PlannedView, field: str, horizons: Mapping[str, int]) -> Iterator[Remaining]:
+    """Yield what a view may keep of an id's expired events. ``horizons`` has those of its tables."""
+    completeness = Completeness(view, horizons, {}, int(1000 * time.time()))
+    events = " and ".join(f"{name} before {iso_from_ms(horizon_ms)}" for name, horizon_ms in horizons.items())
+    if not completeness.is_whole and set(view.key).isdisjoint(id_columns_of_view(view, field)):
+        yield Remaining(
+            f"the share of its expired events ({events}) in the frozen rows and totals of {view.name}",
+            "you drop the view. Without these events, it cannot be taken out",
+        )
+    steps = (step for part in view.parts for step in list_first_steps(part))
+    erased = {step.node for step in steps if step.list_erasable_columns(field)}
+    for node, bounds in completeness.bounds.items():
+        has_id = any(
+            field == part.describe_column(column)
+            for part in view.parts
+            if node in part.nodes
+            for rows in (node, *node.inputs)
+            for column in rows.columns
+        )
+        if has_id and bounds is not None and name_stored_rows(node) and node not in erased:
+            yield Remaining(
+                f"rows that follow from its expired events, in the state of {view.name}",
+                f"they expire (see `fluvial explain {view.name}`), or you run `fluvial apply --rebuild {view.name}`",
+            )
+            return

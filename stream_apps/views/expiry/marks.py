@@ -1,0 +1,39 @@
+"""An *expiry mark* moves the horizon of a partition to its own broker time minus the retention that it names.
+
+So the horizon follows from the log alone. Neither event times, nor the clock or the declarations of the reader have a say.
+"""
+
+import numpy as np
+
+from fluvial.declare.durations import DAY_MS
+from fluvial.formats.columnar.records import I64, RecordColumns
+from fluvial.transport.record_batches import null_value_longs
+
+# Its value is the retention in ms.
+RETENTION_HEADER = "fluvial-retention"
+# Each step rewrites the files that it divides. The horizon takes so many in one retention, but at least one a day.
+STEPS_PER_RETENTION = 24
+
+
+def compute_horizon(time_ms: int, retention_ms: int) -> int:
+    """Return the horizon of a mark with this broker time. 0 is none."""
+    step_ms = min(max(retention_ms // STEPS_PER_RETENTION, 1), DAY_MS)
+    return max((time_ms - retention_ms) // step_ms * step_ms, 0)
+
+
+def read_horizons(records: RecordColumns) -> dict[int, int]:
+    """Return the horizons of the expiry marks among some records, by their offsets."""
+    retentions = null_value_longs(records, RETENTION_HEADER)
+    [rows] = (retentions.valid & (retentions.values > 0)).nonzero()
+    return {
+        int(records.offset[row]): compute_horizon(int(records.timestamp[row]), int(retentions.values[row]))
+        for row in rows
+    }
+
+
+def trace_horizon(records: RecordColumns, horizon_ms: int) -> I64:
+    """Return the horizon at each record, given the one before them."""
+    horizons = np.full(len(records), horizon_ms, np.int64)
+    for offset, of_mark in read_horizons(records).items():
+        horizons[records.offset.searchsorted(offset)] = max(of_mark, horizon_ms)
+    return np.maximum.accumulate(horizons)

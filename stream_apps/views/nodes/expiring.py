@@ -1,0 +1,43 @@
+"""Drops the stored rows of a node that no change can reach any more. That passes nothing on."""
+
+from functools import partial
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.columnar.records import Mask
+from fluvial.stream_apps.views.nodes.reach import find_needed
+from fluvial.stream_apps.views.nodes.stateful import StatefulNode
+from fluvial.stream_apps.views.plan.costs import name_stored_rows
+from fluvial.stream_apps.views.plan.expiry.frontiers import Cutoff, NodeCutoffs
+from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access, Node, Reach
+from fluvial.stream_apps.views.storage.changes import numbers_of
+from fluvial.stream_apps.views.storage.hashing import positions_of
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.store import Store
+
+
+def expire_rows(node: Node, runner: StatefulNode, cutoffs: NodeCutoffs) -> None:
+    """Apply the cutoffs to the stores of a node that is not dirty."""
+    stored = name_stored_rows(node) or ""
+    stores = list(zip(runner.stores, cutoffs.inputs, strict=False)) if "input" in stored else []
+    if "output" in stored:
+        stores.append((runner.stores[-1], cutoffs.output))
+    for store, cutoff in stores:
+        if cutoff is None:
+            continue
+        if cutoff.column == POSITION and not cutoff.kept_rows:
+            store.drop_before(cutoff.time)
+        else:
+            store.drop_rows(partial(_find_expired, store.fork(), cutoff))
+
+
+def _find_expired(store: Store, cutoff: Cutoff, rows: pa.Table) -> Mask:
+    if cutoff.column != POSITION:
+        return positions_of(rows, Access(position=cutoff.column)) < cutoff.time
+    scopes, scope_of_row = np.unique(numbers_of(rows, SCOPE), return_inverse=True)
+    times = np.full(len(scopes), cutoff.time)
+    needed = Regions(scopes, times, times)
+    for count in cutoff.kept_rows:
+        needed = find_needed(store, Access(before=Reach(rows=count)), needed)
+    return numbers_of(rows, POSITION) < needed.firsts[scope_of_row]

@@ -1,0 +1,11 @@
+"""What the *horizon* of a table means for the nodes of a view. The table neither has nor accepts events before that time.
+
+bounds          follows a time through expressions
+links           finds the times that tie the output of a node to its inputs
+frontiers       which rows can still change, and so which stored rows can go
+completeness    which rows can be computed again
+first_steps     the nodes that keep a frozen state
+lifetimes       how long each node keeps its rows; refuses views that need expired events
+
+All bounds are epoch microseconds, like positions. Horizons and clocks are epoch milliseconds.
+"""

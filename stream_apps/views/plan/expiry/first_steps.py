@@ -1,0 +1,57 @@
+"""*First steps* are the stateful nodes that read nothing but the events of their own partition, through maps.
+
+Each has a *frozen state*: the one that it would have after only the expired events. With the table, that gives its present state.
+"""
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from fluvial.stream_apps.views.plan.digests import digest_plan
+from fluvial.stream_apps.views.plan.nodes import Accumulate, ClockFilter, Leaders, Map, Node, Recompute, Reduce, Scan
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.traversal import list_nodes
+
+
+@dataclass(frozen=True)
+class FirstStep:
+    """A node of the view ``part``."""
+
+    part: PlannedView
+    scan: Scan
+    node: Recompute
+
+    @cached_property
+    def plan(self) -> PlannedView:
+        """A view that ends with this node."""
+        return replace(self.part, nodes=list_nodes(self.node))
+
+    @cached_property
+    def digest(self) -> str:
+        """Equal for steps that can continue each other's states, in any view and with any version of planner or DuckDB."""
+        nodes = [*self.plan.nodes[:-1], replace(self.node, columns=(), merges_rarely=False)]
+        return digest_plan(nodes, self.part.types)
+
+    def list_erasable_columns(self, field: str) -> list[str]:
+        """Return the columns with a field of the table, if the frozen rows of one value can go without changing others."""
+        erasable = self.node.inputs[0].columns if isinstance(self.node, Leaders) else self.node.accesses[0].scope
+        return [column for column, name in self.scan.fields.items() if name == field and column in erasable]
+
+
+def list_first_steps(part: PlannedView) -> list[FirstStep]:
+    """Return those among a view's own nodes."""
+    return [
+        FirstStep(part, source, node)
+        for node in part.nodes
+        if isinstance(node, Recompute) and len(node.inputs) == 1 and not isinstance(node, ClockFilter)
+        if isinstance(source := skip_maps(node.inputs[0]), Scan) and not source.traits.is_changing
+    ]
+
+
+def skip_maps(node: Node) -> Node:
+    """Return the nearest node up to this one that is no map."""
+    return skip_maps(node.inputs[0]) if isinstance(node, Map) else node
+
+
+def reads_input_again(node: Node) -> bool:
+    """Return whether an erasure makes a node read all rows of an earlier one."""
+    return isinstance(node, Leaders | Reduce) or (isinstance(node, Accumulate) and not node.can_subtract)

@@ -1,0 +1,122 @@
+"""How long the nodes of a view keep their rows under the declared retentions, and which views cannot let events expire."""
+
+from collections.abc import Iterable
+from functools import lru_cache
+
+from fluvial.declare.durations import format_duration
+from fluvial.stream_apps.views.plan.costs import describe_node, name_stored_rows
+from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
+from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.views.plan.expiry.frontiers import Cutoff, Frontiers, NodeCutoffs
+from fluvial.stream_apps.views.plan.expiry.links import rejects_old_rows
+from fluvial.stream_apps.views.plan.nodes import ClockFilter, Node, Recompute, Scan, ViewScan
+from fluvial.stream_apps.views.plan.planned import PlannedView
+
+# The last millisecond of 2023, a Sunday. The current day, week, month and year reach furthest back then.
+SAMPLE_CLOCK_MS = 1_704_067_199_999
+_SUMMARIZING_KINDS = ("aggregate", "merge", "merge panes", "top", "total")
+_JOIN_HINT = (
+    "aggregate the events in a subquery before the join, or limit the time between both sides, "
+    "as in b.t BETWEEN a.t AND a.t + INTERVAL 1 HOUR; both tables then need a retention"
+)
+_WINDOW_HINT = "add a time bucket to PARTITION BY, or order by the event time and limit the frame"
+_GROUP_HINT = (
+    "group by a time bucket of the events too, as in date_trunc('day', t); or keep to count, sum, avg, min, max, "
+    "stddev, arg_min and arg_max of the table's own rows"
+)
+_HINTS = {
+    "clock": "compare the event time with a time within the retention, or filter totals by hour or day instead",
+    "join": _JOIN_HINT,
+    "subquery": _JOIN_HINT,
+    "ranking": _WINDOW_HINT,
+    "window": _WINDOW_HINT,
+    "session": "group by the session, and keep to count, sum, avg, min and max",
+    "top": "rank the table's own rows with QUALIFY row_number() OVER (…) <= N, or rank within a time bucket",
+}
+
+
+class Lifetimes:
+    """Those of all parts of a view.
+
+    Attributes:
+        derived: the nodes whose rows follow from a table with a retention.
+    """
+
+    def __init__(self, view: PlannedView) -> None:
+        self._view = view
+        self._tables = [table for table in view.tables.values() if table.retention_ms]
+        self._horizons = {table.name: SAMPLE_CLOCK_MS - table.retention_ms for table in self._tables}
+        self.frontiers = Frontiers(view, self._horizons, SAMPLE_CLOCK_MS)
+        self._completeness = Completeness(view, self._horizons, {}, SAMPLE_CLOCK_MS)
+        self.derived = {node for node, bounds in self._completeness.bounds.items() if bounds is not None}
+        # The nodes that still have a row for each expired event.
+        self._detailed: set[Node] = set()
+        for node in (node for part in view.parts for node in part.nodes if node in self.derived):
+            inputs = node.view.nodes[-1:] if isinstance(node, ViewScan) else node.inputs
+            summarizes = isinstance(node, Recompute) and node.kind in _SUMMARIZING_KINDS
+            if isinstance(node, Scan) or not (summarizes or self._detailed.isdisjoint(inputs)):
+                self._detailed.add(node)
+
+    def check(self) -> None:
+        """Raise a `PipelineError` if a node of the view needs expired events."""
+        view = self._view
+        for node in view.nodes:
+            if isinstance(node, Recompute) and self._needs_expired_events(node):
+                tables = " and ".join(f"{one.name} ({format_duration(one.retention_ms)})" for one in self._tables)
+                view.declared.location.refuse(
+                    f"view {view.name} needs events beyond the retention of {tables}, "
+                    f"in its step '{describe_node(view, node)}'",
+                    f"{_HINTS.get(node.kind, _GROUP_HINT)}. Or read only recent events, "
+                    "as in WHERE t > now() - INTERVAL 1 HOUR; or remove the retention",
+                )
+
+    def _needs_expired_events(self, node: Recompute) -> bool:
+        if isinstance(node, ClockFilter) and node in self._detailed and rejects_old_rows(node):
+            return True
+        return any(cutoff is None and rows in self._detailed for rows, cutoff in self._list_stores(node))
+
+    def _list_stores(self, node: Node) -> list[tuple[Node, Cutoff | None]]:
+        """Return the nodes whose rows a node stores, with their cutoffs."""
+        stored = name_stored_rows(node) or ""
+        cutoffs = self.frontiers.cutoffs.get(node, NodeCutoffs((None,) * len(node.inputs)))
+        inputs = list(zip(node.inputs, cutoffs.inputs, strict=True)) if "input" in stored else []
+        return [*inputs, (node, cutoffs.output)] if "output" in stored else inputs
+
+    def describe(self, node: Node) -> str | None:
+        """Return how long a node keeps what follows from expired events; None if it stores nothing of them."""
+        stores = [cutoff for rows, cutoff in self._list_stores(node) if rows in self.derived]
+        cutoffs = [cutoff for cutoff in stores if cutoff is not None]
+        if not stores:
+            return None
+        if len(cutoffs) < len(stores):
+            return "its results of expired events, for ever"
+        kept_rows = max(sum(cutoff.kept_rows) for cutoff in cutoffs)
+        neighbours = f", and the last {kept_rows} before these for each key" if kept_rows else ""
+        return f"the rows that events within the retention can reach{neighbours}"
+
+    def needs_all_totals(self) -> bool:
+        """Return whether a rebuild needs the totals of frozen buckets too, because rows that still change include them."""
+        view = self._view
+        last = view.nodes[-1]
+        steps = [step for part in view.parts for step in list_first_steps(part) if step.node in self.derived]
+        cutoffs = {step.digest: self.frontiers.cutoffs.get(step.node, NodeCutoffs(())).output for step in steps}
+        frozen = {digest: cutoff.time if cutoff else None for digest, cutoff in cutoffs.items()}
+        completeness = Completeness(view, self._horizons, frozen, SAMPLE_CLOCK_MS)
+        if completeness.is_whole or not any(
+            cutoffs[one.digest] and one.node.kind in _SUMMARIZING_KINDS for one in steps
+        ):
+            return False
+        return not self.frontiers.bounds[last] or completeness.find_incomplete_rows() is None
+
+
+def list_lasting_totals(views: Iterable[PlannedView]) -> set[str]:
+    """Return the digests of the first steps whose frozen totals some views need for ever."""
+    return {digest for view in views for digest in _list_lasting_totals(view)}
+
+
+@lru_cache(1024)
+def _list_lasting_totals(view: PlannedView) -> tuple[str, ...]:
+    if not Lifetimes(view).needs_all_totals():
+        return ()
+    steps = (step for part in view.parts for step in list_first_steps(part))
+    return tuple(step.digest for step in steps if step.node.kind in _SUMMARIZING_KINDS)

@@ -1,0 +1,87 @@
+"""The tables of `support.dataflows` with a retention, and a worker in memory in which their events expire."""
+
+import random
+from contextlib import closing
+from dataclasses import replace
+from itertools import count
+
+from fluvial.errors import PipelineError
+from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.views.marks import ErasureMark
+from fluvial.stream_apps.views.operator import ViewOperator
+from fluvial.stream_apps.views.tables.operator import TableOperator
+from fluvial.testing.view_epochs import PrefixQuery
+from support.dataflows import ORDERS, READINGS, START, assert_same_rows, declare, random_records
+from support.epoch_cluster import Cluster
+from support.random_views import draw_view
+
+MINUTE_MS = 60_000
+START_MS = int(1000 * START.timestamp())
+RETENTION_MS = 48 * MINUTE_MS
+
+
+def declare_expiring(select, earlier=(), retention_ms=RETENTION_MS):
+    return replace(declare(select, **dict(earlier)), tables=(replace(READINGS, retention_ms=retention_ms), ORDERS))
+
+
+def draw_accepted_view(seed, depth, grammar_class, retention_ms=RETENTION_MS):
+    """Return the first random view of a seed that reads the readings, and is not refused."""
+    for attempt in count(1000 * seed):
+        select, earlier = draw_view(attempt, depth, grammar_class)
+        declaration = declare_expiring(select, earlier, retention_ms)
+        try:
+            if "readings" in Catalog([declaration]).select_views("v")[0].tables:
+                print(earlier, select)
+                return declaration
+        except PipelineError as error:
+            if "beyond the retention" not in error.message:
+                raise
+    raise AssertionError
+
+
+class ExpiringCluster(Cluster):
+    def list_tables(self, name="readings"):
+        stages = (stage for (topic, _), stage in self._stages.items() if topic == name)
+        return [operator.table for stage in stages for operator in stage.operators_of(TableOperator)]
+
+    def count_stored_rows(self):
+        """Return the rows in the nodes and frozen states of view v."""
+        operators = (one for stage in self._stages.values() for one in stage.operators_of(ViewOperator))
+        return sum(store.count_rows() for one in operators if one.name == "v" for store in one._list_stores(one.parts))
+
+    def run_at(self, minutes):
+        self.now_ms = START_MS + minutes * MINUTE_MS
+        return self.run()
+
+    def erase(self, column, value):
+        for place, stage in self._stages.items():
+            if stage.plan.tables:
+                record = ErasureMark.of(column, [value]).as_record(stage.plan, stage.partition)
+                self._append(place, record.key, None, record.headers)
+
+    def check_rows(self):
+        """Compare view v with SQL over all accepted events, including the expired ones."""
+        [view] = self.deployment.catalog.select_views("v")
+        rows = [tuple(row.values()) for row in self.run().tables["v"]]
+        with closing(PrefixQuery(view, self._logs, self._new_stage)) as query:
+            assert_same_rows(rows, query.compute(query.whole_logs))
+
+    def send_four_hours(self, seed):
+        """Send random records, many of them close to the horizon or behind it, with restarts."""
+        rng = random.Random(seed)
+        records = random_records(rng)
+        readings = [(row, (row["t"] - START).seconds // 60 + rng.choice([0, 20, 45, 55])) for row in records["readings"]]
+        self.now_ms = START_MS
+        self.publish_events("orders", records["orders"][:36])
+        for step, minutes in enumerate(range(0, 300, 50)):
+            self.publish_events("readings", [row for row, arrival in readings if minutes <= arrival < minutes + 50])
+            self.publish_events("orders", records["orders"][36 + 6 * step :][:6])
+            # The new horizon follows events that it drops, in the same epoch.
+            self.now_ms = START_MS + (minutes + 51) * MINUTE_MS
+            self.read_logs()
+            self._mark_views()
+            self.read_logs()
+            for place in rng.sample(sorted(self._stages), 3):
+                self.restart(place)
+            self.run()
+        assert all(table.history.horizon_ms for table in self.list_tables())
