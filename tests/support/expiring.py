@@ -10,6 +10,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.operator import ViewOperator
 from fluvial.stream_apps.views.tables.operator import TableOperator
+from fluvial.testing.memory import MemoryWorker
 from fluvial.testing.view_epochs import PrefixQuery
 from support.dataflows import ORDERS, READINGS, START, assert_same_rows, declare, random_records
 from support.epoch_cluster import Cluster
@@ -40,6 +41,9 @@ def draw_accepted_view(seed, depth, grammar_class, retention_ms=RETENTION_MS):
 
 
 class ExpiringCluster(Cluster):
+    # It also collects dead letters, and is quicker.
+    _process = MemoryWorker._process
+
     def list_tables(self, name="readings"):
         stages = (stage for (topic, _), stage in self._stages.items() if topic == name)
         return [operator.table for stage in stages for operator in stage.operators_of(TableOperator)]
@@ -70,10 +74,15 @@ class ExpiringCluster(Cluster):
         """Send random records, many of them close to the horizon or behind it, with restarts."""
         rng = random.Random(seed)
         records = random_records(rng)
-        readings = [(row, (row["t"] - START).seconds // 60 + rng.choice([0, 20, 45, 55])) for row in records["readings"]]
-        self.now_ms = START_MS
+        readings = [
+            (row, (row["t"] - START).seconds // 60 + rng.choice([0, 0, 20, 45, 70])) for row in records["readings"]
+        ]
+        self.now_ms = START_MS - RETENTION_MS
+        self.publish_events("readings", [{"meter": "a", "t": self.now_ms}])
+        self.run_at(1)  # ends the first import
         self.publish_events("orders", records["orders"][:36])
         for step, minutes in enumerate(range(0, 300, 50)):
+            self.now_ms = START_MS + (minutes + 50) * MINUTE_MS
             self.publish_events("readings", [row for row, arrival in readings if minutes <= arrival < minutes + 50])
             self.publish_events("orders", records["orders"][36 + 6 * step :][:6])
             # The new horizon follows events that it drops, in the same epoch.

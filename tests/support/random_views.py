@@ -5,6 +5,7 @@ are determined by SQL: ties are broken by all columns, and doubles are small mul
 """
 
 import random
+import re
 
 SOURCES = (
     "SELECT meter AS k, t, n::BIGINT AS n, power AS x FROM readings",
@@ -310,6 +311,16 @@ class UnusualGrammar(Grammar):
     def _stretch(self, depth):
         total = f"count(*){' + 1' * self._pick(1, 100)}"
         return f"SELECT min(k) AS k, max(t) AS t, {total} AS n, max(x) AS x FROM {self._input(depth)} LIMIT 5"
+
+
+class ExpiryGrammar(Grammar):
+    """Its buckets and intervals take seconds, so that a short run passes many. Some inputs only have recent rows."""
+
+    def draw_query(self, depth):
+        query = super().draw_query(depth) if depth > 0 else self._pick(*SOURCES[:3], *SOURCES[:4])
+        query = re.sub(r"INTERVAL (\d+) MINUTE", r"INTERVAL \g<1>00 MILLISECOND", query).replace("2 HOUR", "9 SECOND")
+        query = query.replace("date_trunc('hour',", "time_bucket(INTERVAL 6 SECOND,")
+        return self._pick(query, query, query, f"SELECT * FROM ({query}) WHERE t > now() - INTERVAL 5 SECOND")
 
 
 def draw_view(seed, depth, grammar_class=Grammar):

@@ -278,6 +278,10 @@ class Checks:
                     if r.kind == "bad"
                     or (r.event is not None and r.event[plan.event_time] > r.timestamp + MAX_AHEAD_MS)
                 }
+            if any(step.table.retention_ms for step in plan.tables):
+                from fluvial.testing.view_checks import list_refused_events  # loads DuckDB
+
+                bad.update(list_refused_events(self.simulation, topic))
             logs = self.simulation.kafka.topics[topic]
             payloads = {(p, r.offset): r.value for p, log in enumerate(logs) for r in log.records}
             yield from (f"I4: {topic}: {x} has no dead letter" for x in sorted(bad - actual.keys()))

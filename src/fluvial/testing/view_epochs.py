@@ -9,7 +9,7 @@ import numpy as np
 
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.operators.batch import EVENT
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.audit.reference import Row, ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER, compute_horizon
@@ -53,21 +53,14 @@ class PrefixQuery:
             place: new_stage(*place).validate(columns_of(*place, log, ends[place]))[0]
             for place, log in self._logs.items()
         }
-        self._is_accepted = {place: self._find_accepted(place) for place in self._logs}
+        # Events that expire later still count.
+        self._is_accepted = {
+            place: (batch.kind == EVENT) & ~find_refused(self._logs[place], batch, new_stage(*place).plan.event_time)
+            for place, batch in self._batches.items()
+        }
         self.whole_logs = Prefix(ends, max(self.list_epochs(0), default=0))
         self._database = open_database(REFERENCE_BYTES)
         self._results: dict[tuple[int, ...], list[Row]] = {}
-
-    def _find_accepted(self, place: Place) -> Mask:
-        """Return which records are events that did not arrive behind the horizon. Those that expire later still count."""
-        batch = self._batches[place]
-        [time] = (table.time for table in self._view.tables.values() if table.topic == place[0])
-        is_accepted: Mask = batch.kind == EVENT
-        for record in self._logs[place]:
-            if time and (retention := dict(record.headers).get(RETENTION_HEADER)):
-                horizon_ms = compute_horizon(record.timestamp, int(retention))
-                is_accepted &= (batch.offset < record.offset) | (batch.events.longs(time).values >= horizon_ms)
-        return is_accepted
 
     def close(self) -> None:
         """Free the database."""
@@ -126,6 +119,16 @@ class PrefixQuery:
         if self._view.has_shared_shuffle:
             return marks
         return [mark for mark in marks if (header, b"%d" % generation) in mark.headers]
+
+
+def find_refused(log: Sequence[PlainRecord], batch: StageBatch, event_time: str) -> Mask:
+    """Return which valid records of a whole log are events that have arrived behind the horizon."""
+    is_refused = np.zeros(len(batch), np.bool_)
+    for record in log:
+        if retention := dict(record.headers).get(RETENTION_HEADER):
+            is_old = batch.events.longs(event_time).values < compute_horizon(record.timestamp, int(retention))
+            is_refused |= (batch.kind == EVENT) & (batch.offset > record.offset) & is_old
+    return is_refused
 
 
 def check_epochs(

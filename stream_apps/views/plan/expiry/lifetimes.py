@@ -22,7 +22,7 @@ _JOIN_HINT = (
 _WINDOW_HINT = "add a time bucket to PARTITION BY, or order by the event time and limit the frame"
 _GROUP_HINT = (
     "group by a time bucket of the events too, as in date_trunc('day', t); or keep to count, sum, avg, min, max, "
-    "stddev, arg_min and arg_max of the table's own rows"
+    "stddev, arg_min and arg_max of the table's own rows; before a total, use lag instead of lead"
 )
 _HINTS = {
     "clock": "compare the event time with a time within the retention, or filter totals by hour or day instead",

@@ -11,13 +11,16 @@ from support.seeds import split_seeds
 HOURS = "SELECT meter, date_trunc('hour', t) AS h, count(*) AS c, sum(power) AS p FROM readings GROUP BY ALL"
 BY_METER = "OVER (PARTITION BY meter ORDER BY t"
 NEARBY = "b.t BETWEEN a.t - INTERVAL 20 MINUTE AND a.t + INTERVAL 30 MINUTE"
-# Each with the most rows that it stores when all events have expired. There are three meters and five hours.
+# Each with the most rows that it stores when all events have expired. Three meters report for up to six hours.
 VIEWS = [
-    ("SELECT h, max(p) AS p, sum(c) AS c FROM hours GROUP BY h", 15),
+    ("SELECT h, max(p) AS p, sum(c) AS c FROM hours GROUP BY h", 16),
     (f"SELECT meter, t, lag(n, 2) {BY_METER}) AS a, lead(n) {BY_METER}) AS b FROM readings", 24),
     ("SELECT site, (t AT TIME ZONE 'Europe/Berlin')::DATE AS d, median(power) AS m FROM readings GROUP BY ALL", 0),
     ("SELECT meter, date_trunc('month', t) AS d, median(power) AS m FROM readings GROUP BY ALL", 3),
-    ("SELECT id, date_trunc('hour', t) AS h, avg(power) AS p FROM readings JOIN orders USING (meter) GROUP BY ALL", 300),
+    (
+        "SELECT id, date_trunc('hour', t) AS h, avg(power) AS p FROM readings JOIN orders USING (meter) GROUP BY ALL",
+        300,
+    ),
     (f"SELECT a.t, b.t AS u FROM readings a JOIN readings b ON a.site = b.site AND {NEARBY}", 0),
     (f"SELECT a.t, b.n FROM readings a LEFT JOIN readings b ON a.n = b.n + 1 AND {NEARBY}", 0),
     ("SELECT a.t, b.n FROM readings a ASOF JOIN readings b ON a.meter = b.meter AND a.t > b.t", 3),
@@ -27,7 +30,7 @@ VIEWS = [
     ("SELECT site, median(n) AS n FROM readings WHERE t > now() - INTERVAL 40 MINUTE GROUP BY site", 0),
     ("SELECT window_end, median(n) AS n FROM hop(readings, t, INTERVAL 30 MINUTE, INTERVAL 10 MINUTE) GROUP BY 1", 0),
     ("SELECT time_bucket(INTERVAL 15 MINUTE, t) AS q, count(DISTINCT n) AS c FROM readings GROUP BY ALL", 0),
-    ("SELECT * FROM hours QUALIFY row_number() OVER (PARTITION BY h ORDER BY c, meter) <= 2", 15),
+    ("SELECT * FROM hours QUALIFY row_number() OVER (PARTITION BY h ORDER BY c, meter) <= 2", 16),
 ]
 
 
@@ -58,11 +61,13 @@ def test_view_equals_sql_over_all_events_and_drops_its_state(number, monkeypatch
 )
 def test_erasure_keeps_the_expired_events_of_others(select, expected):
     cluster = ExpiringCluster(declare_expiring(select))
-    cluster.now_ms = START_MS
-    readings = [("a", 0, "", 5.0), ("b", 1, "", 2.0), ("a", 60, "", 1.0), ("a", 61, "x", 9.0), ("b", 62, "", 8.0)]
+    cluster.now_ms = START_MS + MINUTE_MS
+    readings = [("a", 0, "", 5.0), ("b", 1, "", 2.0), ("a", 80, "", 1.0), ("a", 81, "x", 9.0), ("b", 82, "", 8.0)]
     rows = [{"meter": key, "t": START_MS + at * MINUTE_MS, "site": site, "power": x} for key, at, site, x in readings]
-    cluster.publish_events("readings", rows)
-    cluster.run_at(70)
+    cluster.publish_events("readings", rows[:2])
+    cluster.run_at(90)
+    cluster.publish_events("readings", rows[2:])
+    cluster.run()
     cluster.erase("site", "x")
     cluster.erase("meter", "b")
     assert [tuple(row.values()) for row in cluster.run_at(200).rows] == expected
@@ -79,6 +84,8 @@ def test_erasure_keeps_the_expired_events_of_others(select, expected):
     ],
 )
 def test_view_that_needs_expired_events_is_refused(select, way_out):
-    with pytest.raises(PipelineError, match=r"view v needs events beyond the retention of readings \(48 min\)") as raised:
+    with pytest.raises(
+        PipelineError, match=r"view v needs events beyond the retention of readings \(48 min\)"
+    ) as raised:
         Catalog([declare_expiring(select)])
     assert way_out in raised.value.hint
