@@ -38,7 +38,7 @@ from fluvial.stream_apps.views.schedule import BatchPart, cut_batch
 from fluvial.stream_apps.views.shuffle import name_recipient
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.store import Store
-from fluvial.stream_apps.views.tables.batches import TableUpdate, apply_parts, open_table
+from fluvial.stream_apps.views.tables.batches import TableUpdate, apply_parts, open_table, reject_expired
 from fluvial.stream_apps.views.tables.operator import TableOperator
 from fluvial.stream_apps.views.tables.private_copies import COPY, convert_copy
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -208,6 +208,7 @@ class ViewOperator(Operator):
         for update in applied:
             updates.append(update)
             self._count_update(update)
+            reject_expired(flow, update, self.name)
             flow.report_progress()
         can_share = self.shares is not None and self.view.has_shared_shuffle
         batch = SharedBatch.of(flow, self._place) if can_share else SharedBatch(flow.batch, self._place)
@@ -238,7 +239,7 @@ class ViewOperator(Operator):
         return not part.erasure.applies_to(self.view.fields_of(self._declared_table.name))
 
     def _count_update(self, update: TableUpdate) -> None:
-        self._counts.update(ticks=update.part.ticks, filtered=update.part.filtered + len(update.refused_rows))
+        self._counts.update(ticks=update.part.ticks, filtered=update.part.filtered)
         if update.changes is not None:
             self._newest_event_ms = max(self._newest_event_ms, update.part.newest_ms)
             events = len(update.part.event_rows) - len(update.refused_rows)

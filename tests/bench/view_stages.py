@@ -22,6 +22,7 @@ from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedRecords, StageOutput
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.epochs.pacing import EpochPacer
+from fluvial.stream_apps.views.expiry.pacing import ExpiryPacer
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.testing.memory import ANY_TIME_MS, Deployment
@@ -40,13 +41,14 @@ class Stages:
     def __init__(self, log: Log) -> None:
         self.log = log
         self.records = 0
+        self.now_ms = ANY_TIME_MS
         self.cpu_seconds = 0.0
         self.checksum = 0
         catalog = Catalog([Declaration.from_sql(log.workload.declarations)])
         self._deployment = Deployment(catalog)
         self._topic = catalog.tables[log.workload.table].topic
         self._partitions = dict.fromkeys(self._deployment.schemas, 1)
-        self._stages = {
+        self.stages = {
             topic: PartitionStage(
                 plan,
                 0,
@@ -64,26 +66,27 @@ class Stages:
         topic = self._topic
         for rows in self.log.read(self.records, self.records + count):
             encoded = encode_table_rows(rows, self._deployment.schemas[topic], self._deployment.ids[topic])
-            offsets = self._stages[topic].next_offset + np.arange(len(rows))
-            times = np.full(len(rows), ANY_TIME_MS)
+            offsets = self.stages[topic].next_offset + np.arange(len(rows))
+            times = np.full(len(rows), self.now_ms)
             no_headers = np.full(len(rows), -1)
             self._process(
                 RecordColumns(topic, 0, offsets, times, encoded.keys, encoded.values, no_headers, int(offsets[-1]) + 1)
             )
         self.records += count
+        self._deliver(ExpiryPacer().list_marks(self.stages.values(), self._partitions, self.now_ms))
         is_dirty = True
         while is_dirty:
             pacer = EpochPacer(self._deployment.plans, self._partitions)
-            barriers = pacer.list_barriers(self._stages.values(), Flush(FlushReason.END_OF_RUN))
+            barriers = pacer.list_barriers(self.stages.values(), Flush(FlushReason.END_OF_RUN))
             self._deliver(barriers)
             is_dirty = bool(barriers)
-            for stage in self._stages.values():
+            for stage in self.stages.values():
                 output = stage.flush(Flush(FlushReason.END_OF_RUN))
                 is_dirty |= bool(output.marks)
                 self._publish(stage, output, time.thread_time())
 
     def _process(self, records: RecordColumns) -> None:
-        stage = self._stages[records.topic]
+        stage = self.stages[records.topic]
         started = time.thread_time()
         self._publish(stage, stage.process(records), started)
 
@@ -96,10 +99,10 @@ class Stages:
 
     def _deliver(self, parts: Sequence[object]) -> None:
         for part in parts:
-            if isinstance(part, EncodedRecords) and part.topic in self._stages:
-                first = self._stages[part.topic].next_offset
+            if isinstance(part, EncodedRecords) and part.topic in self.stages:
+                first = self.stages[part.topic].next_offset
                 records = [
-                    PlainRecord(offset, ANY_TIME_MS, record.key, record.value, record.headers)
+                    PlainRecord(offset, self.now_ms, record.key, record.value, record.headers)
                     for offset, record in enumerate(part.records, first)
                 ]
                 self._process(columns_of(part.topic, 0, records, first + len(records)))

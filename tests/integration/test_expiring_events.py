@@ -1,5 +1,6 @@
 """A table gets a retention on real servers. Its views keep their results through rebuilds, changes and an erasure."""
 
+import io
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -39,7 +40,8 @@ def test_results_outlive_their_events(cluster_settings, tmp_path, monkeypatch):
         declare(RETAINED)
         views.catch_up()  # drops nothing yet
         assert "4 stored rows" in run("plan", code=None).out
-        assert "--yes" in run("apply", code=None).err
+        monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+        assert "accept the losses?" in run("apply", code=None).err
         run("apply", "--yes")
         views.catch_up()
         assert "oldest=5.0" in run("sql", "SELECT 'oldest=' || max(power) FROM readings").out

@@ -16,10 +16,10 @@ MAX_IMPORT_MS = 7 * DAY_MS
 
 
 class ExpiryPacer:
-    """The marks of one worker. Each goes to all partitions: views wait for the horizons of empty ones too."""
+    """The marks of one worker. The first goes to all partitions, because those of other workers may never get an event."""
 
     def __init__(self) -> None:
-        self._written_horizons: dict[str, int] = {}
+        self._written_horizons: dict[tuple[str, int], int] = {}
 
     def list_marks(
         self, stages: Iterable[PartitionStage], partitions: Mapping[str, int], now_ms: int
@@ -46,17 +46,22 @@ class ExpiryPacer:
         retention_ms = max(accepted_ms, table.retention_ms)
         horizons = [history.horizon_ms for history in histories]
         has_unread_records = any(stage.is_backlog or stage.is_catching_up for stage in stages)
-        if not any(horizons) and (has_unread_records or _is_importing(histories, retention_ms, now_ms)):
+        has_rows = any(history.periods for history in histories)
+        if not any(horizons) and (not has_rows or has_unread_records or _is_importing(histories, retention_ms, now_ms)):
             return None
         horizon_ms = compute_horizon(now_ms, retention_ms)
-        if horizon_ms <= max(min(horizons), self._written_horizons.get(plan.topic, 0)):
-            return None
-        self._written_horizons[plan.topic] = horizon_ms
-        marks = [mark_record(plan, number, RETENTION_HEADER, b"%d" % retention_ms) for number in range(partitions)]
-        return EncodedRecords(plan.topic, marks)
+        numbers: Iterable[int] = range(partitions)
+        if any(horizons):
+            # A rebuild of a paused view can only use its frozen states while the table has the same horizon.
+            behind = (stage for stage, own_ms in zip(stages, horizons, strict=True) if own_ms < horizon_ms)
+            numbers = [stage.partition for stage in behind if not any(branch.pause for branch in stage.branches)]
+        due = [number for number in numbers if self._written_horizons.get((plan.topic, number), 0) < horizon_ms]
+        self._written_horizons |= {(plan.topic, number): horizon_ms for number in due}
+        marks = [mark_record(plan, number, RETENTION_HEADER, b"%d" % retention_ms) for number in due]
+        return EncodedRecords(plan.topic, marks) if marks else None
 
 
 def _is_importing(histories: Sequence[TableHistory], retention_ms: int, now_ms: int) -> bool:
-    first_ms = min((history.periods[0].first_ms or 0 for history in histories if history.periods), default=now_ms)
+    first_ms = min(history.periods[0].first_ms or 0 for history in histories if history.periods)
     last_ms = max(first_ms, *(history.imported_ms for history in histories))
     return now_ms < min(last_ms + min(retention_ms, IMPORT_PAUSE_MS), first_ms + MAX_IMPORT_MS)

@@ -3,15 +3,17 @@
 Its first steps continue the frozen states of equal steps, of any view. Old rows that do not follow from these stay in Cassandra.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 
+from fluvial.errors import LostFileError
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import Change
 from fluvial.operations.rebuild.reach import now_ms
+from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.expiry.dataflow import select_frozen_state
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness, FrozenTimes, name_old_rows
@@ -44,6 +46,7 @@ class ExpiredEvents:
     def __init__(self, inputs: TableInputs, horizons: Mapping[int, int] | None = None) -> None:
         self._former = inputs.former
         self._recipe = inputs.recipe
+        self._load_components = cache(inputs.former.load_components)
         if horizons is None:
             horizons = {one.number: one.history.horizon_ms for one in inputs.former.partitions}
         self._horizons = {number: horizon_ms for number, horizon_ms in horizons.items() if horizon_ms}
@@ -65,7 +68,9 @@ class ExpiredEvents:
         sources: dict[str, dict[int, _FrozenSource]] = {}
         # The most complete state is preferred, and then the newest, which has applied the most erasures.
         for _, digest, number, source in sorted(candidates, key=lambda one: (_rank(one[-1].complete_from), -one[0])):
-            sources.setdefault(digest, {}).setdefault(number, source)
+            own = sources.setdefault(digest, {})
+            if number not in own and (not self._recipe.accepts_losses or self._load_state(source, number, digest)):
+                own[number] = source
         return {digest: own for digest, own in sources.items() if len(own) == len(self._horizons)}
 
     @property
@@ -80,18 +85,33 @@ class ExpiredEvents:
         """Return the states that some views can continue, by partition and digest.
 
         Raises:
-            ChangeError: a checkpoint has become unreadable.
+            ChangeError: one cannot be read.
         """
         digests = {step.digest for view in views for part in view.parts for step in list_first_steps(part)}
-        sources = [(digest, *item) for digest in digests for item in self._sources.get(digest, {}).items()]
-        components = {name: self._former.load_components(name) for name in {source.view for *_, source in sources}}
         states: dict[int, dict[str, Arrays]] = {}
-        for digest, number, source in sources:
-            component = components[source.view].get(number, {})
-            if component.get(FROZEN_AT) != self._horizons[number]:
-                raise ChangeError(f"cannot read the frozen totals of view {source.view}", hint=APPLY_HINT)
-            states.setdefault(number, {})[digest] = select_frozen_state(component["arrays"], digest)
+        for digest in digests:
+            for number, source in self._sources.get(digest, {}).items():
+                if (arrays := self._load_state(source, number, digest)) is None:
+                    raise ChangeError(
+                        f"cannot read what view {source.view} keeps of the expired events of {self.table_name}",
+                        hint="repeat the command; if a file is lost, `fluvial plan --incomplete` shows what is left",
+                    )
+                states.setdefault(number, {})[digest] = arrays
         return states
+
+    def _load_state(self, source: _FrozenSource, number: int, digest: str) -> Arrays | None:
+        """Return None if its checkpoint or one of its files is lost."""
+        component = self._load_components(source.view).get(number, {})
+        if component.get(FROZEN_AT) != self._horizons[number]:
+            return None
+        arrays = select_frozen_state(component["arrays"], digest)
+        parts: Iterable[object] = arrays.values()
+        try:
+            for file in (part for part in parts if isinstance(part, Immutable)):
+                file.read()
+        except LostFileError:
+            return None
+        return arrays
 
 
 def _rank(complete_from: int | None) -> int:

@@ -7,7 +7,9 @@ import pyarrow as pa
 from numpy.lib.stride_tricks import sliding_window_view
 
 from fluvial.formats.columnar.records import I64, RecordColumns
+from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.stream_apps.validation import Rejection
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.table_schemas import find_event_time
@@ -21,6 +23,8 @@ from fluvial.stream_apps.views.tables.history import Period
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME, StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
 
+# The type of the dead letters of events behind the horizon.
+EXPIRED = "Expired"
 # A value begins with a zero and the id of its schema.
 _SCHEMA_ID_BYTES = 4
 
@@ -69,6 +73,14 @@ def apply_parts(table: StoredTable, flow: Flow, parts: Iterable[BatchPart]) -> I
         if fork is None or changes is not None or erased is not None or before_expiry is not None:
             fork = table.fork()
         yield TableUpdate(part, changes, erased, fork, before_erasure, before_expiry, refused_rows)
+
+
+def reject_expired(flow: Flow, update: TableUpdate, operator_name: str) -> None:
+    """Make the events that a table has refused dead letters, for the table or one of its views."""
+    if len(update.refused_rows):
+        horizon = iso_from_ms((update.before_expiry or update.table).history.horizon_ms)
+        message = f"{update.table.declared.time} is before {horizon}, up to which the table's events have expired"
+        flow.rejections.append(Rejection(operator_name, flow.batch.offset[update.refused_rows], EXPIRED, message))
 
 
 def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:

@@ -5,11 +5,9 @@ from functools import cache
 from typing import Any, Self
 
 from fluvial.diagnostics import metrics
-from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.plan.digests import Fingerprint
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext
-from fluvial.stream_apps.validation import Rejection
 from fluvial.stream_apps.views.lost_files import naming_lost_files
 from fluvial.stream_apps.views.parts.part import ViewPart
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
@@ -17,15 +15,12 @@ from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.schedule import cut_batch
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
-from fluvial.stream_apps.views.tables.batches import TableUpdate, apply_parts, open_table
+from fluvial.stream_apps.views.tables.batches import TableUpdate, apply_parts, open_table, reject_expired
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME
 from fluvial.stream_apps.views.workspace import open_workspace
 
 # From so many changes on, all views keep the same segment until their refreshes. They collect fewer ones themselves.
 SHARED_ROWS = 1_000
-
-# The type of the dead letters of events behind the horizon.
-EXPIRED = "Expired"
 
 
 class TableOperator(Operator):
@@ -57,8 +52,7 @@ class TableOperator(Operator):
             with naming_lost_files(self.name, self.table.declared.topic, self.table.partition):
                 for update in apply_parts(self.table, flow, cut_batch(flow, schedules)):
                     updates.append(self._share_changes(update))
-                    if len(update.refused_rows):
-                        flow.rejections.append(self._reject_expired(flow, update))
+                    reject_expired(flow, update, self.name)
                     self.erasures += update.erased is not None
                     flow.report_progress()
         except ViewResourceError as error:
@@ -81,11 +75,6 @@ class TableOperator(Operator):
             return Segment(self._workspace, serialize_rows(changes), is_brief=True)
 
         return replace(update, store_changes=store_changes)
-
-    def _reject_expired(self, flow: Flow, update: TableUpdate) -> Rejection:
-        horizon = iso_from_ms((update.before_expiry or update.table).history.horizon_ms)
-        message = f"{self.table.declared.time} is before {horizon}, up to which the table's events have expired"
-        return Rejection(self.name, flow.batch.offset[update.refused_rows], EXPIRED, message)
 
     def skip(self, offsets: int) -> None:
         self.table.history = self.table.history.with_missing(offsets)
