@@ -1,7 +1,8 @@
+-- Observations expire after a year. The views keep their hours.
 CREATE TABLE observations (
     station VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, sequence BIGINT NOT NULL,
     temperature DOUBLE, humidity DOUBLE, wind_speed DOUBLE, wind_direction DOUBLE
-) WITH (key = 'station', time = 'event_time', identity = 'station, event_time, sequence');
+) WITH (key = 'station', time = 'event_time', identity = 'station, event_time, sequence', retention = '1 year');
 
 CREATE MATERIALIZED VIEW station_hour AS
 SELECT station, date_trunc('hour', event_time) AS window_start, count(*) AS observations,

@@ -51,14 +51,14 @@ def test_results_outlive_their_events(cluster_settings, tmp_path, monkeypatch):
             views.publish("readings", list_readings(50))
         views.catch_up()
         assert "Expired" in run("dead-letters", "list").out
-        print(run("audit", "--recompute").out)
+        assert "1 rows of views are equal" in run("audit", "total", "--recompute").out
 
         views.expire([views.catalog.tables["readings"].topic])
         declare(RETAINED.replace("AS peak FROM", "AS peak, min(power) AS least FROM"))
         assert "events that have expired" in run("apply", "--yes", code=None).err
 
         declare(RETAINED.replace("AS middle", "AS middle, count(*) AS readings"))
-        print(run("apply", "--yes", "--rebuild", "days,total,peak,steps").out)
+        assert "as they are, without readings" in run("apply", "--yes", "--rebuild", "days,total,peak,steps").out
         views.publish("readings", list_readings(20))
         views.catch_up()
         assert views.differences("days,total,peak,steps") == {}
@@ -66,11 +66,9 @@ def test_results_outlive_their_events(cluster_settings, tmp_path, monkeypatch):
         assert medians == {(90, None), (40, None), (20, 1), (5, 1), (1, 1)}
 
         erased = run("erase", "--key", "device=b", "--yes").out
-        print(erased)
         assert "in the frozen rows and totals of peak" in erased
         assert views.read("peak").to_pylist() == [{"peak": 90}]
         for name in ("days", "steps", "medians"):
             assert views.read(name)["device"].to_pylist() == ["a"] * 5
-        audited = run("audit", "--recompute").out
-        print(audited)
+        audited = run("audit", "medians", "--recompute").out
         assert "are not compared: events have expired" in audited

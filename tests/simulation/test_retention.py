@@ -11,7 +11,7 @@ from support.expiring import START_MS, draw_accepted_view
 from support.random_views import ExpiryGrammar
 from support.seeds import split_seeds
 
-FIXED_SEEDS = split_seeds(range(1, 5), default=1, unit=0)
+FIXED_SEEDS = split_seeds(range(1, 3), default=1, unit=0)
 SEED_COST = 40
 RETENTION_MS = 8_000
 

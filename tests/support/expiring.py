@@ -3,12 +3,16 @@
 import random
 from contextlib import closing
 from dataclasses import replace
+from datetime import UTC, datetime
 from itertools import count
 
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.views.expiry.dataflow import select_frozen_state
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.operator import ViewOperator
+from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
+from fluvial.stream_apps.views.plan.step import FROZEN_STEPS
 from fluvial.stream_apps.views.tables.operator import TableOperator
 from fluvial.testing.memory import MemoryWorker
 from fluvial.testing.view_epochs import PrefixQuery
@@ -44,6 +48,10 @@ class ExpiringCluster(Cluster):
     # It also collects dead letters, and is quicker.
     _process = MemoryWorker._process
 
+    def __init__(self, declaration):
+        super().__init__(declaration)
+        self.declaration = declaration
+
     def list_tables(self, name="readings"):
         stages = (stage for (topic, _), stage in self._stages.items() if topic == name)
         return [operator.table for stage in stages for operator in stage.operators_of(TableOperator)]
@@ -63,12 +71,42 @@ class ExpiringCluster(Cluster):
                 record = ErasureMark.of(column, [value]).as_record(stage.plan, stage.partition)
                 self._append(place, record.key, None, record.headers)
 
-    def check_rows(self):
+    def rebuild(self, kept_steps):
+        """Return a cluster whose views begin with the tables and so many frozen states, and what is complete of view v."""
+        rebuilt = ExpiringCluster(self.declaration)
+        rebuilt.now_ms = self.now_ms
+        frozen_times = {}
+        for place, stage in self._stages.items():
+            for stored in stage.operators_of(TableOperator):
+                frozen = {}
+                for operator in stage.operators_of(ViewOperator):
+                    times = dict(list(operator.summarize().get(FROZEN_STEPS, {}).items())[:kept_steps])
+                    frozen |= {digest: select_frozen_state(operator.state(None), digest) for digest in times}
+                    frozen_times |= times
+                rebuilt._logs[place] = list(self._logs[place])
+                for branch in rebuilt._stages[place].branches:
+                    branch.next_offset = stage.next_offset
+                    if isinstance(branch.head, TableOperator):
+                        branch.head.table = stored.table.fork()
+                    else:
+                        branch.head.begin_with(stored.table, frozen=frozen)
+                rebuilt.restart(place)
+        [view] = self.deployment.catalog.select_views("v")
+        horizons = {"readings": self.list_tables()[0].history.horizon_ms}
+        return rebuilt, Completeness(view, horizons, frozen_times, self.now_ms)
+
+    def check_rows(self, frozen_rows=None):
         """Compare view v with SQL over all accepted events, including the expired ones."""
         [view] = self.deployment.catalog.select_views("v")
         rows = [tuple(row.values()) for row in self.run().tables["v"]]
         with closing(PrefixQuery(view, self._logs, self._new_stage)) as query:
-            assert_same_rows(rows, query.compute(query.whole_logs))
+            expected = query.compute(query.whole_logs)
+        if frozen_rows is not None:
+            column = [one.name for one in view.columns].index(frozen_rows.column)
+            first = datetime.fromtimestamp(frozen_rows.before_ms / 1000, UTC)
+            rows, expected = ([row for row in some if row[column] >= first] for some in (rows, expected))
+            assert expected
+        assert_same_rows(rows, expected)
 
     def send_four_hours(self, seed):
         """Send random records, many of them close to the horizon or behind it, with restarts."""

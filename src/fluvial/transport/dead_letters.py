@@ -16,7 +16,7 @@ RECENT_RECORDS = 10_000
 # The errors of `report_left_out_row`.
 EXPRESSION_ERROR = "ExpressionError"
 ROW_TOO_LARGE = "RowTooLarge"
-_PIPELINES = re.compile(r" \(pipelines: ([\w, ]+)\); kept in \S+$")
+_PIPELINES = re.compile(r" \(pipelines: ([\w:, ]+)\); kept in \S+$")
 
 # A dead letter has the unchanged record and a description of the error.
 WRAPPED_BYTES = 2 << 20

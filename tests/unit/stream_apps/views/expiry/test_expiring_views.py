@@ -1,10 +1,12 @@
 """Expiry changes no view, and leaves only the state that later events need."""
 
+import random
+
 import pytest
 
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
-from support.dataflows import use_tiny_thresholds
+from support.dataflows import random_records, use_tiny_thresholds
 from support.expiring import MINUTE_MS, START_MS, ExpiringCluster, declare_expiring
 from support.seeds import split_seeds
 
@@ -89,3 +91,28 @@ def test_view_that_needs_expired_events_is_refused(select, way_out):
     ) as raised:
         Catalog([declare_expiring(select)])
     assert way_out in raised.value.hint
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("select", "kept_steps"),
+    [
+        ("SELECT meter, date_trunc('day', t) AS d, median(power) AS m FROM readings GROUP BY ALL", 1),
+        ("SELECT site, count(DISTINCT n) AS c, stddev(power) AS s FROM readings GROUP BY site", 2),
+        (f"SELECT t, sum(n) {BY_METER}) AS total FROM readings", 1),
+        (HOURS, 1),
+        (HOURS, 0),
+        (f"SELECT b.t, a.n FROM readings a JOIN readings b ON a.meter = b.meter AND {NEARBY.replace('0', '')}", 0),
+    ],
+)
+def test_rebuilt_view_equals_sql_where_it_claims_to_be_complete(select, kept_steps):
+    cluster = ExpiringCluster(declare_expiring(select))
+    readings = random_records(random.Random(1))["readings"]
+    cluster.now_ms = START_MS + 150 * MINUTE_MS
+    cluster.publish_events("readings", readings[:50])
+    cluster.run_at(200)
+
+    rebuilt, completeness = cluster.rebuild(kept_steps)
+    assert completeness.is_whole or completeness.find_incomplete_rows()
+    rebuilt.publish_events("readings", readings)
+    rebuilt.check_rows(completeness.find_incomplete_rows())
