@@ -56,7 +56,7 @@ def list_output_times(node: Recompute, link: TimeLink) -> Iterator[tuple[str, Re
         if len(link.sides) == 1:
             yield link.columns[number], Reach(), Reach()
         elif not side.before.rows and not side.after.rows:
-            yield link.columns[number], side.before, side.after
+            yield link.columns[number], side.before | Reach(side.spread), side.after
 
 
 def find_clock_bound(node: ClockFilter, types: Mapping[str, str], clock_ms: int) -> int | None:
