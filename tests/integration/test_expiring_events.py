@@ -57,18 +57,20 @@ def test_results_outlive_their_events(cluster_settings, tmp_path, monkeypatch):
         declare(RETAINED.replace("AS peak FROM", "AS peak, min(power) AS least FROM"))
         assert "events that have expired" in run("apply", "--yes", code=None).err
 
-        declare(RETAINED.replace("AS middle", "AS middle, count(*) AS readings"))
+        expiring = RETAINED.replace("medians AS", "medians WITH (retention = '60 days') AS")
+        declare(expiring.replace("AS middle", "AS middle, count(*) AS readings"))
         assert "as they are, without readings" in run("apply", "--yes", "--rebuild", "days,total,peak,steps").out
         views.publish("readings", list_readings(20))
         views.catch_up()
         assert views.differences("days,total,peak,steps") == {}
         medians = {(row["middle"], row["readings"]) for row in views.read("medians").to_pylist()}
-        assert medians == {(90, None), (40, None), (20, 1), (5, 1), (1, 1)}
+        assert medians == {(40, None), (20, 1), (5, 1), (1, 1)}
+        assert all(ttl for (ttl,) in views.session.execute("SELECT TTL(middle) FROM medians"))
 
         erased = run("erase", "--key", "device=b", "--yes").out
         assert "in the frozen rows and totals of peak" in erased
         assert views.read("peak").to_pylist() == [{"peak": 90}]
-        for name in ("days", "steps", "medians"):
-            assert views.read(name)["device"].to_pylist() == ["a"] * 5
+        for name, count in {"days": 5, "steps": 5, "medians": 4}.items():
+            assert views.read(name)["device"].to_pylist() == ["a"] * count
         audited = run("audit", "medians", "--recompute").out
         assert "are not compared: events have expired" in audited

@@ -8,6 +8,7 @@ import pyarrow as pa
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow import arrow_type
 from fluvial.formats.columnar.records import I64
+from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.stored_rows import StoredRows, numbers
 from fluvial.settings import KafkaSettings
 from fluvial.storage.log.versions import MAX_OFFSET, last_version
@@ -17,7 +18,7 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.read.versions import VERSION
 from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT
 from fluvial.stream_apps.views.results.records import cells_to_records
-from fluvial.stream_apps.views.results.rows import restore_rows
+from fluvial.stream_apps.views.results.rows import find_expired, restore_rows
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.publisher import Publisher
 
@@ -43,7 +44,11 @@ async def delete_old_view_rows(
         for rows in stored.scan_view(view.name, layout.cql_types if frozen else ()):
             is_old = numbers(rows, VERSION) <= last_version(generation - 1)
             if frozen is not None:
-                is_old &= ~find_frozen(restore_rows(layout, rows), frozen)
+                is_kept = (
+                    is_old & find_frozen(restore_rows(layout, rows), frozen) & ~find_expired(layout, rows, now_ms())
+                )
+                await _publish_again(publisher, encoder, view, rows.filter(is_kept), generation)
+                is_old &= ~is_kept
             if count := int(is_old.sum()):
                 # The last version before the generation: a row that the workers write meanwhile stays.
                 versions = np.full(count, last_version(generation - 1))
@@ -51,6 +56,15 @@ async def delete_old_view_rows(
                 deleted += count
                 report(deleted)
     return deleted
+
+
+async def _publish_again(
+    publisher: Publisher, encoder: Encoder, view: PlannedView, cells: pa.Table, generation: int
+) -> None:
+    """Give frozen rows the first version of a generation. Only a write applies a changed retention of the view to them."""
+    if len(cells):
+        records = cells_to_records(view, cells.drop_columns(VERSION), generation, 0)
+        await (await publisher.publish(records.topic, records.keys, encoder.encode(records.columns)))
 
 
 async def publish_deletions(
