@@ -13,12 +13,12 @@ from cassandra import InvalidRequest, Unauthorized
 from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.policies import HostDistance
 
-from fluvial.declare.durations import DAY_MS
+from fluvial.declare.durations import DAY_MS, NEVER_MS
 from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Spans
-from fluvial.plan.results import NEVER_MS, ResultTable
+from fluvial.plan.results import ResultTable
 from fluvial.sinks.deletions import prepare_delete
 from fluvial.sinks.flow_control import EXPIRY_HINT
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps, time_buckets

@@ -10,6 +10,8 @@ SECOND_MS = 1_000
 MINUTE_MS = 60 * SECOND_MS
 HOUR_MS = 60 * MINUTE_MS
 DAY_MS = 24 * HOUR_MS
+# The expiry of a row that stays, in a table whose other rows expire.
+NEVER_MS = 1 << 62
 
 Duration = int | timedelta
 

@@ -8,9 +8,6 @@ from typing import Any, ClassVar
 from fluvial.declare.tables import Table
 from fluvial.formats.columnar.records import I64, Column, EventColumns
 
-# The expiry of a row that stays, in a table whose other rows expire.
-NEVER_MS = 1 << 62
-
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:

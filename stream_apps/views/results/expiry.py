@@ -8,9 +8,8 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from fluvial.declare.durations import DAY_MS
+from fluvial.declare.durations import DAY_MS, NEVER_MS
 from fluvial.formats.columnar.records import I64, Column, Longs
-from fluvial.plan.results import NEVER_MS
 from fluvial.stream_apps.views.results.layout import CATALOGUED_MS, ViewLayout
 
 
