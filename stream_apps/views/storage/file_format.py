@@ -35,6 +35,7 @@ _WORD_TYPES = (pa.int64(), pa.timestamp("us"), pa.timestamp("us", "UTC"))
 _EXACT_TYPES = frozenset(
     (*_WORD_TYPES, pa.bool_(), pa.int8(), pa.int32(), pa.float64(), pa.date32(), pa.large_string(), pa.large_binary())
 )
+_EXACT_TYPES |= {pa.large_list(kind) for kind in (pa.int64(), pa.float64())}  # the usual columns of packs
 
 _Reduction = dict[str, Any]
 

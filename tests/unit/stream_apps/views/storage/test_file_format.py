@@ -53,3 +53,11 @@ def test_internal_columns_cost_little_and_declared_ones_stay_readable(tmp_path):
     assert unpack_rows(content, ["__position", "added"]) == rows.select(["__position"])
     (tmp_path / "rows.parquet").write_bytes(content)
     assert pa.table(duckdb.read_parquet(str(tmp_path / "rows.parquet")).select("time")) == declared
+
+
+@pytest.mark.parametrize("items", [[-(1 << 63), None, 7], [float("nan"), None, -0.0]])
+def test_lists_of_numbers_are_exact_without_a_check(items, monkeypatch):
+    monkeypatch.delattr("fluvial.stream_apps.views.storage.file_format._as_sent")
+    rows = pa.table({"lists": pa.array([items, [], None], pa.large_list(pa.array(items).type))})
+    numbers = np.arange(len(rows))
+    assert serialize_rows(unpack_rows(pack_rows(rows)).take(numbers)) == serialize_rows(rows.take(numbers))
