@@ -18,7 +18,7 @@ from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.results import view_schema
 from fluvial.stream_apps.views.read.versions import VERSION
-from fluvial.stream_apps.views.rebuild.old_rows import publish_deletions
+from fluvial.stream_apps.views.results.records import publish_deletions
 from fluvial.stream_apps.views.results.rows import restore_rows
 from fluvial.transport.publisher import Publisher
 

@@ -3,7 +3,7 @@
 An expression can turn a person's data into any value, so no search would find all of it. But once workers have published an
 erasure, the current rows are free of it. So every other record is *outdated*, and goes:
 
-    an upsert     unless it is the newest version of its row, in the newest generation or one that has frozen rows
+    an upsert     unless it is the newest version of its row, in the newest generation
     a deletion    unless a current row has its record key; otherwise that key could be all that is left of the person
 
 The records decide, not the table: an archive may have rows that have expired in Cassandra.
@@ -52,8 +52,8 @@ _CREATE = """CREATE TABLE records (
 # If an update changes the time of a row, its deletion and its upsert have the same id and version. The upsert is current.
 _OUTDATED = """
 WITH newest AS (
-    SELECT key_hash, source_partition, id, unnest(max({generation: generation, source_offset: source_offset}))
-    FROM records WHERE generation >= coalesce(?, (SELECT max(generation) FROM records)) GROUP BY 1, 2, 3
+    SELECT key_hash, source_partition, id, generation, max(source_offset) AS source_offset
+    FROM records WHERE generation = (SELECT max(generation) FROM records) GROUP BY ALL
 ), current_rows AS (
     FROM records SEMI JOIN newest USING (key_hash, source_partition, id, generation, source_offset) WHERE NOT is_deletion
 ), outdated AS (
@@ -112,8 +112,6 @@ class ViewHistory:
 
     def __init__(self, topic: str, decoder: Decoder, database: Any) -> None:
         self.topic = topic
-        #: The first one that can have current rows; by default the newest.
-        self.oldest_generation: int | None = None
         self._decoder = decoder
         self._database = database
         database.execute(_CREATE)
@@ -168,7 +166,7 @@ class ViewHistory:
 
     def _select_outdated(self, origin: int) -> OffsetBitmaps:
         outdated = OffsetBitmaps()
-        for batch in self._database.sql(_OUTDATED, params=[self.oldest_generation, origin]).to_arrow_reader():
+        for batch in self._database.sql(_OUTDATED, params=[origin]).to_arrow_reader():
             partitions, offsets = (column.to_numpy() for column in batch.columns)
             for partition in np.unique(partitions).tolist():
                 outdated.add(self.topic, partition, offsets[partitions == partition])

@@ -213,14 +213,12 @@ class ViewErasure:
         views = {view.name: view for view in self._catalog.views}
         left = []
         self._stored.read_checkpoints()  # for the horizons as of the marks
-        oldest_generations = {}
         with self._connect() as session:
             for name, table in self._open_tables(session).items():
                 if views.get(name) in self.awaited and (horizons := self._find_horizons(views[name])):
                     from fluvial.stream_apps.views.erase.frozen import delete_frozen_rows  # loads DuckDB
 
                     delete_frozen_rows(self._settings, views[name], table, horizons)
-                    oldest_generations[name] = table.find_oldest_generation()
                 if name in views:
                     table.delete_series(
                         table.find_computed_series(list_computed_keys(views[name], self._subject.field))
@@ -234,7 +232,6 @@ class ViewErasure:
         with Registry(self._settings.registry) as registry:
             for view in self.awaited:
                 with open_history(view.result_topic, view.layout, registry) as history:
-                    history.oldest_generation = oldest_generations.get(view.name)
                     erase_history(self._settings.kafka, history, self._archives)
         return left
 

@@ -18,7 +18,6 @@ from fluvial.serving.query import key_text, parse_key
 from fluvial.serving.query.tables import all_series, catalogues_of
 from fluvial.sinks.series_catalogue import delete_series
 from fluvial.storage.cassandra.names import protect_name
-from fluvial.storage.log.versions import generation_of
 from fluvial.stream_apps.views.read.versions import VERSION, scan_versions
 from fluvial.stream_apps.views.results.layout import ViewLayout
 
@@ -45,11 +44,6 @@ class SubjectView:
         for cells in scan_versions(self._session, self._session.keyspace, self._layout, [*self._columns, *columns]):
             has_id = np.any([arrow_has_id(cells[name].combine_chunks(), ids) for name in self._columns], axis=0)
             yield cells.filter(pa.array(has_id))
-
-    def find_oldest_generation(self) -> int | None:
-        """Return the lowest generation of all rows, if there are any."""
-        parts = scan_versions(self._session, self._session.keyspace, self._layout)
-        return min((generation_of(int(cells[VERSION].to_numpy().min())) for cells in parts), default=None)
 
     def delete_rows(self, rows: Iterable[Mapping[str, Any]]) -> None:
         """Delete the stored versions of such rows. A view that is declared again continues with higher ones."""

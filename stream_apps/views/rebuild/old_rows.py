@@ -6,18 +6,14 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.columnar.arrow import arrow_type
-from fluvial.formats.columnar.records import I64
 from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.stored_rows import StoredRows, numbers
 from fluvial.settings import KafkaSettings
-from fluvial.storage.log.versions import MAX_OFFSET, last_version
-from fluvial.stream_apps.encoding import as_deletions
+from fluvial.storage.log.versions import last_version
 from fluvial.stream_apps.views.expiry.frozen_rows import find_frozen
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.read.versions import VERSION
-from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT
-from fluvial.stream_apps.views.results.records import cells_to_records
+from fluvial.stream_apps.views.results.records import cells_to_records, publish_deletions
 from fluvial.stream_apps.views.results.rows import find_expired, restore_rows
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.publisher import Publisher
@@ -65,22 +61,3 @@ async def _publish_again(
     if len(cells):
         records = cells_to_records(view, cells.drop_columns(VERSION), generation, 0)
         await (await publisher.publish(records.topic, records.keys, encoder.encode(records.columns)))
-
-
-async def publish_deletions(
-    publisher: Publisher, encoder: Encoder, view: PlannedView, cells: pa.Table, versions: I64
-) -> None:
-    """Publish a deletion with each version, for the rows that have these cells."""
-    keys = cells.select([*view.layout.partition_key, *view.layout.clustering])
-    generations, offsets = np.divmod(versions, MAX_OFFSET + 1)
-    records = cells_to_records(view, _with_blank_cells(view, keys), generations, offsets)
-    deletions = as_deletions(records.topic, records.keys, encoder.encode(records.columns))
-    await (await publisher.publish_records(deletions.topic, deletions.records))
-
-
-def _with_blank_cells(view: PlannedView, keys: pa.Table) -> pa.Table:
-    cells = {
-        name: keys[name] if name in keys.schema.names else pa.nulls(len(keys), arrow_type(cql_type))
-        for name, cql_type in view.layout.cql_types.items()
-    }
-    return pa.table(cells | {EXACT: pa.repeat(ALL_EXACT, len(keys))})

@@ -9,17 +9,20 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.columnar.arrow import arrow_type
 from fluvial.formats.columnar.columns import longs, values_of
 from fluvial.formats.columnar.keys import record_keys
 from fluvial.formats.columnar.records import I64, Mask, Spans, take_columns
+from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.encoding import as_deletions
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, ResultChanges, TopicColumns
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.layout import ROW_ID, SHARD, ViewLayout
+from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT, ROW_ID, SHARD, ViewLayout
 from fluvial.stream_apps.views.results.rows import cells_to_fields, fields_to_cells, store_rows
 from fluvial.stream_apps.views.storage.changes import ADDED, group_versions, numbers_of, take_rows
 from fluvial.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_left_out_row
+from fluvial.transport.publisher import Publisher
 
 # Below the limit of result topics, and the least `kafka.max_request_bytes`.
 MAX_RECORD_BYTES = 990_000
@@ -141,3 +144,22 @@ def _find_overwritten(layout: ViewLayout, cells: pa.Table, is_removal: Mask) -> 
     for name in filter(None, (*layout.key, layout.time) if len(old) else ()):
         is_overwritten[old] &= pc.equal(cells[name].take(old), cells[name].take(new)).to_numpy()
     return is_overwritten
+
+
+async def publish_deletions(
+    publisher: Publisher, encoder: Encoder, view: PlannedView, cells: pa.Table, versions: I64
+) -> None:
+    """Publish a deletion with each version, for the rows that have these cells."""
+    keys = cells.select([*view.layout.partition_key, *view.layout.clustering])
+    generations, offsets = np.divmod(versions, MAX_OFFSET + 1)
+    records = cells_to_records(view, _with_blank_cells(view, keys), generations, offsets)
+    deletions = as_deletions(records.topic, records.keys, encoder.encode(records.columns))
+    await (await publisher.publish_records(deletions.topic, deletions.records))
+
+
+def _with_blank_cells(view: PlannedView, keys: pa.Table) -> pa.Table:
+    cells = {
+        name: keys[name] if name in keys.schema.names else pa.nulls(len(keys), arrow_type(cql_type))
+        for name, cql_type in view.layout.cql_types.items()
+    }
+    return pa.table(cells | {EXACT: pa.repeat(ALL_EXACT, len(keys))})
