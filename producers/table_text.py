@@ -23,7 +23,11 @@ def format_table(table: SqlTable) -> str:
             "external": source.topic,
             "format": source.format,
             "fields": source.fields,
+            "where": {path: str(value) for path, value in source.where.items()},
+            "explode": source.explode,
             "time_zone": source.time_zone,
+            "time_unit": None if source.time_unit == "auto" else source.time_unit,
+            "logical_types": source.logical_types,
         }
     settings = [f"{name} = {_format_value(value)}" for name, value in options.items() if value]
     with_clause = f" WITH {_format_list(settings)}" if settings else ""

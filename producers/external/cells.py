@@ -103,8 +103,15 @@ def cells_of_documents(documents: Sequence[Any], paths: Sequence[str]) -> Cells:
         items.append(None if value is None else cell_text(value))
 
     for number, path in enumerate(paths):
-        for document in documents:
-            value = find_value(document, path)
+        values = [find_value(document, path) for document in documents]
+        present = [value for value in values if value is not None]
+        types = set(map(type, present))
+        if types <= {str, int, bool}:  # most columns, whose values then need no inspection
+            items += map(b"%d".__mod__ if types == {int} else cell_text, present)
+            shapes += [MISSING if value is None else SCALAR for value in values]
+            counts += [0 if value is None else 1 for value in values]
+            continue
+        for value in values:
             if value is None or is_object(value):
                 shape, count = MISSING if value is None else OBJECT, 0
             elif not isinstance(value, list):

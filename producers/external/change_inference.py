@@ -1,24 +1,21 @@
-"""Suggest a changing table for a sample of Debezium's records. Pure."""
+"""Suggest a changing table for a sample of a database's changes. Pure."""
 
 import re
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-import numpy as np
-
-from fluvial.declare.external import External
+from fluvial.declare.external import External, Format
 from fluvial.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.formats.columnar.records import RecordColumns
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.conversion import Converter
-from fluvial.producers.external.debezium_values import is_unavailable
 from fluvial.producers.external.inference import MAX_GROUPS, find_exact_type, try_on_sample
-from fluvial.producers.external.json_schemas import is_envelope, without_envelope
 from fluvial.producers.external.logical_types import EncodedTime
-from fluvial.producers.external.tombstones import read_keys
-from fluvial.producers.external.topic_kinds import DEBEZIUM, find_change_format
+from fluvial.producers.external.placeholders import is_unavailable
+from fluvial.producers.external.sampled_changes import SampledChange, read_changes
 from fluvial.producers.files.column_names import new_field_name
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
@@ -43,35 +40,42 @@ class TableSuggestion:
 
 
 def suggest_change_table(
-    source: str, record_format: RecordFormat, batches: Sequence[RecordColumns], time_zone: str | None
+    source: str,
+    record_format: RecordFormat,
+    batches: Sequence[RecordColumns],
+    time_zone: str | None,
+    format_name: Format = "json",
 ) -> TableSuggestion | None:
-    """Return a table for the topic ``source``; None unless it has Debezium's change events, with the key in their records."""
-    documents = [document for records in batches for document in record_format.decode(records)[0] if document]
-    if find_change_format(documents) is not DEBEZIUM:
+    """Return a table for the topic ``source``; None unless it has a database's changes, whose records tell the key."""
+    changes = read_changes(record_format, batches)
+    where = _select_one_table(changes)
+    changes = [change for change in changes if not where or dict(change.place) == where]
+    values = _collect_values(changes)
+    example = next((change for change in changes if change.key and set(change.key) <= values.keys()), None)
+    if example is None:
         return None
-    values = _collect_values(documents)
-    keys = (key for records in batches for key in read_keys(records, np.arange(len(records)), record_format))
-    key_paths = next((list(key) for key in keys if isinstance(key, dict) and key and key.keys() <= values.keys()), None)
-    if key_paths is None:
-        return None
+    notes = list(_list_notes(changes, values, where))
+    values = {example.prefix + name: column for name, column in values.items()}
+    shard_paths = _find_shard_paths(changes)
+    values |= {path: [] for path in shard_paths}
+    key_paths = [*shard_paths, *(example.prefix + name for name in example.key)]
     names: dict[str, str] = {}
     for path in values:
-        names[path] = new_field_name(path, list(names.values()))
+        names[path] = new_field_name(path.removeprefix(example.prefix), list(names.values()))
     types = {path: _choose_type(values[path]) for path in values}
     if time_zone:
         types = {path: TIMESTAMPTZ if name == "TIMESTAMP" else name for path, name in types.items()}
-    fields = {name: path for path, name in names.items() if name != path}
-    name = new_field_name(source.rpartition(".")[2], [source])[-40:].lstrip("_0123456789") or "changes"
-    table = SqlTable(
-        name,
-        name,
-        tuple(SqlColumn(names[path], types[path]) for path in values),
-        primary_key=tuple(names[path] for path in key_paths),
-        source=External(source, "debezium", fields=fields, time_zone=time_zone),
+    external = External(
+        source,
+        "debezium" if example.is_event else format_name,
+        fields={name: path for path, name in names.items() if name != path},
+        where=where,
+        explode=example.explode,
+        time_zone=time_zone,
     )
-    notes = [f"{path!r} is always null in the sample: correct its type" for path in values if not values[path]]
-    if not all(map(is_envelope, documents)):
-        notes.append(UNTYPED_NOTE)
+    name = new_field_name(source.rpartition(".")[2], [source])[-40:].lstrip("_0123456789") or "changes"
+    columns = tuple(SqlColumn(names[path], types[path]) for path in values)
+    table = SqlTable(name, name, columns, primary_key=tuple(names[path] for path in key_paths), source=external)
     notes.append(try_on_sample(Converter(table_topic(table), table_schema(table), record_format, 0), batches))
     others = [path for path in values if path not in key_paths]
     sizes = {names[path]: len(set(map(str, values[path]))) for path in others if types[path] == "VARCHAR"}
@@ -80,12 +84,52 @@ def suggest_change_table(
     return TableSuggestion(table, group, total, notes)
 
 
-def _collect_values(documents: Sequence[dict[str, Any]]) -> dict[str, list[Any]]:
+def _select_one_table(changes: Sequence[SampledChange]) -> dict[str, str]:
+    """Return ``where`` for the most frequent table, unless all are partitions or shards with the same columns."""
+    columns = {change.place: frozenset(change.row) for change in changes if not change.is_deletion}
+    # Maxwell and Canal write all tables into one topic by default, so the sample may only lack the others.
+    is_shared = len(columns) == 1 and "database" in dict(changes[0].place)
+    if len(set(columns.values())) < 2 and not is_shared:
+        return {}
+    [(place, _)] = Counter(change.place for change in changes).most_common(1)
+    return dict(place)
+
+
+def _find_shard_paths(changes: Sequence[SampledChange]) -> list[str]:
+    """Return the paths that tell tables apart, if several have a row with the same key."""
+    owners: dict[str, dict[str, str]] = {}
+    paths: set[str] = set()
+    for change in changes:
+        key = repr([change.row.get(name) for name in change.key])
+        place = dict(change.place)
+        paths |= {path for path, former in owners.pop(key, {}).items() if place.get(path, former) != former}
+        if not change.is_deletion:
+            owners[key] = place
+    places = {value for change in changes for path, value in change.place if path in paths}
+    # A snapshot reads a row both from a partitioned table and from its partition.
+    has_parent = any(other.startswith(f"{value}_") for value in places for other in places)
+    return [] if has_parent else sorted(paths)
+
+
+def _list_notes(
+    changes: Sequence[SampledChange], values: Mapping[str, list[Any]], where: Mapping[str, str]
+) -> Iterator[str]:
+    if where:
+        yield f"where selects the table {'.'.join(where.values())!r}: declare a further table for each other one"
+    for name in values:
+        if not values[name]:
+            yield f"{name!r} is always null in the sample: correct its type"
+        if any(name not in change.row for change in changes if not change.is_deletion):
+            yield f"some records lack {name!r}: declare aliases if it was renamed, or defaults if it was added or dropped"
+    if not all(change.has_types for change in changes):
+        yield UNTYPED_NOTE
+
+
+def _collect_values(changes: Sequence[SampledChange]) -> dict[str, list[Any]]:
     """Return the values of each column, without nulls and placeholders."""
     values: dict[str, list[Any]] = {}
-    for change in map(without_envelope, documents):
-        row = change.get("after") if isinstance(change, dict) else None
-        for name, value in row.items() if isinstance(row, dict) else ():
+    for change in changes:
+        for name, value in () if change.is_deletion else change.row.items():
             values.setdefault(name, []).extend([] if value is None or is_unavailable(value) else [value])
     return values
 

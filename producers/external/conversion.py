@@ -1,13 +1,17 @@
-"""From the records of an external topic to encoded events and dead letters. A record's result depends on that record only."""
+"""From the records of an external topic to encoded events and dead letters.
 
-from collections.abc import Iterator, Mapping, Sequence
+A record's result depends only on that record, and on the encodings that were decided for the columns.
+"""
+
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
-from fluvial.declare.external import METRIC, UNIT, VALUE, Format
+from fluvial.declare.external import Format
 from fluvial.declare.topics import SOURCE_SUFFIX, Topic
+from fluvial.formats.avro.change_fields import CHANGE_TYPES
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES
@@ -16,19 +20,16 @@ from fluvial.formats.columnar.keys import as_key_text
 from fluvial.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null, take
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.hashtags import with_normal_hashtags
-from fluvial.producers.convert.mapping import PayloadError, PayloadMapping
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
 from fluvial.producers.external.avro_format import AvroFormat
-from fluvial.producers.external.cells import RecordFormat, cells_of_documents, find_value
-from fluvial.producers.external.debezium import ChangeReader
+from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.detected_format import DetectedFormat
+from fluvial.producers.external.documents import DocumentReader
 from fluvial.producers.external.erased_ids import NO_ERASED_IDS, ErasedIdFilter, EventOrigins, list_ids
-from fluvial.producers.external.fields import INVALID_FIELD, MEASURE_PATHS, VALIDATE, Documents, FieldMapping
-from fluvial.producers.external.json_format import JsonFormat, JsonScanner
-from fluvial.producers.external.logical_types import decode_paths
-from fluvial.producers.external.tombstones import find_tombstones, read_deleted_keys
+from fluvial.producers.external.fields import VALIDATE, Documents, FieldMapping
+from fluvial.producers.external.json_format import JsonFormat
+from fluvial.producers.external.tombstones import find_tombstones
 from fluvial.producers.external.truncations import mark_truncations, spread_truncations
-from fluvial.producers.files.record_paths import explode
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
 from fluvial.settings import Settings
 from fluvial.transport.dead_letters import DeadLetter, dead_letters
@@ -38,12 +39,16 @@ NOT_KEPT = " (the record is not kept here, because its topic has private fields)
 
 @dataclass(frozen=True, slots=True)
 class EncodedEvents:
-    """n events in the order of their records: the ``offset`` of that record, and their ``time`` in epoch ms."""
+    """n events in the order of their records: the ``offset`` of that record, and their ``time`` in epoch ms.
+
+    Changes have the time 0, and the timestamp of their record in ``record_ms``.
+    """
 
     offset: I64
     time: I64
     keys: Spans
     values: Spans
+    record_ms: I64 | None = None
 
     def __len__(self) -> int:
         return len(self.offset)
@@ -103,13 +108,17 @@ class Converter:
         self._format = record_format
         self._encoder = Encoder(schema, schema_id)
         self._privacy = privacy
-        self._measures = self._measure_mapping()
-        is_one_event = self.source.explode is None and self.source.values is None
-        can_scan = self.source.format == "json" and is_one_event and not self.mapping.needs_decoded
-        self._scanner = JsonScanner(self.mapping.paths) if can_scan else None
-        is_change_data = self.source.format == "debezium"
-        self._changes = ChangeReader(self.source, self.mapping, record_format) if is_change_data else None
-        self.is_changing = self.mapping.table is not None and bool(self.mapping.table.primary_key)
+        self._reader = DocumentReader(self.source, self.mapping, record_format)
+        self.is_changing = self.mapping.is_changing
+
+    @property
+    def encodings(self) -> dict[str, str]:
+        """The encodings that it has decided so far; see `ColumnDecoder`."""
+        return dict(self._reader.columns.encodings)
+
+    def adopt_encodings(self, encodings: Mapping[str, str]) -> None:
+        """Continue with the decisions of an earlier converter."""
+        self._reader.columns.encodings.update(encodings)
 
     def without_erased(self, erased: ErasedIdFilter) -> "Converter":
         """Return a converter that skips the events and dead letters of erased ids."""
@@ -121,7 +130,7 @@ class Converter:
         Raises:
             RegistryUnavailableError: a schema is not known yet, and the registry is unavailable.
         """
-        documents, errors = self._decode(records)
+        documents, errors = self._reader.read(records)
         is_usable = (records.value.length >= 0) | (find_tombstones(records) & self.is_changing)
         is_usable[[error.row for error in errors]] = False
         is_selected = is_usable[documents.row] & self.mapping.select(documents)
@@ -143,10 +152,11 @@ class Converter:
         errors += [*field_errors, *(RowError(row, VALIDATE, "TooLarge", message) for row in too_large.tolist())]
         errors.sort(key=lambda error: error.row)
         fits = ~np.isin(rows, too_large)
-        # Copies are sorted by these times, but changes must keep the order of the log.
         times = np.zeros_like(rows) if self.is_changing else values_of(columns, self.topic.event_time)
         rows = rows[fits]
         events = EncodedEvents(records.offset[rows], times[fits], all_keys.take(chosen[fits]), values.take(fits))
+        if self.is_changing:
+            events = replace(events, record_ms=records.timestamp[rows])
         skipped = len(records) - len(errors) - int(np.count_nonzero(np.diff(rows, prepend=-1)))
         letters = self._dead_letters(documents, errors, all_keys)
         taken_as_utc = self.mapping.find_taken_as_utc(documents)
@@ -155,7 +165,7 @@ class Converter:
     def _record_keys(self, columns: Mapping[str, Column], count: int) -> Spans:
         if self.mapping.table is not None:
             keys = self.mapping.table.record_keys(columns)
-            return keys if self._changes is None else mark_truncations(keys, values_of(columns, IS_TRUNCATION) != 0)
+            return mark_truncations(keys, values_of(columns, IS_TRUNCATION) != 0) if IS_TRUNCATION in columns else keys
         return as_key_text(columns[self.topic.key]) if self.topic.key else repeat_text(None, count)
 
     def _find_erased(self, documents: Documents, columns: Mapping[str, Column]) -> Mask:
@@ -172,69 +182,6 @@ class Converter:
                 origins = EventOrigins(records.partition, records.offset[documents.row[rows]], times.values[rows])
                 is_erased[rows[self._erased.find_erased(name, ids, origins)]] = True
         return is_erased
-
-    def _decode(self, records: RecordColumns) -> tuple[Documents, list[RowError]]:
-        if self._changes is not None:
-            documents, rows, errors = self._changes.read(records)
-            return self._as_documents(records, rows, documents), errors
-        tombstone_rows = np.flatnonzero(find_tombstones(records) & self.is_changing)
-        tombstones = read_deleted_keys(records, tombstone_rows, self._format, self.mapping.find_key_paths())
-        if self._scanner is not None and not tombstones and not self._may_have_logical_types(records):
-            cells, errors = self._scanner.scan(records)
-            return Documents(records, np.arange(len(records)), cells), errors
-        decoded, errors = self._format.decode(records)
-        for row, tombstone in tombstones.items():
-            decoded[row] = tombstone
-        documents, rows = [], []
-        for row, record in enumerate(decoded):
-            try:
-                parts = [] if record is None else list(self._split(decode_paths(record, self.mapping.logical_types)))
-            except PayloadError as e:
-                errors.append(RowError(row, VALIDATE, INVALID_FIELD, str(e)))
-            else:
-                documents += parts
-                rows += [row] * len(parts)
-        return self._as_documents(records, rows, documents), errors
-
-    def _as_documents(self, records: RecordColumns, rows: Sequence[int], documents: Sequence[Any]) -> Documents:
-        cells = cells_of_documents(documents, self.mapping.paths)
-        return Documents(records, np.array(rows, np.int64), cells, documents)
-
-    def _may_have_logical_types(self, records: RecordColumns) -> bool:
-        if self.mapping.logical_types:
-            return True
-        return isinstance(self._format, JsonFormat) and self._format.may_have_logical_types(records, self.mapping.paths)
-
-    def _split(self, record: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        """Yield a document for each event of a record."""
-        for item in self._items(record):
-            # Without its measures, an item lacks a metric. That is reported unless ``where`` drops it.
-            if self._measures is None or (self._measures.values and find_value(item, self._measures.values) is None):
-                yield item
-                continue
-            for metric, value, unit in self._measures.find_measures(item):
-                yield {**item, MEASURE_PATHS[METRIC]: metric, MEASURE_PATHS[VALUE]: value, MEASURE_PATHS[UNIT]: unit}
-
-    def _items(self, record: dict[str, Any]) -> list[dict[str, Any]]:
-        if (path := self.source.explode) is None:
-            return [record]
-        items = find_value(record, path)
-        # A record without the list is one event, so that its missing fields are reported.
-        return [record] if not isinstance(items, list) else explode(record, [path]) if items else []
-
-    def _measure_mapping(self) -> PayloadMapping | None:
-        source = self.source
-        if source.values is None:
-            return None
-        # What another field reads is no measure.
-        others = [path for path in self.mapping.declared_paths if path not in MEASURE_PATHS.values()]
-        return PayloadMapping(
-            values=source.values,
-            fields={path: f"{{{path}}}" for path in others},
-            units=source.units,
-            texts=source.texts,
-            ignore=frozenset(source.ignore),
-        )
 
     def _dead_letters(self, documents: Documents, errors: list[RowError], keys: Spans) -> list[DeadLetter]:
         records = replace(documents.records, topic=self.topic.name + SOURCE_SUFFIX)
@@ -254,7 +201,8 @@ class Converter:
 
 def _filled_fields(columns: Mapping[str, Column]) -> frozenset[str]:
     """Nobody declares the fields of an origin, so their nulls are no sign of a wrong path."""
-    return frozenset(name for name, column in columns.items() if name in ORIGIN_TYPES or not is_null(column).all())
+    hidden = ORIGIN_TYPES | CHANGE_TYPES
+    return frozenset(name for name, column in columns.items() if name in hidden or not is_null(column).all())
 
 
 def record_format(name: Format, registry: Registry) -> RecordFormat:

@@ -229,6 +229,7 @@ class Copier:
             current = Position(self.source, shapes[self.source].id, shapes[self.topic].id, firsts)
             position = resume(stored, current, ends, self._converter.source.start, self._accepted)
             position = replace(position, history=continue_history(stored, position, self._declared))
+            self._converter.adopt_encodings(position.encodings)
             reader.start({(self.source, partition): offset for partition, offset in position.offsets.items()})
             ratio, run = self._worker.dead_letter_ratio, self._worker.dead_letter_run
             limits = {partition: DeadLetterLimit(ratio=ratio, run=run) for partition in ends}
@@ -303,7 +304,7 @@ class Copier:
         )
         # The position follows the acknowledgement of its events, so that no stray commit request can store it without them.
         await publisher.flush()
-        position = replace(session.position, offsets=portion.offsets)
+        position = replace(session.position, offsets=portion.offsets, encodings=self._converter.encodings)
         await publisher.publish_records(position_topic(self.topic), [position.as_record()])
         await publisher.flush()
         failpoints.hit("copier.before-commit")

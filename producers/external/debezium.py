@@ -1,23 +1,20 @@
 """Debezium's change events, as documents of a changing table: the row, and where the change is in the database's log. Pure."""
 
-from collections.abc import Mapping
+import zlib
 from typing import Any
 
-import numpy as np
-
-from fluvial.declare.external import External
+from fluvial.declare.external import KEY, SOURCE, External
 from fluvial.errors import PipelineError
-from fluvial.formats.avro.sql_types import IS_SNAPSHOT, IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
-from fluvial.formats.columnar.records import RecordColumns, RowError
+from fluvial.formats.avro.change_fields import CHANGE_KEY, UNCHANGED
+from fluvial.formats.avro.sql_types import IS_TRUNCATION, SOURCE_POSITION, TOMBSTONE
 from fluvial.producers.convert.mapping import PayloadError
-from fluvial.producers.external.cells import RecordFormat, find_value
-from fluvial.producers.external.debezium_values import decode_untyped, is_unavailable
-from fluvial.producers.external.fields import INVALID_FIELD, VALIDATE, FieldMapping
-from fluvial.producers.external.json_schemas import is_envelope, without_envelope
+from fluvial.producers.external.absent_values import fill_absent, list_aliases
+from fluvial.producers.external.cells import cell_text
+from fluvial.producers.external.fields import FieldMapping
+from fluvial.producers.external.log_positions import read_origin
 from fluvial.producers.external.logical_types import decode_paths
-from fluvial.producers.external.tombstones import read_deleted_keys
-
-Document = dict[str, Any]
+from fluvial.producers.external.row_images import Document, RowImages, describe_left_out
+from fluvial.producers.external.tombstones import as_key_fields, place_key
 
 
 class ChangeReader:
@@ -27,86 +24,81 @@ class ChangeReader:
         PipelineError: the mapping is not that of a changing table.
     """
 
-    def __init__(self, source: External, mapping: FieldMapping, record_format: RecordFormat) -> None:
+    def __init__(self, source: External, mapping: FieldMapping) -> None:
         if mapping.table is None or IS_TRUNCATION not in mapping.table.types:
             raise PipelineError(
                 f"external topic {source.topic}: the format debezium needs a changing table",
                 hint="declare it with CREATE TABLE and a PRIMARY KEY",
             )
-        self._format = record_format
-        self._logical_types = mapping.logical_types
-        self._key_paths = mapping.find_key_paths()
-        self._paths = mapping.paths
-        self._untyped = {
-            path: field.sql_type
-            for field in mapping.fields
-            if (path := source.fields.get(field.name, field.name)) not in self._logical_types
-            and field.sql_type is not None
-            and (field.kind == "typed" or (field.kind == "time" and source.time_unit == "auto"))
+        self._source = source
+        self._mapping = mapping
+        self._images = RowImages(source, mapping)
+        key_paths = self._images.key_paths
+        self._key_names = {
+            name.removeprefix(f"{KEY}.") for path in key_paths for name in (path, *list_aliases(source, path))
         }
+        # A tombstone does not say from which table it is. The delete before it does.
+        self._skips_tombstones = any(path.startswith(f"{SOURCE}.") for path in (*key_paths, *source.where))
 
-    def read(self, records: RecordColumns) -> tuple[list[Document], list[int], list[RowError]]:
-        """Return documents, the row of the record of each, and the errors.
+    def read(self, change: Any, record_key: Any) -> list[Document]:
+        """Return the documents for a change event, or for a tombstone if that is None.
 
         Raises:
-            RegistryUnavailableError: a schema is not known yet, and the registry is unavailable.
+            PayloadError: it cannot be read.
         """
-        values, errors = self._format.decode(records)
-        changes = list(map(without_envelope, values))
-        needs_key = np.array(list(map(_is_deletion, changes)), np.bool_) & (records.key.length >= 0)
-        needs_key[[error.row for error in errors]] = False
-        keys = read_deleted_keys(records, np.flatnonzero(needs_key), self._format, self._key_paths)
-        documents: list[Document] = []
-        rows: list[int] = []
-        for row, change in enumerate(changes):
-            if change is None and row not in keys:
-                continue
-            data = records.value.bytes_at(row) or records.key.bytes_at(row) or b""
-            has_schema = is_envelope(values[row]) or data.startswith((b"\0", b'{"schema":{'))
-            try:
-                parts = [keys[row]] if change is None else self._read_change(change, keys.get(row))
-                documents += [self._decode_values(part, has_schema=has_schema) for part in parts]
-                rows += [row] * len(parts)
-            except PayloadError as error:
-                errors.append(RowError(row, VALIDATE, INVALID_FIELD, str(error)))
-        return documents, rows, errors
-
-    def _read_change(self, change: Any, record_key: Document | None) -> list[Document]:
+        identity = {CHANGE_KEY: self._sum_further_fields(record_key)}
+        if change is None:
+            return [] if self._skips_tombstones else [self._read_key(record_key) | identity | {TOMBSTONE: True}]
         operation = change.get("op") if isinstance(change, dict) else None
         if operation not in ("c", "r", "u", "d", "t"):
             raise PayloadError(
                 "no change event of Debezium: op is not c, r, u, d or t (read flattened rows as json, avro or protobuf)"
             )
-        origin = _read_origin(_read_part(change, "source"), operation)
+        source = _read_part(change, "source")
+        if not all(self._mapping.accepts(path, source.get(path.partition(".")[2])) for path in self._source.where):
+            return []
+        context = {SOURCE: source, KEY: as_key_fields(record_key)}
+        origin = read_origin(source, operation) | identity | context
         if operation == "t":
             return [origin | {TOMBSTONE: True, IS_TRUNCATION: True}]
-        old_key = self._find_key(_read_part(change, "before"))
+        before = _read_part(change, "before")
+        old_key = self._images.find_key(self._complete(before | context)) if before else None
         if operation == "d":
             # Other columns of ``before`` may be placeholders, such as 0 and "".
-            return [(old_key or record_key or {}) | origin | {TOMBSTONE: True}]
-        if not (after := _read_part(change, "after")):
-            raise PayloadError("after is missing or null")
-        new_row = {path: _read_value(after, path) for path in self._paths} | origin
-        if operation == "u" and old_key and old_key != self._find_key(new_row):
+            return [(old_key or self._read_key(record_key)) | origin | {TOMBSTONE: True}]
+        new_row = self._read_row(_read_part(change, "after"), context) | origin
+        has_moved = operation == "u" and old_key and old_key != self._images.find_key(new_row)
+        if new_row[UNCHANGED] and (operation != "u" or has_moved):
+            # With a new primary key, the stored value is in another partition.
+            raise describe_left_out(new_row[UNCHANGED].partition(",")[0])
+        if old_key and has_moved:
             return [old_key | origin | {TOMBSTONE: True}, new_row]
+        is_last = operation == "r" and source.get("snapshot") in ("last", "last_in_data_collection")
+        if is_last and origin[SOURCE_POSITION] and self._mapping.has_change_fields:
+            return [new_row, origin | {IS_TRUNCATION: True}]
         return [new_row]
 
-    def _find_key(self, image: Document) -> Document | None:
-        key = {path: find_value(image, path) for path in self._key_paths}
-        return None if None in key.values() else key
+    def _read_row(self, after: Document, context: Document) -> Document:
+        if not after:
+            raise PayloadError("after is missing or null")
+        image = self._complete(after | context)
+        doubt = self._images.check_columns(image, "") if self._mapping.has_change_fields else {}
+        return self._images.read(image) | doubt
 
-    def _decode_values(self, document: Document, *, has_schema: bool) -> Document:
-        document = decode_paths(document, self._logical_types)
-        for path, sql_type in self._untyped.items():
-            try:
-                document[path] = decode_untyped(document.get(path), sql_type, has_schema=has_schema)
-            except ValueError as error:
-                raise PayloadError(f"field {path}: {error}") from None
-        return document
+    def _read_key(self, record_key: Any) -> Document:
+        fields = fill_absent(record_key, self._source, {}) if isinstance(record_key, dict) else record_key
+        key = decode_paths(place_key(fields, self._images.key_paths), self._mapping.logical_types)
+        return {path: value for path, value in key.items() if not path.startswith(f"{SOURCE}.")}
 
+    def _complete(self, image: Document) -> Document:
+        types = self._mapping.logical_types
+        return fill_absent(decode_paths(image, types), self._source, types)
 
-def _is_deletion(change: Any) -> bool:
-    return change is None or (isinstance(change, dict) and change.get("op") == "d")
+    def _sum_further_fields(self, record_key: Any) -> int | None:
+        if not isinstance(record_key, dict):
+            return None
+        values = [cell_text(record_key[name]) for name in sorted(record_key.keys() - self._key_names)]
+        return zlib.crc32(b"\0".join(values)) if values else None
 
 
 def _read_part(change: Document, name: str) -> Document:
@@ -114,38 +106,3 @@ def _read_part(change: Document, name: str) -> Document:
     if not isinstance(part, dict):
         raise PayloadError(f"{name} is no object; only the connectors for relational databases are supported")
     return part
-
-
-def _read_value(after: Document, path: str) -> Any:
-    if not is_unavailable(value := find_value(after, path)):
-        return value
-    raise PayloadError(
-        f"field {path}: the database has left out this large value; set REPLICA IDENTITY FULL, and take a snapshot"
-    )
-
-
-def _read_origin(source: Mapping[str, Any], operation: str) -> Document:
-    try:
-        position = _read_position(source)
-    except (ValueError, TypeError, OverflowError):
-        raise PayloadError("source has an invalid log position") from None
-    # A snapshot has the position at which the next change will be written, so it must sort before that.
-    if position is not None and operation != "r":
-        position += "+"
-    time_ms = source.get("ts_ms") or (0 if position else None)
-    return {SOURCE_POSITION: position, SOURCE_MS: time_ms, IS_SNAPSHOT: operation == "r"}
-
-
-def _read_position(source: Mapping[str, Any]) -> str | None:
-    """Return a text that sorts like the database's log. Protobuf may have 0 or "" for what is missing."""
-    connector = source.get("connector")
-    if source.get("snapshot") == "incremental":
-        return None
-    if connector == "postgresql" and source.get("lsn"):
-        return f"{int(source['lsn']):016x}"
-    if connector in ("mysql", "mariadb") and source.get("file"):
-        # Without ``row``: it starts again in each event, and the events of a compressed transaction share ``pos``.
-        return f"{int(str(source['file']).rpartition('.')[2]):08x}:{int(source.get('pos') or 0):016x}"
-    if connector == "sqlserver" and source.get("commit_lsn"):
-        return f"{source['commit_lsn']}:{source.get('change_lsn') or ''}".lower()
-    return None

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from decimal import Decimal
 from typing import Any
 
 import numpy as np
@@ -12,7 +11,8 @@ import pyarrow.compute as pc
 from fluvial.declare.external import HEADERS, KEY, METRIC, OFFSET, PARTITION, TIMESTAMP, UNIT, VALUE, template_parts
 from fluvial.declare.topics import Topic
 from fluvial.errors import PipelineError
-from fluvial.formats.avro.sql_types import RECORD_TIME
+from fluvial.formats.avro.change_fields import CHANGE_TYPES, UNCHANGED
+from fluvial.formats.avro.sql_types import ORIGIN_TYPES, RECORD_TIME
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.arrow import UTC_MS, spans_to_binary
 from fluvial.formats.columnar.arrow_columns import mask_of
@@ -22,10 +22,10 @@ from fluvial.producers.convert.json_scanner import LIST, NESTED_LIST, OBJECT
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check_format
 from fluvial.producers.convert.times import NO_ZONE, TimeRules, parse_zone
-from fluvial.producers.convert.values import bytes_of
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.external.cells import Cells, TypedTime, cell_text, find_value
-from fluvial.producers.external.logical_types import DECIMAL, NAMES, EncodedTime, LogicalType
+from fluvial.producers.external.envelopes import DELETING_OPERATIONS, WRITING_OPERATIONS
+from fluvial.producers.external.logical_types import DECIMAL, DECLARED_NAMES, EncodedTime, LogicalType
 from fluvial.producers.files.rejections import InvalidRows, quoted
 from fluvial.producers.gateway.validation import MAX_KEY_BYTES, check_table_rows
 from fluvial.transport.record_batches import header_values
@@ -36,21 +36,21 @@ MISSING_FIELD, INVALID_FIELD = "MissingField", "InvalidField"
 MEASURE_PATHS = {METRIC: "$metric", VALUE: "$value", UNIT: "$unit"}
 # A double has every integer up to this one.
 MAX_EXACT_DOUBLE = 2**53
-# With a point or a signed exponent: "12E4" may be a hexadecimal id.
-_SCIENTIFIC = r"^-?\d{1,19}(\.\d{1,30}[eE][+-]?|[eE][+-])\d{1,2}$"
 
 
 @dataclass(frozen=True, slots=True)
 class Documents:
     """n documents, each of which may become an event: the ``cells`` of their paths, and the ``row`` of their ``records``.
 
-    ``decoded`` are the documents themselves, unless a scanner has found the cells.
+    ``decoded`` are the documents themselves, unless a scanner has found the cells. ``are_values_selected``: ``where`` has
+    been applied to their values, and only remains for keys and headers.
     """
 
     records: RecordColumns
     row: I64
     cells: Cells
     decoded: Sequence[Any] = ()
+    are_values_selected: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +72,8 @@ class FieldMapping:
     Attributes:
         fields: those of its event.
         table: its rules, if it is a SQL table.
+        is_changing: whether that has a primary key.
+        has_change_fields: whether it has `CHANGE_TYPES`. The copies of 0.3, which an audit converts again, lack them.
         needs_decoded: whether a field takes values for which cells have no form, such as objects.
         paths: what it reads from the values of records, in the order of `Cells`.
         declared_paths: those of them that the declaration names.
@@ -89,6 +91,8 @@ class FieldMapping:
         self._topic, self._external = topic, topic.source
         self.fields = event_fields(schema)
         self.table = TableRules.of(schema)
+        self.is_changing = self.table is not None and bool(self.table.primary_key)
+        self.has_change_fields = self.table is not None and UNCHANGED in self.table.types
         self.needs_decoded = any(map(_takes_decoded, self.fields))
         self._rules = self._time_rules()
         self._sources = [self._find_source(field, unread) for field in self.fields]
@@ -96,11 +100,10 @@ class FieldMapping:
         self.declared_paths = tuple(dict.fromkeys(path for path in paths if not _is_metadata(path)))
         paths += [path for template in templates for path in template_parts(template)[1::2]]
         self.paths = tuple(dict.fromkeys(path for path in paths if not _is_metadata(path)))
+        self._check_option_paths()
         self.logical_types = self._parse_logical_types()
         self._accepted = {
-            path: pa.array(
-                [cell_text(one) for one in (given if isinstance(given, list | tuple) else [given])], pa.binary()
-            )
+            path: [cell_text(one) for one in (given if isinstance(given, list | tuple) else [given])]
             for path, given in self._external.where.items()
         }
         for source in self._sources:
@@ -110,7 +113,10 @@ class FieldMapping:
     def select(self, documents: Documents) -> Mask:
         """Return which documents pass ``where``."""
         is_selected = np.ones(len(documents.row), np.bool_)
-        for path, accepted in self._accepted.items():
+        for path, texts in self._accepted.items():
+            if documents.are_values_selected and not _is_metadata(path):
+                continue
+            accepted = pa.array(texts, pa.binary())
             matches = mask_of(pc.is_in(self._texts(documents, path), accepted))
             if (as_numbers := self._with_times_as(documents, path, _as_number)) is not documents:
                 matches |= mask_of(pc.is_in(self._texts(as_numbers, path), accepted))
@@ -118,6 +124,11 @@ class FieldMapping:
                 matches |= documents.records.value.length[documents.row] < 0
             is_selected &= matches
         return is_selected
+
+    def accepts(self, path: str, value: Any) -> bool:
+        """Return whether one value passes ``where``."""
+        accepted = self._accepted[path]
+        return value is not None and (cell_text(value) in accepted or _as_number(value) in accepted)
 
     def convert(self, documents: Documents, is_selected: Mask) -> tuple[dict[str, Column], list[RowError]]:
         """Return a row for each document, and the first error of each record that has an invalid selected document."""
@@ -144,6 +155,20 @@ class FieldMapping:
         primary_key = () if self.table is None else self.table.primary_key
         sources = [source for source in self._sources if source.field.name in primary_key]
         return {path: source.field.name for source in sources for path in source.parts[1::2] if path in self.paths}
+
+    def find_columns_by_path(self) -> dict[str, list[str]]:
+        """Return the declared columns that read each path in values."""
+        columns: dict[str, list[str]] = {}
+        for source in self._sources:
+            for path in source.parts[1::2]:
+                if path in self.paths and not source.field.name.startswith("__"):
+                    columns.setdefault(path, []).append(source.field.name)
+        return columns
+
+    def can_inherit(self, names: Collection[str]) -> bool:
+        """Return whether columns can keep their stored values if one path is unchanged: none reads another path."""
+        sources = (source for source in self._sources if source.field.name in names)
+        return self.has_change_fields and all(len(source.parts[1::2]) == 1 for source in sources)
 
     def fill_template(self, documents: Documents, template: str) -> list[bytes | None]:
         """Return the text of a path, or of a text with paths in braces, for each document."""
@@ -178,17 +203,20 @@ class FieldMapping:
             errors[row] = _describe_error(row, sources[reason.partition(":")[0]], reason, None)
         return errors
 
+    def _check_option_paths(self) -> None:
+        for option in ("logical_types", "aliases", "defaults"):
+            for path in getattr(self._external, option):
+                if path not in self.paths and self._external.values is None:
+                    choices = ", ".join(self.find_columns_by_path())
+                    raise self._refusal(f"{option} has {path}, which no field reads", f"use one of {choices}")
+
     def _parse_logical_types(self) -> dict[str, LogicalType]:
         types = {}
         for path, name in self._external.logical_types.items():
-            if path not in self.paths and self._external.values is None:
-                raise self._refusal(
-                    f"logical_types has {path}, which no field reads", f"use one of {', '.join(self.paths)}"
-                )
             try:
                 types[path] = LogicalType.parse(name)
             except ValueError as e:
-                choices = ", ".join(NAMES).replace(DECIMAL, f"{DECIMAL}(SCALE)")
+                choices = ", ".join(DECLARED_NAMES).replace(DECIMAL, f"{DECIMAL}(SCALE)")
                 raise self._refusal(f"{path}: {e}", f"use one of {choices}") from None
         return types
 
@@ -206,18 +234,19 @@ class FieldMapping:
             return self._with_times_as(documents, source.only_path, _as_number)
         if source.field.kind == "time" and self._rules.zone is None:
             return self._with_times_as(documents, source.only_path, self._as_time_without_zone)
-        if source.field.kind == "time" and self._external.nulls:
+        if source.field.kind in ("time", "typed") and self._external.nulls:
             return self._with_times_as(documents, source.only_path, self._as_time)
         return documents
 
     def _as_time(self, value: TypedTime) -> bytes:
         """``nulls`` can name the number that is written, such as 0 for MySQL's zero date."""
-        return b"" if _as_number(value).decode() in self._external.nulls else cell_text(value)
+        number = _as_number(value)
+        return number if number.decode() in self._external.nulls else cell_text(value)
 
     def _as_time_without_zone(self, value: TypedTime) -> bytes:
         """A wall-clock time is then the epoch number that it looks like, which is right for a database in UTC."""
         text = self._as_time(value)
-        return text + b"Z" if _is_wall_clock(value) and text[:1].isdigit() else text
+        return text + b"Z" if _is_wall_clock(value) and b":" in text else text
 
     def _convert_field(self, documents: Documents, cells: pa.Array, source: _Source, invalid: InvalidRows) -> Column:
         field = source.field
@@ -313,9 +342,10 @@ class FieldMapping:
         return numbers.cast(pa.string()).cast(pa.binary())
 
     def _convert_cells(self, cells: pa.Array, field: EventField, rules: TimeRules, invalid: InvalidRows) -> Column:
-        if field.kind == "integer" and not field.is_boolean:
-            cells = _expand_exponents(cells)
-        column = convert_field(cells, field, rules, self._external.nulls, invalid, field.name)
+        if self.table is not None and field.name == self.table.deleted:
+            cells = _read_operations(cells)
+        nulls = () if field.name in ORIGIN_TYPES or field.name in CHANGE_TYPES else self._external.nulls
+        column = convert_field(cells, field, rules, nulls, invalid, field.name)
         if self.table is not None:
             return column
         if field.name in (self._topic.key, self._topic.event_time):
@@ -330,17 +360,12 @@ def _takes_decoded(field: EventField) -> bool:
     return field.sql_type is not None and (bool(field.sql_type.members) or field.sql_type.name in ("JSON", "BLOB"))
 
 
-def _expand_exponents(cells: pa.Array) -> pa.Array:
-    """Return cells with 12000000 for 1.2E7, as Java writes it. Numbers that a double may have rounded stay as they are."""
-    characters = bytes_of(cells)
-    if not ((characters == ord("e")) | (characters == ord("E"))).any():
-        return cells
-    texts = cells.to_pylist()
-    for row in np.flatnonzero(mask_of(pc.match_substring_regex(cells, _SCIENTIFIC).fill_null(False))).tolist():
-        number = Decimal(texts[row].decode())
-        if abs(number) < MAX_EXACT_DOUBLE:
-            texts[row] = cell_text(number)
-    return pa.array(texts, cells.type)
+def _read_operations(cells: pa.Array) -> pa.Array:
+    """Return cells with true for a word such as "delete", and false for one such as "update"."""
+    for words, truth in ((DELETING_OPERATIONS, b"true"), (WRITING_OPERATIONS, b"false")):
+        spellings = [spell(word) for word in words for spell in (str.lower, str.upper, str.title)]
+        cells = pc.if_else(pc.is_in(cells, pa.array(spellings, cells.type)), pa.scalar(truth, cells.type), cells)
+    return cells
 
 
 def _as_number(value: TypedTime) -> bytes:

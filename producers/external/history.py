@@ -8,6 +8,7 @@ from typing import Any, Self
 
 from fluvial.declare.external import External
 from fluvial.declare.topics import Topic
+from fluvial.formats.avro.change_fields import CHANGE_TYPES
 
 # So many replaced declarations are recognised as outdated.
 RETIRED_DIGESTS = 20
@@ -47,6 +48,8 @@ class CopyDeclaration:
         parts |= {"record key": str(self.key), "event time": self.event_time}
         parts["event"] = ".".join(filter(None, (self.schema.get("namespace"), self.schema["name"])))
         for declared in self.schema["fields"]:
+            if declared["name"] in CHANGE_TYPES:  # a copy of 0.3 continues with them
+                continue
             default = "" if declared.get("default") is None else f" with default {_as_text(declared['default'])}"
             parts[f"field {declared['name']}"] = _as_text(declared["type"]) + default
         return parts
@@ -100,7 +103,10 @@ class CopyHistory:
 
     def including(self, declared: CopyDeclaration) -> Self:
         """Return the history of a copy that is continued by a declaration."""
-        if any(other.digest == declared.digest for other in self.declarations):
+        if any(
+            other.digest == declared.digest and _count_fields(other) == _count_fields(declared)
+            for other in self.declarations
+        ):
             return self
         return replace(self, declarations=(*self.declarations, declared))
 
@@ -120,6 +126,10 @@ class CopyHistory:
         if self.is_being_replaced:
             return "`fluvial apply` has begun a new copy"
         return "another declaration is deployed" if declared.digest in self.retired else None
+
+
+def _count_fields(declared: CopyDeclaration) -> int:
+    return len(declared.schema["fields"])
 
 
 def _options_of(source: External) -> dict[str, Any]:

@@ -1,29 +1,33 @@
 """Suggest an event and its mapping for a sample of records. Pure."""
 
 import re
-from collections import defaultdict
+from bisect import bisect
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, date
 from decimal import Decimal
 from typing import Any, Literal
 
 import numpy as np
 
-from fluvial.declare.external import KEY, TIMESTAMP, External, Format
+from fluvial.declare.external import KEY, TIMESTAMP, External, Format, TimeUnit
 from fluvial.declare.topics import Topic
 from fluvial.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import RecordColumns
 from fluvial.producers.convert.time_formats import AUTO
+from fluvial.producers.convert.time_parser import SIZES
 from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, times_from_text
 from fluvial.producers.convert.values import hold_numbers
 from fluvial.producers.external.cells import RecordFormat, cell_text, is_object
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.fields import MAX_EXACT_DOUBLE
 from fluvial.producers.external.json_schemas import PAYLOAD, is_envelope
+from fluvial.producers.external.key_inference import find_key_columns
 from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.sampling import InferenceError
+from fluvial.producers.external.tombstones import read_keys
 from fluvial.producers.external.topic_kinds import COMPACTED, EVENTS, WITH_TOMBSTONES, TopicKind, find_change_format
 from fluvial.producers.files.column_names import new_field_name, split_words
 from fluvial.producers.files.rejections import InvalidRows
@@ -50,6 +54,8 @@ _SQL_TYPES: dict[Kind, str] = {
     "strings": "VARCHAR[]",
     "doubles": "DOUBLE[]",
 }
+_EPOCH = re.compile(rb"-?[0-9]+(\.[0-9]+)?")
+_EPOCH_UNITS: tuple[TimeUnit, ...] = ("s", "ms", "us", "ns")
 TIME_WORDS = frozenset({"time", "timestamp", "ts", "at", "date", "datetime", "created", "updated", "ms"})
 ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"})
 # A sample of these may have only whole numbers by chance.
@@ -101,6 +107,8 @@ class Suggestion:
     notes: Sequence[str]
     kind: TopicKind = EVENTS
     fields: Sequence[InferredField] = ()
+    #: The fields that the record keys consist of, if records are versions of their keys.
+    primary_key: tuple[str, ...] = ()
 
     def as_table(self, name: str) -> SqlTable:
         """Return it as a SQL table. Records that are versions of their keys make a changing one."""
@@ -111,8 +119,8 @@ class Suggestion:
             else SqlColumn(f.name, f.exact_type or _SQL_TYPES[f.kind], is_nullable=f.name != topic.key)
             for f in self.fields
         )
-        if self.kind in (COMPACTED, WITH_TOMBSTONES) and topic.key is not None:
-            return SqlTable(name, name, columns, primary_key=(topic.key,), source=topic.source)
+        if self.primary_key:
+            return SqlTable(name, name, columns, primary_key=self.primary_key, source=topic.source)
         return SqlTable(name, name, columns, topic.key, topic.event_time, source=topic.source)
 
 
@@ -137,23 +145,32 @@ def suggest(
     if kind.has_logical_types and name != "avro" and not any(map(is_envelope, documents)):
         notes.append(UNTYPED_NOTE)
     fields = _infer_fields([{PAYLOAD: d[PAYLOAD]} if is_envelope(d) else d for d in documents], notes)
+    key_fields = _infer_key_fields(fields, keys)
+    has_versions = kind in (COMPACTED, WITH_TOMBSTONES)
+    if has_versions:
+        fields = list({f.path: f for f in (*fields, *key_fields)}.values())
+    if has_versions and not key_fields:
+        notes.append(
+            "the record keys cannot be decoded, so there is no PRIMARY KEY: declare the columns that they stand for"
+        )
     time = _find_field(fields, kind.changed_at, "time") or _choose_time(source, fields, timestamps, notes)
     fields += [] if time in fields else [time]
-    key = _choose_key(fields, keys, notes)
+    key = _choose_key(fields, key_fields, notes)
     fields += [] if key is None or key in fields else [key]
     if time_zone is None and (local := next((f for f in fields if f.kind == "time" and _is_local(f.texts)), None)):
         notes.append(f"{local.path!r} has times without a zone: correct time_zone, or use --timezone")
         time_zone = "UTC"
     paths = {f.name: f.path for f in fields if f.name != f.path}
     event = "".join(word.capitalize() for word in split_words(source)).lstrip("0123456789") + "Event"
-    external = External(source, name, fields=paths, time_zone=time_zone)
+    external = _with_epoch_units(External(source, name, fields=paths, time_zone=time_zone), fields, notes)
     topic = Topic(f"{source[:200]}.events", event, key.name if key else None, time.name, source=external)
     schema = {"type": "record", "name": event, "fields": [f.as_avro() for f in fields]}
     notes.append(try_on_sample(Converter(topic, schema, record_format, 0), batches))
     groups = [f for f in fields if f.kind == "string" and f.is_required and 1 < len(set(f.texts)) <= MAX_GROUPS]
     group = _find_field(fields, kind.operation, "string") or min(groups, key=lambda f: len(set(f.texts)), default=None)
     total = None if kind.has_changes else next((f.name for f in fields if f.kind == "double"), None)
-    return Suggestion(topic, schema, group.name if group else None, total, notes, kind, fields)
+    primary_key = tuple(f.name for f in key_fields) if has_versions else ()
+    return Suggestion(topic, schema, group.name if group else None, total, notes, kind, fields, primary_key)
 
 
 def _find_topic_kind(
@@ -174,14 +191,14 @@ def _find_field(fields: Sequence[InferredField], path: str, kind: Kind) -> Infer
 
 def _decode(
     source: str, record_format: RecordFormat, batches: Sequence[RecordColumns]
-) -> tuple[list[dict[str, Any]], list[bytes | None], list[int]]:
-    """Return the decoded values, with their record keys and timestamps."""
+) -> tuple[list[dict[str, Any]], list[Any], list[int]]:
+    """Return the decoded values, with their decoded record keys and timestamps."""
     documents, keys, timestamps, problem = [], [], [], "it is empty"
     for records in batches:
         decoded, errors = record_format.decode(records)
         rows = np.flatnonzero([document is not None for document in decoded])
         documents += [decoded[row] for row in rows]
-        keys += records.key.take(rows).tolist()
+        keys += read_keys(records, rows, record_format)
         timestamps += records.timestamp[rows].tolist()
         problem = errors[0].message if errors else problem
     if not documents:
@@ -326,15 +343,49 @@ def _choose_time(
     )
 
 
+def _with_epoch_units(source: External, fields: Sequence[InferredField], notes: list[str]) -> External:
+    """Declare the unit of each column of epoch numbers, so that a time near 1970 is not read in another one."""
+    units: dict[str, TimeUnit] = {}
+    for time in fields:
+        texts = [text for text in time.texts if text]
+        if time.kind != "time" or time.path == TIMESTAMP or not all(map(_EPOCH.fullmatch, texts)):
+            continue
+        if not _most(_parse_times(texts, TimeRules(UTC)).good.tolist()):  # dates without separators
+            return source
+        shown = Counter(_EPOCH_UNITS[bisect(SIZES, abs(float(text)))] for text in texts)
+        units[time.path] = max(shown, key=shown.__getitem__)
+        if others := shown.total() - shown[units[time.path]]:
+            notes.append(
+                f"{time.path!r} is read in {units[time.path]}, but {others:,} of its values look like another unit"
+            )
+    if len(set(units.values())) == 1:
+        return replace(source, time_unit=next(iter(units.values())))
+    return replace(source, logical_types=units)
+
+
+def _infer_key_fields(fields: Sequence[InferredField], keys: Sequence[Any]) -> list[InferredField]:
+    """Return a field for each part of the record keys, with a type in which different keys stay different."""
+    by_path = {f.path: f for f in fields}
+    key_fields: list[InferredField] = []
+    for path, values in find_key_columns(keys, {f.path: f.texts for f in fields}).items():
+        texts = list(map(cell_text, values))
+        known = by_path.get(path)
+        is_whole = all(type(value) is int and abs(value) < 2**63 for value in values)
+        kind: Kind = "long" if is_whole else "string"
+        if known is None:
+            name = "record_key" if path in (KEY, f"{KEY}.value") else path.removeprefix(f"{KEY}.")
+            known = InferredField(new_field_name(name, [f.name for f in (*fields, *key_fields)]), path, kind, texts)
+        key_fields.append(replace(known, kind=kind) if known.kind == "double" else known)
+    return key_fields
+
+
 def _choose_key(
-    fields: Sequence[InferredField], keys: Sequence[bytes | None], notes: list[str]
+    fields: Sequence[InferredField], key_fields: Sequence[InferredField], notes: list[str]
 ) -> InferredField | None:
     candidates = [f for f in fields if f.kind in ("string", "long") and _most(map(bool, f.texts))]
-    for candidate in candidates:
-        if _most(text == key for text, key in zip(candidate.texts, keys, strict=True)):
-            return candidate
-    if all(key and _is_text(key) and key.decode().isprintable() for key in keys):
-        return InferredField(new_field_name("record_key", [f.name for f in fields]), KEY, "string", keys)
+    for part in key_fields:
+        if part in candidates or part.path.startswith(KEY):
+            return part
     key = next((f for f in candidates if set(split_words(f.path)) & ID_WORDS), None)
     notes.append(
         f"the records have no usable keys, so key is {key and key.name}: choose the field that most pipelines group by"

@@ -19,6 +19,8 @@ TimeKind = Literal["instant", "wall clock", "date", "time of day"]
 
 DECIMAL = "org.apache.kafka.connect.data.Decimal"
 VARIABLE_DECIMAL = "io.debezium.data.VariableScaleDecimal"
+# Only in declarations: digits that are no Base64.
+TEXT = "string"
 # PostgreSQL has up to 16,383 digits after the point. Converting much larger numbers would stall the copier.
 MAX_SCALE = 16_383
 MAX_DECIMAL_BYTES = 8_192
@@ -46,7 +48,10 @@ _TIMES: dict[str, tuple[TimeKind, int]] = {
 # These texts end with Z, although their columns have no zone.
 _ISO_TIMESTAMP = "io.debezium.time.IsoTimestamp"
 _ISO_TEXTS = (_ISO_TIMESTAMP, "io.debezium.time.IsoDate", "io.debezium.time.IsoTime")
+# Only in declarations: the units of epoch numbers, in ns.
+EPOCH_UNITS = {"s": 1_000 * _MILLISECOND_NS, "ms": _MILLISECOND_NS, "us": _MICROSECOND_NS, "ns": 1}
 NAMES = (*_TIMES, *_ISO_TEXTS, DECIMAL, VARIABLE_DECIMAL)
+DECLARED_NAMES = (*NAMES, *EPOCH_UNITS, TEXT)
 _QUOTED_INTEGER = re.compile(r"-?[0-9]{1,19}(\.0+)?")
 _DECLARED_DECIMAL = re.compile(re.escape(DECIMAL) + r"\((-?[0-9]{1,4})\)")
 
@@ -82,7 +87,7 @@ class EncodedTime(int):
 
 @dataclass(frozen=True, slots=True)
 class LogicalType:
-    """One of `NAMES`. ``scale`` is that of a decimal, as its schema has it."""
+    """One of `DECLARED_NAMES`. ``scale`` is that of a decimal, as its schema has it."""
 
     name: str
     scale: object = None
@@ -96,7 +101,7 @@ class LogicalType:
         """
         if decimal := _DECLARED_DECIMAL.fullmatch(text):
             return cls(DECIMAL, decimal[1])
-        if text not in NAMES or text == DECIMAL:
+        if text not in DECLARED_NAMES or text == DECIMAL:
             raise ValueError(f"{text!r} is not a logical type")
         return cls(text)
 
@@ -105,8 +110,8 @@ class LogicalType:
 
         As ``io.debezium.time.Date``, 20514 is 2026-03-02; as a decimal of scale 2, "B8Y=" is 19.90.
         """
-        if self.name in _TIMES:
-            kind, unit_ns = _TIMES[self.name]
+        if self.name in _TIMES or self.name in EPOCH_UNITS:
+            kind, unit_ns = _TIMES.get(self.name) or ("instant", EPOCH_UNITS[self.name])
             if isinstance(value, datetime) and kind == "wall clock":
                 return value.replace(tzinfo=None)
             number = _as_integer(value)

@@ -24,7 +24,7 @@ VERSION = 1
 class Position:
     """The next offset to copy in each partition of ``source``. The ids tell topics from later ones of the same name.
 
-    ``skipped`` counts the offsets of accepted gaps, which the copy lacks.
+    ``skipped`` counts the offsets of accepted gaps, which the copy lacks. ``encodings`` are those of its `Converter`.
     """
 
     source: str
@@ -33,6 +33,7 @@ class Position:
     offsets: Mapping[int, int]
     history: CopyHistory = field(default_factory=CopyHistory)
     skipped: int = 0
+    encodings: Mapping[str, str] = field(default_factory=dict)
 
     def as_record(self) -> ProducerRecord:
         """Return the record that stores it."""
@@ -69,7 +70,13 @@ def _parse(value: bytes, topic: str) -> Position:
         offsets = {int(partition): int(offset) for partition, offset in stored["offsets"].items()}
         history = CopyHistory.parse(stored["history"]) if "history" in stored else CopyHistory(is_assumed=True)
         return Position(
-            stored["source"], stored["source_id"], stored["topic_id"], offsets, history, stored.get("skipped", 0)
+            stored["source"],
+            stored["source_id"],
+            stored["topic_id"],
+            offsets,
+            history,
+            stored.get("skipped", 0),
+            stored.get("encodings", {}),
         )
     except (ValueError, KeyError, TypeError, AttributeError) as e:
         raise CheckpointError(

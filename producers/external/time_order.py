@@ -1,12 +1,15 @@
 """Merge the partitions of a source by event time, so that no part of its history is late in the copy. Pure.
 
-What is taken is a beginning of each partition, so one offset per partition says what is copied. The order only saves repairs:
-no result depends on it.
+What is taken is a beginning of each partition, so one offset per partition says what is copied.
+For events, the order only saves repairs.
+
+Changes keep the order of their partition, and are merged by the timestamps of their records. That decides between the versions of
+a key that has moved to another partition, as when the source has got more of them.
 """
 
 from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -37,6 +40,7 @@ class _Partition:
     taken: int
     fetched: int
     end: int
+    newest_record_ms: int = 0
     blocks: deque[EncodedEvents] = field(default_factory=deque)
     letters: deque[DeadLetter] = field(default_factory=deque)
 
@@ -94,6 +98,10 @@ class TimeOrder:
     def add(self, number: int, events: EncodedEvents, letters: Sequence[DeadLetter], fetched: int, end: int) -> None:
         """Add what the records of a partition before the offset ``fetched`` have become; its log ends at ``end``."""
         partition = self._partitions[number]
+        if events.record_ms is not None and len(events):
+            times = np.maximum.accumulate(np.maximum(events.record_ms, partition.newest_record_ms))
+            partition.newest_record_ms = int(times[-1])
+            events = replace(events, time=times)
         partition.blocks += [events] if len(events) else []
         partition.letters += letters
         partition.fetched, partition.end = fetched, end

@@ -1,4 +1,4 @@
-"""The tombstones of an external topic, as documents that delete a row of a changing table."""
+"""The record keys of an external topic, and the rows of a changing table that its tombstones delete."""
 
 import json
 from collections.abc import Mapping
@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.formats.avro.sql_types import TOMBSTONE
+from fluvial.declare.external import KEY
 from fluvial.formats.columnar.records import I64, Mask, RecordColumns
 from fluvial.producers.external.avro_format import PrimitiveDatum
 from fluvial.producers.external.cells import RecordFormat, find_value
@@ -21,22 +21,14 @@ def find_tombstones(records: RecordColumns) -> Mask:
     return (records.value.length < 0) & (records.key.length >= 0)
 
 
-def read_deleted_keys(
-    records: RecordColumns, rows: I64, record_format: RecordFormat, key_paths: Mapping[str, str]
-) -> dict[int, dict[str, Any]]:
-    """Return a deletion for each of some rows. It lacks the parts of the primary key that the record key lacks.
-
-    ``key_paths`` has the column of each path from which other records get their primary key.
+def read_keys(records: RecordColumns, rows: I64, record_format: RecordFormat) -> list[Any]:
+    """Return the keys of some records, as objects or plain values.
 
     Raises:
         RegistryUnavailableError: the schema of a key is not known yet, and the registry is unavailable.
     """
-    keys = read_keys(records, rows, record_format) if len(rows) else []
-    return {row: _place_key(key, key_paths) | {TOMBSTONE: True} for row, key in zip(rows.tolist(), keys, strict=True)}
-
-
-def read_keys(records: RecordColumns, rows: I64, record_format: RecordFormat) -> list[Any]:
-    """Return the keys of some records, as objects or plain values."""
+    if not len(rows):
+        return []
     keys = records.key.take(rows)
     as_values = replace(
         records,
@@ -49,7 +41,8 @@ def read_keys(records: RecordColumns, rows: I64, record_format: RecordFormat) ->
     documents, errors = record_format.decode(as_values)
     primitives = {error.row: error.value for error in errors if isinstance(error, PrimitiveDatum)}
     # Keys are often JSON although the values are not.
-    readings = zip(documents, JsonFormat().decode(as_values)[0], keys.tolist(), strict=True)
+    as_json = JsonFormat().decode(as_values)[0] if errors else documents
+    readings = zip(documents, as_json, keys.tolist(), strict=True)
     return [
         primitives.get(row, without_envelope(in_format or in_json or _read_plain_key(key or b"")))
         for row, (in_format, in_json, key) in enumerate(readings)
@@ -65,11 +58,19 @@ def _read_plain_key(key: bytes) -> Any:
     return key
 
 
-def _place_key(key: Any, key_paths: Mapping[str, str]) -> dict[str, Any]:
+def as_key_fields(key: Any) -> dict[str, Any]:
+    """Return what the paths ``$key.NAME`` read. A key without fields is ``$key.value``."""
+    return key if isinstance(key, dict) else {"value": key}
+
+
+def place_key(key: Any, key_paths: Mapping[str, str]) -> dict[str, Any]:
+    """Return a record key at the paths from which other records get their primary key. ``key_paths`` has their columns."""
     if not isinstance(key, dict):
         return dict.fromkeys(key_paths, key) if len(key_paths) == 1 else {}
     document = {}
     for path, column in key_paths.items():
-        values = (find_value(key, name) for name in (path, path.rpartition(".")[2], column))
+        last_step = path.rpartition(".")[2]
+        names = (path.removeprefix(f"{KEY}."), last_step, column, f"pk.{last_step}")  # the last is Maxwell's
+        values = (find_value(key, name) for name in names)
         document[path] = next((value for value in values if value is not None), None)
     return document

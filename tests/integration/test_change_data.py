@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from support.change_data import SHOP_SQL, SOURCE, count_rows, read_postgresql_results, read_recording
+from support.change_data import SHOP_SQL, SOURCE, change_event, count_rows, read_postgresql_results, read_recording
+from support.external_tables import UNAVAILABLE
 from support.other_systems import source_topic
 from support.view_deployments import deployed_views
 
@@ -59,6 +60,53 @@ def test_stored_change_data_moves_into_added_partitions(cluster_settings, tmp_pa
         # Repeated changes must not bring truncated or deleted rows back.
         send(read_recording()[earlier["records"] : final["records"]] + read_recording()[: before_truncation["records"]])
         assert count_rows(views.read("revenue").to_pylist()) == count_rows(final["revenue"])
+
+
+def test_encodings_and_doubts_outlast_restarts(cluster_settings, tmp_path):
+    sql = """CREATE TABLE fares (id BIGINT PRIMARY KEY, yen DECIMAL(12, 0), note TEXT)
+    WITH (external = '{}', format = 'debezium');
+    CREATE MATERIALIZED VIEW total AS SELECT sum(yen) AS yen, count(note) AS notes FROM fares;"""
+    with (
+        source_topic(cluster_settings.kafka, 1) as source,
+        deployed_views(cluster_settings, tmp_path, sql.format(source.name)) as views,
+    ):
+        producer = source.producer()
+
+        def update(lsn, *rows):
+            for key, yen, note in rows:
+                producer.produce(source.name, json.dumps(change_event("u", {"id": key, "yen": yen, "note": note}, lsn)))
+            assert producer.flush(60) == 0
+            views.catch_up()
+
+        update(1, (1, "980", "long"), (2, "20", UNAVAILABLE))
+        update(2, (1, "1500", UNAVAILABLE))
+        assert views.read("total").to_pylist() == [{"yen": 1_520, "notes": 1}]
+        assert "1 row of table fares may differ from the source" in views.commands.run("status").out
+        views.commands.run("audit", "--recompute")
+
+
+def test_the_inferred_table_of_a_compacted_topic_has_its_last_values(cluster_settings, tmp_path):
+    with (
+        source_topic(cluster_settings.kafka, 2, cleanup_policy="compact") as source,
+        deployed_views(cluster_settings, tmp_path, "CREATE TABLE other (id BIGINT PRIMARY KEY);") as views,
+    ):
+
+        def send_all_keys(level):
+            producer = source.producer()
+            for number in range(60):
+                key = {"store_id": number // 10, "item_id": number % 10}
+                producer.produce(source.name, json.dumps(key | {"level": level}), json.dumps(key))
+            assert producer.flush(60) == 0
+
+        send_all_keys(1)
+        source.set_partitions(3)
+        send_all_keys(2)
+        table = views.commands.run("infer", source.name, "--sql").out.partition("CREATE MATERIALIZED")[0]
+        view = f"CREATE MATERIALIZED VIEW levels AS SELECT level, count(*) AS n FROM {table.split()[2]} GROUP BY ALL;"
+        (tmp_path / "views.sql").write_text(table + view)
+        views.commands.run("init")
+        views.catch_up()
+        assert views.read("levels").to_pylist() == [{"level": 2, "n": 60}]
 
 
 def test_a_feed_fills_the_table_of_its_guide(cluster_settings, tmp_path):

@@ -107,12 +107,12 @@ def infer(
     cleanup_policy = read_cleanup_policy(settings.kafka, topic)
     with Registry(settings.registry) as registry:
         name = detect_format(topic, batches, registry.schema_type)
-        if change_table := suggest_change_table(topic, record_format("debezium", registry), batches, timezone):
+        if change_table := suggest_change_table(topic, record_format("debezium", registry), batches, timezone, name):
             text = _format_statements(
                 change_table.table, change_table.table.name, change_table.group, change_table.total
             )
             typer.echo(text if sql else _wrap_in_python(text), nl=False)
-            for note in (f"{topic} seems to have change data of Debezium, as {name}", *change_table.notes):
+            for note in (f"{topic} seems to have change data of a database, as {name}", *change_table.notes):
                 typer.echo(f"note: {note}", err=True)
             return
         suggestion = suggest(topic, name, record_format(name, registry), batches, timezone, cleanup_policy)
@@ -201,6 +201,8 @@ def declaration_text(suggestion: "Suggestion") -> str:
         f"        format={_literal(source.format)},",
         *(["        fields={", *paths, "        },"] if paths else []),
         *([f"        time_zone={_literal(source.time_zone)},"] if source.time_zone else []),
+        *([f"        time_unit={_literal(source.time_unit)},"] if source.time_unit != "auto" else []),
+        *([f"        logical_types={_literal(source.logical_types)},"] if source.logical_types else []),
         "    ),",
         ")",
         *([warning] if suggestion.kind.has_changes else []),

@@ -126,7 +126,8 @@ def status_as_text(
 
 def _format_stored_tables(tables: "Sequence[StoredTableStatus]") -> list[str]:
     rows = [(table.name, table.topic, f"{table.rows:,}", f"{table.behind:,}") for table in tables]
-    return [columns(("STORED TABLE", "TOPIC", "ROWS", "BEHIND"), rows)] if rows else []
+    warnings = [f"Warning: {warning}." for table in tables for warning in table.warnings]
+    return [columns(("STORED TABLE", "TOPIC", "ROWS", "BEHIND"), rows), *warnings] if rows else []
 
 
 def _format_freshness(views: "Sequence[ViewFreshness]") -> list[str]:

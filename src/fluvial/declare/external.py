@@ -18,6 +18,8 @@ TIMESTAMP = "$timestamp"
 PARTITION = "$partition"
 OFFSET = "$offset"
 HEADERS = "$headers."
+# The object ``source`` of a change event of Debezium.
+SOURCE = "$source"
 # The fields that ``values`` sets.
 METRIC = "metric"
 VALUE = "value"
@@ -32,12 +34,15 @@ class External(metaclass=CheckedArguments):
     """A topic of another system, as the ``source`` of a `Topic`. fluvial only reads it, and copies its records as events.
 
     A path such as ``shop.address.0`` names a value in a record. ``$key``, ``$timestamp``, ``$partition``, ``$offset`` and
-    ``$headers.NAME`` are those of the Kafka record.
+    ``$headers.NAME`` are those of the Kafka record. ``$key.NAME`` is a field of its key, and ``$source.NAME`` one of Debezium's
+    ``source``.
 
     Attributes:
         topic: its full name; ``kafka.topic_prefix`` does not apply.
         format: that of its values. Avro and Protobuf have Confluent's framing; JSON may have it.
         fields: the path of each field that is not at the top of a record under its own name, or a text with ``{paths}``.
+        aliases: for a path, the other path or paths at which records without it have the value, as after a rename.
+        defaults: for a path, the value of records without it. None says that null is right for them.
         constants: fields that have the same value in all events.
         where: only records count that have this value, or one of these, at each path.
         explode: the path of a list; each item becomes an event, in which this path is the item.
@@ -57,6 +62,8 @@ class External(metaclass=CheckedArguments):
     format: Format = "json"
     _: KW_ONLY
     fields: Mapping[str, str] = field(default_factory=dict, hash=False)
+    aliases: Mapping[str, str | Sequence[str]] = field(default_factory=dict, hash=False)
+    defaults: Mapping[str, str | float | bool | None] = field(default_factory=dict, hash=False)
     constants: Mapping[str, str | float | bool] = field(default_factory=dict, hash=False)
     where: Mapping[str, str | int | bool | Sequence[str | int | bool]] = field(default_factory=dict, hash=False)
     explode: str | None = None
@@ -88,6 +95,8 @@ class External(metaclass=CheckedArguments):
             if not isinstance(getattr(self, name), str | None):
                 self._refuse(f"{name} is {getattr(self, name)!r}", "give one text")
         self._check_mapping("fields", str, '{"store": "shop.id"}')
+        self._check_mapping("aliases", str | list | tuple, '{"cents": "amount_cents"}')
+        self._check_mapping("defaults", str | int | float | None, '{"priority": 3}')
         self._check_mapping("constants", str | int | float, '{"site": "barn"}')
         self._check_mapping("where", str | int | list | tuple, '{"type": "created"}')
         self._check_mapping("logical_types", str, '{"after.day": "io.debezium.time.Date"}')
@@ -98,7 +107,8 @@ class External(metaclass=CheckedArguments):
             if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
                 self._refuse(f"{name} is {texts!r}", "give a tuple of texts")
         self._check_paths()
-        if self.format == "debezium" and (self.where or self.explode is not None or self.values is not None):
+        filters_rows = any(not path.startswith(f"{SOURCE}.") for path in self.where)
+        if self.format == "debezium" and (filters_rows or self.explode is not None or self.values is not None):
             self._refuse("where, explode and values would miss updates of change data", "filter or unnest in a view")
         if twice := sorted(self.fields.keys() & self.constants.keys()):
             self._refuse(f"{twice[0]} is in fields and in constants", "remove one")
@@ -117,6 +127,9 @@ class External(metaclass=CheckedArguments):
                 self._refuse(f"{name} has {key!r}: {value!r}", f"give a dict such as {example}")
 
     def _check_paths(self) -> None:
+        for path, aliases in self.aliases.items():
+            if not all(isinstance(alias, str) for alias in aliases):
+                self._refuse(f"aliases has {path!r}: {aliases!r}", "give a path, or a tuple of paths")
         for name, text in self.fields.items():
             parts = template_parts(text)
             if not text or any("{" in part or "}" in part for part in parts):

@@ -72,6 +72,7 @@ class Recopying:
         self._admin = KafkaAdmin.connect(settings.kafka)
         self._first_offsets = dict(enumerate(planned.source.first_offsets))
         self._offsets = self._first_offsets
+        self._encodings: dict[str, str] = {}
 
     def suspend(self) -> None:
         """Return when all copiers stand by.
@@ -112,6 +113,7 @@ class Recopying:
         with Registry(self._settings.registry) as registry:
             converter = new_converter(self._settings, self._catalog, registry, self._topic).without_erased(erased)
             asyncio.run(self._copy(converter, new_letter_writer(registry, self._topic.name)))
+        self._encodings = converter.encodings
         self._report(ProgressStep(self._topic.name, "ready: copied"))
 
     def release(self) -> None:
@@ -128,7 +130,9 @@ class Recopying:
                 )
             history = former.history.retiring_all_but(declared).restarted(declared, self._first_offsets)
             history = replace(history, former_earliest_ms=self._planned.former_earliest_ms)
-            return Position(self._source, self._planned.source.topic_id, topic_id, self._offsets, history)
+            return Position(
+                self._source, self._planned.source.topic_id, topic_id, self._offsets, history, encodings=self._encodings
+            )
 
         asyncio.run(_update_position(self._settings, name, finish))
 

@@ -13,13 +13,14 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.avro.sql_types import IS_SNAPSHOT, IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
+from fluvial.formats.avro.sql_types import TOMBSTONE
 from fluvial.formats.quoting import quote_name
+from fluvial.stream_apps.views.audit.external_rows import ARRIVAL, PARTITION, select_external_rows
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 from fluvial.stream_apps.views.plan.clock import CLOCK_FUNCTIONS
 from fluvial.stream_apps.views.plan.memory_meter import MAX_RESULT_BYTES, Limits, enforce_limits
 from fluvial.stream_apps.views.plan.metering import meter_query
-from fluvial.stream_apps.views.plan.table_schemas import origin_columns
+from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
 from fluvial.stream_apps.views.results.python_values import list_values
 
 Row = Sequence[Any]
@@ -27,8 +28,6 @@ Row = Sequence[Any]
 # Sums of doubles depend on the order of their terms. The absolute tolerance is for those that cancel to zero.
 RELATIVE_TOLERANCE = 1e-9
 ABSOLUTE_TOLERANCE = 1e-12
-_ARRIVAL = "__arrival"
-_PARTITION = "__partition"
 
 
 class ViewReference:
@@ -45,11 +44,11 @@ class ViewReference:
         for table in tables:
             self._selects[table.name] = _select_current_rows(table)
             columns = ", ".join(
-                f"{quote_name(column.name)} {column.type}" for column in (*table.columns, *origin_columns(table))
+                f"{quote_name(column.name)} {column.type}" for column in (*table.columns, *hidden_columns(table))
             )
             self._execute(
                 f"CREATE TEMP TABLE {_log_of(table.name)} "
-                f"({columns}, {_ARRIVAL} BIGINT, {_PARTITION} INTEGER, {TOMBSTONE} BOOLEAN)"
+                f"({columns}, {ARRIVAL} BIGINT, {PARTITION} INTEGER, {TOMBSTONE} BOOLEAN)"
             )
             self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {self._selects[table.name]}")
         self._views = {view.name: view for view in views}
@@ -67,7 +66,7 @@ class ViewReference:
     def schema_of(self, table_name: str) -> pa.Schema:
         """Return the schema of a table's records: its columns and `TOMBSTONE`."""
         return (
-            self._connection.sql(f"FROM {_log_of(table_name)} SELECT * EXCLUDE ({_ARRIVAL}, {_PARTITION}) LIMIT 0")
+            self._connection.sql(f"FROM {_log_of(table_name)} SELECT * EXCLUDE ({ARRIVAL}, {PARTITION}) LIMIT 0")
             .to_arrow_table()
             .schema
         )
@@ -75,8 +74,8 @@ class ViewReference:
     def add_records(self, table_name: str, records: pa.Table, partition: int = 0) -> None:
         """Append records, those of each partition in the order of the log. Columns that they lack are null."""
         arrivals = pa.array((next(self._batch_numbers) << 32) + np.arange(len(records)))
-        self._connection.register("__records", records.append_column(_ARRIVAL, arrivals))
-        self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records SELECT *, {partition} AS {_PARTITION}")
+        self._connection.register("__records", records.append_column(ARRIVAL, arrivals))
+        self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records SELECT *, {partition} AS {PARTITION}")
         self._connection.unregister("__records")
 
     def replace_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
@@ -121,53 +120,23 @@ def _log_of(table_name: str) -> str:
 
 def _select_current_rows(table: SqlTable) -> str:
     """Return the query for the newest version of each primary key, or the first event of each identity."""
+    if table.has_external_changes:
+        return select_external_rows(table, _log_of(table.name))
     columns = ", ".join(quote_name(column.name) for column in table.columns)
     records = f"SELECT {columns} FROM {_log_of(table.name)}"  # noqa: S608 -- quoted
     if table.primary_key:
         key = ", ".join(map(quote_name, table.primary_key))
-        order = ", ".join(f"{quote_name(name)} DESC NULLS LAST" for name in (*table.version, _ARRIVAL))
+        order = ", ".join(f"{quote_name(name)} DESC NULLS LAST" for name in (*table.version, ARRIVAL))
         exists = " AND ".join(f"{quote_name(name)} IS NOT true" for name in (TOMBSTONE, table.deleted) if name)
-        if table.has_change_data:
-            return f"{records} WHERE {exists} AND {_ARRIVAL} IN ({_select_current_arrivals(_log_of(table.name), key)})"
         # A tombstone without a version deletes whatever precedes it in the log.
         has_no_version = " AND ".join([TOMBSTONE, *(f"{quote_name(name)} IS NULL" for name in table.version)])
-        exists += f" AND {_ARRIVAL} > max(if({has_no_version}, {_ARRIVAL}, -1)) OVER (PARTITION BY {key})"
+        exists += f" AND {ARRIVAL} > max(if({has_no_version}, {ARRIVAL}, -1)) OVER (PARTITION BY {key})"
         return f"{records} QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {order}) = 1 AND {exists}"
     if not table.identity:
         return records
     parts = [quote_name(part) if isinstance(part, str) else _first_value(part) for part in table.identity]
-    is_first = f"row_number() OVER (PARTITION BY {', '.join(parts)} ORDER BY {_ARRIVAL}) = 1"
+    is_first = f"row_number() OVER (PARTITION BY {', '.join(parts)} ORDER BY {ARRIVAL}) = 1"
     return f"{records} QUALIFY {' OR '.join([is_first, *(f'{part} IS NULL' for part in parts)])}"
-
-
-def _select_current_arrivals(log: str, key: str) -> str:
-    """Return the query for the `_ARRIVAL` of each current row of change data. ``log`` and ``key`` are quoted."""
-    return f"""
-        WITH __steps AS (
-            SELECT {key}, {_PARTITION}, {{
-                arrival: {_ARRIVAL}, place: {SOURCE_POSITION}, ms: {SOURCE_MS}, is_snapshot: {IS_SNAPSHOT} IS true,
-                truncates: {IS_TRUNCATION} IS true, deletes: {TOMBSTONE} IS true, skips_tombstone: false
-            }} AS __step FROM {log}
-        ), __histories AS (
-            FROM __steps WHERE NOT __step.truncates
-            UNION ALL BY NAME
-            FROM (SELECT DISTINCT {key}, {_PARTITION} FROM __steps WHERE NOT __step.truncates)
-            JOIN (SELECT {_PARTITION}, __step FROM __steps WHERE __step.truncates) USING ({_PARTITION})
-        ), __outcomes AS (
-            SELECT list_reduce(list(__step ORDER BY __step.arrival), lambda __old, __new: CASE
-                WHEN __new.deletes AND __new.ms IS NULL AND NOT __new.truncates THEN
-                    struct_update(__old, deletes := __old.deletes OR NOT __old.skips_tombstone, skips_tombstone := false)
-                WHEN (CASE
-                    WHEN __new.place IS NULL OR __old.place IS NULL THEN
-                        (__new.truncates OR __old.truncates) AND __new.ms < __old.ms
-                    WHEN __new.is_snapshot OR __new.truncates OR NOT __old.is_snapshot THEN
-                        __new.place < __old.place AND __new.ms <= __old.ms
-                END) IS NOT true THEN __new
-                WHEN __new.truncates THEN __old
-                ELSE struct_update(__old, skips_tombstone := __new.deletes)
-            END) AS outcome FROM __histories GROUP BY {key}, {_PARTITION}
-        )
-        SELECT outcome.arrival FROM __outcomes WHERE NOT outcome.deletes"""  # noqa: S608 -- quoted
 
 
 def _first_value(columns: Sequence[str]) -> str:

@@ -90,6 +90,11 @@ class SqlTable:
         return self.source is not None and self.source.format == "debezium"
 
     @property
+    def has_external_changes(self) -> bool:
+        """Whether it is a changing table that a copier fills, in any format."""
+        return self.source is not None and bool(self.primary_key)
+
+    @property
     def identity_columns(self) -> tuple[str, ...]:
         """All columns that the identity names."""
         return tuple(name for part in self.identity for name in ((part,) if isinstance(part, str) else part))

@@ -136,7 +136,7 @@ def _read_mapping(cursor: Cursor) -> dict[str, Any]:
         if name in mapping:
             location.refuse(f"{name} is given twice", "remove one")
         cursor.expect(":", "write {'name': 'value'}")
-        mapping[name] = _read_value(cursor)
+        mapping[name] = None if cursor.accept("NULL") else _read_value(cursor)
         _read_separator(cursor, "}")
     return mapping
 

@@ -5,6 +5,7 @@ from typing import Any
 
 from fluvial.declare.topics import Topic
 from fluvial.errors import SchemaError
+from fluvial.formats.avro.change_fields import CHANGE_TYPES
 from fluvial.formats.avro.schema import ColumnSpec, column_layout, parse_type
 from fluvial.formats.avro.sql_types import (
     MICROS,
@@ -43,7 +44,7 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
         PipelineError: a table cannot have the type of a column.
     """
     time = find_event_time(table)
-    fields = [_as_field(table, column) for column in (*table.columns, *origin_columns(table))]
+    fields = [_as_field(table, column) for column in (*table.columns, *hidden_columns(table))]
     if time is not None:
         fields.append({"name": MICROS, "type": "int", "default": 0, "doc": f"The microseconds after {time}: 0 to 999."})
     if table.primary_key:
@@ -60,8 +61,15 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
 
 
 def origin_columns(table: SqlTable) -> tuple[SqlColumn, ...]:
-    """Return the further fields that the records of change data have. Views don't see them."""
+    """Return the fields that are the version of change data. They are part of the digests of plans."""
     return tuple(map(SqlColumn, ORIGIN_TYPES, ORIGIN_TYPES.values())) if table.has_change_data else ()
+
+
+def hidden_columns(table: SqlTable) -> tuple[SqlColumn, ...]:
+    """Return the further fields that a copier gives the records of a changing table. Views don't see them."""
+    if not table.has_external_changes:
+        return ()
+    return (*origin_columns(table), *map(SqlColumn, CHANGE_TYPES, CHANGE_TYPES.values()))
 
 
 def table_topic(table: SqlTable) -> Topic:

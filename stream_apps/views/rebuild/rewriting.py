@@ -19,7 +19,7 @@ from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.plan.nodes import ID, SCOPE, Access
+from fluvial.stream_apps.views.plan.nodes import ID, Access
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import positions_of
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -97,10 +97,10 @@ def read_versions(source: StoredTable, target: SqlTable) -> Iterator[pa.Table]:
 
 
 def copy_truncation(source: StoredTable, writer: TableWriter) -> None:
-    """Repeat the newest truncation of change data, in a table that has no rows yet."""
+    """Repeat the newest truncation of each source table, in a table that has no rows yet."""
     if source.declared.has_change_data and writer.table.declared.has_change_data:
         rows = source.store.read(Regions(*np.zeros((3, 1), np.int64)))
-        writer.add(take_rows(rows, (numbers_of(rows, SCOPE) == 0) & (numbers_of(rows, ID) == 0)))
+        writer.add(take_rows(rows, rows[IS_TRUNCATION].fill_null(False).to_numpy()))
 
 
 def redistribute(sources: Sequence[StoredTable], targets: Sequence[StoredTable], choose: ChoosePartitions) -> None:

@@ -1,111 +1,120 @@
-"""Applies the change data of a database to the stored rows of a table.
+"""Applies the change data of a database to the stored rows of a table, one record after the other. See `change_order`.
 
-A record replaces the row of its key unless it `is_older`. That is no sort order: log positions start again after a failover,
-and a transaction that is open during a snapshot has a lower position than it. So records are applied one after the other.
-A truncation is a deletion of every key, also of those that have no row yet.
+Two kinds of records concern all rows that come from one table of the database. A truncation is a deletion of every key, also of
+those that have no row yet. The end of a snapshot is a truncation that deletes nothing: it marks the rows that the snapshot lacks.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import NamedTuple
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from fluvial.formats.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES, TOMBSTONE
+from fluvial.formats.avro.change_fields import CHANGE_TABLE, DOUBT, UNCHANGED, Doubt
+from fluvial.formats.avro.sql_types import IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import ID, SCOPE
 from fluvial.stream_apps.views.storage.changes import REMOVED, numbers_of, take_rows, with_columns, with_sign
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import Store
+from fluvial.stream_apps.views.tables.change_order import ORIGIN_COLUMNS, KeyState, Origin, advance
 from fluvial.stream_apps.views.tables.stored import list_updates
+from fluvial.stream_apps.views.tables.unchanged_values import inherit_values
 
-# A stored column: the last record of the key was an outdated deletion, so the tombstone after it is outdated too.
-SKIPS_TOMBSTONE = "__skips_tombstone"
-# The scope and id under which the newest truncation is stored, as the state of all keys without a row.
-_UNSEEN_KEYS = (0, 0)
-
-
-class Origin(NamedTuple):
-    """The values of `ORIGIN_TYPES`. A tombstone has none."""
-
-    position: str | None
-    time_ms: int | None
-    is_snapshot: bool | None
-    is_truncation: bool | None
+# The stored columns that records lack: see `KeyState`.
+_SKIPS_TOMBSTONE = "__skips_tombstone"
+STATE_TYPES = {_SKIPS_TOMBSTONE: "BOOLEAN", "__streamed_position": "VARCHAR", "__streamed_ms": "BIGINT"}
+_STATE_COLUMNS = (TOMBSTONE, UNCHANGED, *STATE_TYPES, DOUBT)
+# The scope in which the newest truncation of each source table is stored, as the state of its keys without a row.
+TRUNCATIONS_SCOPE = 0
 
 
-class _State(NamedTuple):
-    """The numbers of the records from which a key has its values and its origin. These differ after a tombstone."""
+@dataclass(frozen=True, slots=True)
+class ChangeApplier:
+    """Reads ``store``, and changes it through ``write``."""
 
-    row: int
-    origin_row: int
-    skips_tombstone: bool = False
+    store: Store
+    write: Callable[[pa.Table], object]
 
+    def apply(self, records: pa.Table, offsets: I64) -> Iterator[pa.Table]:
+        """Store records that have the columns of the store, and yield the changes of its rows."""
+        records = with_columns(records, {_SKIPS_TOMBSTONE: np.zeros(len(records), np.bool_)})
+        begin = 0
+        for row in np.flatnonzero(records[IS_TRUNCATION].fill_null(False).to_numpy()).tolist():
+            yield self._replace_rows(records[begin:row], offsets[begin:row])
+            [record] = _read_states(records[row : row + 1])
+            if record.is_deleted:
+                keys = self._list_truncated_keys(record.origin.table)
+                copies = np.full(len(keys), row)
+                yield self._replace_rows(_with_keys(take_rows(records, copies), keys), offsets[copies])
+            else:
+                self._mark_rows_before(record.origin)
+            begin = row + 1
+        yield self._replace_rows(records[begin:], offsets[begin:])
 
-def is_older(record: Origin, stored: Origin) -> bool:
-    """Return whether a record is certainly older than the stored one. In doubt, the order of the topic decides."""
-    if record.time_ms is None or stored.time_ms is None:
-        return False
-    if record.position is None or stored.position is None:
-        # A truncation may come through another partition of the source than the row.
-        return bool(record.is_truncation or stored.is_truncation) and record.time_ms < stored.time_ms
-    if stored.is_snapshot and not record.is_snapshot and not record.is_truncation:
-        return False
-    return record.position < stored.position and record.time_ms <= stored.time_ms
+    def _list_truncated_keys(self, table: str | None) -> I64:
+        parts = (_stack_keys(rows.filter(_may_be_from(table))) for rows in self.store.scan())
+        return np.concatenate([np.array([_key_of_truncation(table)]), *parts])
 
+    def _mark_rows_before(self, snapshot: Origin) -> None:
+        is_missed = _may_be_from(snapshot.table) & ~pc.field(TOMBSTONE)
+        is_missed &= pc.field(SOURCE_POSITION).is_null() | (pc.field(SOURCE_POSITION) != snapshot.position)
+        if snapshot.time_ms:
+            is_missed &= pc.field(SOURCE_MS) < snapshot.time_ms
+        for rows in self.store.fork().scan():
+            if len(missed := rows.filter(is_missed)):
+                doubts = pa.array([Doubt.NOT_IN_SNAPSHOT] * len(missed), missed[DOUBT].type)
+                self.write(pa.concat_tables([with_sign(missed, REMOVED), with_columns(missed, {DOUBT: doubts})]))
 
-def apply_change_data(store: Store, records: pa.Table, offsets: I64) -> Iterator[pa.Table]:
-    """Store records that have the keys of the store, and yield the changes of its rows."""
-    records = with_columns(records, {SKIPS_TOMBSTONE: np.zeros(len(records), np.bool_)}).select(store.schema.names)
-    begin = 0
-    for row in np.flatnonzero(records[IS_TRUNCATION].fill_null(False).to_numpy()).tolist():
-        yield _replace_rows(store, records[begin:row], offsets[begin:row])
-        keys = np.concatenate([np.array([_UNSEEN_KEYS]), *map(_stack_keys, store.scan())])
-        copies = np.full(len(keys), row)
-        yield _replace_rows(store, _with_keys(take_rows(records, copies), keys), offsets[copies])
-        begin = row + 1
-    yield _replace_rows(store, records[begin:], offsets[begin:])
-
-
-def _replace_rows(store: Store, records: pa.Table, offsets: I64) -> pa.Table:
-    scopes = np.unique(np.append(numbers_of(records, SCOPE), _UNSEEN_KEYS[0]))
-    stored = store.read(Regions(scopes, np.zeros_like(scopes), np.zeros_like(scopes)))
-    versions = pa.concat_tables([stored, records]).combine_chunks()
-    keys = list(map(tuple, _stack_keys(versions).tolist()))
-    origins = list(map(Origin, *(versions[name].to_pylist() for name in ORIGIN_TYPES)))
-    is_deletion = versions[TOMBSTONE].fill_null(False).to_pylist()
-    old_states = {keys[row]: _State(row, row, skips) for row, skips in enumerate(stored[SKIPS_TOMBSTONE].to_pylist())}
-    states = dict(old_states)
-    updates = []
-    for row in range(len(stored), len(versions)):
-        own_state = states.get(keys[row])
-        state = own_state or old_states.get(_UNSEEN_KEYS)
-        origin = origins[row]
-        if state and is_deletion[row] and origin.time_ms is None and not origin.is_truncation:
-            states[keys[row]] = _State(state.row if state.skips_tombstone else row, state.origin_row)
-        elif state is None or not is_older(origin, origins[state.origin_row]):
-            states[keys[row]] = _State(row, row)
-        elif not origin.is_truncation:
-            states[keys[row]] = state._replace(skips_tombstone=is_deletion[row])
-        if keys[row] in states and states[keys[row]].row == row:
-            updates.append((own_state.row if own_state else -1, row))
-    _store_states(store, versions, old_states, states)
-    old_rows, new_rows = np.array(updates, np.int64).reshape(-1, 2).T
-    return list_updates(versions, old_rows, new_rows, offsets[new_rows - len(stored)])
+    def _replace_rows(self, records: pa.Table, offsets: I64) -> pa.Table:
+        scopes = np.unique(np.append(numbers_of(records, SCOPE), TRUNCATIONS_SCOPE))
+        stored = self.store.read(Regions(scopes, np.zeros_like(scopes), np.zeros_like(scopes)))
+        versions = pa.concat_tables([stored, records]).combine_chunks()
+        keyed = list(zip(map(tuple, _stack_keys(versions).tolist()), _read_states(versions), strict=True))
+        old_states = dict(keyed[: len(stored)])
+        states = dict(old_states)
+        updates = []
+        for key, record in keyed[len(stored) :]:
+            own_state = states.get(key)
+            states[key] = advance(own_state or _find_truncation(old_states, record.origin.table), record)
+            if states[key].row == record.row:
+                updates.append((own_state.row if own_state else -1, record.row))
+        old_rows, new_rows = np.array(updates, np.int64).reshape(-1, 2).T
+        versions = inherit_values(versions, old_rows, new_rows)
+        if changed := {key: state for key, state in states.items() if state != old_states.get(key)}:
+            replaced = take_rows(stored, np.array([key in changed for key in old_states], np.bool_))
+            self.write(pa.concat_tables([with_sign(replaced, REMOVED), _as_rows(changed, versions)]))
+        return list_updates(versions, old_rows, new_rows, offsets[new_rows - len(stored)])
 
 
-def _store_states(
-    store: Store, versions: pa.Table, old_states: Mapping[Key, _State], states: Mapping[Key, _State]
-) -> None:
-    changed = {key: state for key, state in states.items() if state != old_states.get(key)}
-    if not changed:
-        return
-    rows, origin_rows, skips_tombstone = map(np.array, zip(*changed.values(), strict=True))
-    columns = {name: versions[name].take(origin_rows) for name in ORIGIN_TYPES} | {SKIPS_TOMBSTONE: skips_tombstone}
-    written = _with_keys(with_columns(take_rows(versions, rows), columns), np.array(list(changed)))
-    replaced = take_rows(versions[: len(old_states)], np.array([key in changed for key in old_states], np.bool_))
-    store.write(pa.concat_tables([with_sign(replaced, REMOVED), written]))
+def _read_states(versions: pa.Table) -> list[KeyState]:
+    origins = map(Origin, *(versions[name].to_pylist() for name in ORIGIN_COLUMNS))
+    return list(map(KeyState, range(len(versions)), origins, *(versions[name].to_pylist() for name in _STATE_COLUMNS)))
+
+
+def _as_rows(states: Mapping[Key, KeyState], versions: pa.Table) -> pa.Table:
+    rows, origins, *others = zip(*states.values(), strict=True)
+    named = zip((*ORIGIN_COLUMNS, *_STATE_COLUMNS), (*zip(*origins, strict=True), *others), strict=True)
+    columns = {name: pa.array(values, versions[name].type) for name, values in named}
+    return _with_keys(with_columns(take_rows(versions, np.array(rows)), columns), np.array(list(states)))
+
+
+def _may_be_from(table: str | None) -> pc.Expression:
+    if table is None:
+        return pc.scalar(True)
+    is_row = pc.field(SCOPE) != TRUNCATIONS_SCOPE
+    return is_row & (pc.field(CHANGE_TABLE).is_null() | (pc.field(CHANGE_TABLE) == table))
+
+
+def _key_of_truncation(table: str | None) -> Key:
+    return TRUNCATIONS_SCOPE, 0 if table is None else 1 + zlib.crc32(table.encode())
+
+
+def _find_truncation(states: Mapping[Key, KeyState], table: str | None) -> KeyState | None:
+    return states.get(_key_of_truncation(table)) or states.get(_key_of_truncation(None))
 
 
 def _stack_keys(rows: pa.Table) -> I64:

@@ -1,15 +1,16 @@
 """A table with a primary key: each record replaces or deletes a row. Its scope and id are two hashes of that key."""
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.avro.sql_types import ORIGIN_TYPES, TOMBSTONE
+from fluvial.formats.avro.sql_types import TOMBSTONE
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE
-from fluvial.stream_apps.views.plan.table_schemas import origin_columns
+from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
@@ -23,8 +24,10 @@ from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import Store
-from fluvial.stream_apps.views.tables.change_data import SKIPS_TOMBSTONE, apply_change_data
+from fluvial.stream_apps.views.tables.change_data import STATE_TYPES, ChangeApplier
+from fluvial.stream_apps.views.tables.doubts import count_doubts, may_have_doubts, with_doubts
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, ROWS, StoredTable, list_updates, match_names
+from fluvial.stream_apps.views.tables.unchanged_values import find_unknown_values, inherit_values
 
 
 class ChangingTable(StoredTable):
@@ -32,12 +35,12 @@ class ChangingTable(StoredTable):
 
     @property
     def _hidden_record_types(self) -> dict[str, str]:
-        return {TOMBSTONE: "BOOLEAN"} | {column.name: column.type for column in origin_columns(self.declared)}
+        return {TOMBSTONE: "BOOLEAN"} | {column.name: column.type for column in hidden_columns(self.declared)}
 
     def _open_stores(self) -> dict[str, Store]:
         types = {**KEY_TYPES, **self.history.types, **self._hidden_record_types}
         if self.declared.has_change_data:
-            types[SKIPS_TOMBSTONE] = "BOOLEAN"
+            types |= STATE_TYPES
         return {ROWS: Store(self._workspace, self._derive_schema(types), is_by_time=False, adapt=match_names)}
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
@@ -48,7 +51,7 @@ class ChangingTable(StoredTable):
 
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
         erased = [take_rows(rows, find_erased(rows)) for rows in self.store.scan()]
-        changes = self.store.write(with_sign(pa.concat_tables([self.store.empty, *erased]), REMOVED))
+        changes = self._write(with_sign(pa.concat_tables([self.store.empty, *erased]), REMOVED))
         self.store.purge()
         return self._without_deleted(changes).drop_columns([SCOPE, POSITION])
 
@@ -77,16 +80,27 @@ class ChangingTable(StoredTable):
         records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})
         records = match_names(records, self.store.schema)
         if table.has_change_data:
-            return pa.concat_tables(apply_change_data(self.store, records, offsets))
+            return pa.concat_tables(ChangeApplier(self.store, self._write).apply(records, offsets))
         stored = self.store.read(Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids)))
         versions = pa.concat_tables([stored, records]).combine_chunks()
         causes, states = self._follow_versions(versions)
         previous = np.where(starts_of(*keys_of(states)), -1, np.arange(len(states)) - 1)
         new = np.flatnonzero(causes >= len(stored))
+        states = inherit_values(states, previous[new], new)
         changes = list_updates(states, previous[new], new, offsets[causes[new] - len(stored)])
         # A deleted row stays in the store: its version keeps an older record from bringing it back.
-        self.store.write(changes)
+        if may_have_doubts(versions):
+            is_last_of_key = np.roll(previous < 0, -1)
+            final_rows = with_doubts(take_rows(states, is_last_of_key), versions, causes)
+            self._write(pa.concat_tables([with_sign(stored, REMOVED), final_rows]))
+        else:
+            self._write(changes)
         return changes
+
+    def _write(self, changes: pa.Table) -> pa.Table:
+        net_changes = self.store.write(changes)
+        self.doubts = dict(Counter(self.doubts) + count_doubts(net_changes, self.history.types))
+        return net_changes
 
     def _follow_versions(self, versions: pa.Table) -> tuple[I64, pa.Table]:
         """Return the numbers of the versions that change their row, by key and then in order, and the row after each."""
@@ -108,8 +122,11 @@ class ChangingTable(StoredTable):
 
     def _without_deleted(self, changes: pa.Table) -> pa.Table:
         is_deleted = pc.or_(changes[TOMBSTONE], changes[self.declared.deleted or TOMBSTONE].fill_null(False))
-        hidden = [TOMBSTONE, SKIPS_TOMBSTONE, *ORIGIN_TYPES] if self.declared.has_change_data else [TOMBSTONE]
-        return changes.drop_columns(hidden).filter(pc.invert(is_deleted))
+        # Plans rely on NOT NULL, so such a row waits for its value.
+        required = [column.name for column in self.declared.columns if not column.is_nullable]
+        is_hidden = pc.or_(is_deleted, pa.array(find_unknown_values(changes, required)))
+        hidden = [*self._hidden_record_types, *(STATE_TYPES if self.declared.has_change_data else ())]
+        return changes.drop_columns(hidden).filter(pc.invert(is_hidden))
 
 
 def _sort_rows(rows: pa.Table, columns: Sequence[str]) -> I64:

@@ -8,7 +8,7 @@ from fluvial.formats.avro.sql_types import MICROS, TOMBSTONE, parse_sql_type
 from fluvial.formats.columnar.columns import longs
 from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, take
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.views.plan.table_schemas import origin_columns
+from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
 
 # Only topics that are declared in Python can have times beyond this one, which DuckDB could not represent.
 _MAX_MS = 9 * 10**15
@@ -19,7 +19,7 @@ def events_to_arrow(table: SqlTable, events: EventColumns, rows: I64, schema: pa
     if not len(schema):
         return pa.table({"": pa.nulls(len(rows))}).select([])
     declared = {
-        column.name: column for column in (*table.columns, *origin_columns(table), SqlColumn(TOMBSTONE, "BOOLEAN"))
+        column.name: column for column in (*table.columns, *hidden_columns(table), SqlColumn(TOMBSTONE, "BOOLEAN"))
     }
     arrays = []
     for field in schema:

@@ -1,10 +1,12 @@
 """The operator of a table: stores the rows of one partition, and hands their changes to the views that are at its offset."""
 
+import logging
 from dataclasses import replace
 from functools import cache
 from typing import Any, Self
 
 from fluvial.diagnostics import metrics
+from fluvial.formats.avro.change_fields import describe_doubt
 from fluvial.plan.digests import Fingerprint
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext
@@ -18,6 +20,8 @@ from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.tables.batches import TableUpdate, apply_parts, open_table, reject_expired
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME
 from fluvial.stream_apps.views.workspace import open_workspace
+
+log = logging.getLogger(__name__)
 
 # From so many changes on, all views keep the same segment until their refreshes. They collect fewer ones themselves.
 SHARED_ROWS = 1_000
@@ -39,6 +43,7 @@ class TableOperator(Operator):
         self._workspace = workspace
         self.table = open_table(step.table, workspace, context.partition)
         self.readers: dict[str, list[ViewPart]] = {}
+        self._logged_doubts: set[str] = set()
 
     def process(self, flow: Flow) -> None:
         """Store a batch, and leave a `TableUpdate` for each of its parts in ``flow.shared``.
@@ -61,6 +66,9 @@ class TableOperator(Operator):
             raise ViewResourceError(
                 f"cannot store table {table.name} in {place}: {error.message}", hint=error.hint
             ) from None
+        for doubt in sorted(self.table.doubts.keys() - self._logged_doubts):
+            self._logged_doubts.add(doubt)
+            log.warning("%s", describe_doubt(self.table.declared.name, doubt, self.table.doubts[doubt]))
 
     def _share_changes(self, update: TableUpdate) -> TableUpdate:
         """In a backlog, a copy for each view would flood the cache and the checkpoints."""
@@ -84,7 +92,8 @@ class TableOperator(Operator):
         return self.table.state()
 
     def summarize(self) -> dict[str, Any]:
-        return {"history": self.table.history.to_json(), "rows": self.table.store.count_rows()}
+        doubts = {"doubts": self.table.doubts} if self.table.doubts else {}
+        return {"history": self.table.history.to_json(), "rows": self.table.store.count_rows(), **doubts}
 
     def restore(self, arrays: Arrays) -> None:
         self.table.restore(arrays)

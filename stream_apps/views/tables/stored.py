@@ -12,6 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.errors import CheckpointError
+from fluvial.formats.avro.change_fields import CHANGE_TYPES
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
@@ -33,6 +34,7 @@ ROWS = "rows"
 HISTORY = "history"
 # Followed by the name of the key column, because it says nothing about another one.
 KEY_DIVISOR = "key_divisor"
+DOUBTS = "doubts"
 
 
 class StoredTable(ABC):
@@ -42,6 +44,7 @@ class StoredTable(ABC):
         schema: that of the records that `apply` takes.
         stores: `ROWS`, and any index.
         key_divisor: says which keys it can have; see `key_placement`.
+        doubts: how many rows may differ from an external source, by `Doubt`. It is replaced, not changed: forks share it.
     """
 
     def __init__(self, table: SqlTable, workspace: Workspace, partition: int) -> None:
@@ -53,6 +56,7 @@ class StoredTable(ABC):
         self.schema = self._derive_schema({**self.history.types, **self._hidden_record_types})
         self.stores = self._open_stores()
         self.key_divisor = ANY_KEY
+        self.doubts: Mapping[str, int] = {}
 
     @property
     def store(self) -> Store:
@@ -106,13 +110,16 @@ class StoredTable(ABC):
         """Return whether both agree in some columns. It reads only the files that they do not share."""
         if self.history.horizon_ms != other.history.horizon_ms:
             return False
-        return self.store.has_same_rows(other.store, [*columns, *self._hidden_record_types])
+        hidden = [name for name in self._hidden_record_types if name not in CHANGE_TYPES]
+        return self.store.has_same_rows(other.store, [*columns, *hidden])
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
         state: State = {HISTORY: np.frombuffer(json.dumps(self.history.to_json()).encode(), np.uint8)}
         if self.key_divisor != ANY_KEY:
             state[f"{KEY_DIVISOR}.{self.declared.key}"] = np.array([self.key_divisor], np.int64)
+        if self.doubts:
+            state[DOUBTS] = np.frombuffer(json.dumps(self.doubts, sort_keys=True).encode(), np.uint8)
         for name, store in self.stores.items():
             state |= with_prefix(name, store.state())
         return state
@@ -127,12 +134,15 @@ class StoredTable(ABC):
             raise CheckpointError(conflict, hint=f"use the current declarations, or declare {TYPE_REMEDY}")
         declared_types = {column.name: column.type for column in self.declared.columns}
         self.history = replace(history, types={**history.types, **declared_types})
+        self.doubts = {}
         self.stores = self._open_stores()
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned, also with other columns. Those that are no longer declared keep their values."""
         self.reset(TableHistory.from_json(json.loads(arrays[HISTORY].tobytes())))
         self.key_divisor = int(arrays.get(f"{KEY_DIVISOR}.{self.declared.key}", [ANY_KEY])[0])
+        if DOUBTS in arrays and self.declared.has_external_changes:
+            self.doubts = json.loads(arrays[DOUBTS].tobytes())
         for name, store in self.stores.items():
             store.restore(part_of(name, arrays))
 

@@ -17,7 +17,7 @@ MICROS = "__micros"
 # A further field of a changing table. It deletes a primary key, like a Kafka tombstone, but can have a version.
 TOMBSTONE = "__deleted"
 # Further fields of a table with Debezium's change data: a text that sorts like the database's log, the time in that log,
-# whether a snapshot has read the row, and whether the record deletes all rows of its partition.
+# whether a snapshot has read the row, and whether the record concerns all rows of its source table.
 SOURCE_POSITION = "__source_position"
 SOURCE_MS = "__source_ms"
 IS_SNAPSHOT = "__is_snapshot"

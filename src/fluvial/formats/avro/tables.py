@@ -7,7 +7,9 @@ from typing import Any, Self
 
 import numpy as np
 
+from fluvial.formats.avro.change_fields import UNCHANGED
 from fluvial.formats.avro.sql_types import (
+    IS_SNAPSHOT,
     IS_TRUNCATION,
     MICROS,
     SQL_TABLE,
@@ -62,8 +64,11 @@ class TableRules:
                 is_missing &= values_of(columns, TOMBSTONE) == 0
                 if self.deleted and name not in (*self.version, *self.record_key):
                     is_missing &= values_of(columns, self.deleted) == 0
-            elif IS_TRUNCATION in self.types:
-                is_missing &= (values_of(columns, IS_TRUNCATION) == 0) | (values_of(columns, TOMBSTONE) == 0)
+                if UNCHANGED in self.types:
+                    is_missing[is_missing] = ~_is_listed(name, columns[UNCHANGED], is_missing)
+            if IS_TRUNCATION in self.types:
+                deletes_or_ends_snapshot = (values_of(columns, TOMBSTONE) != 0) | (values_of(columns, IS_SNAPSHOT) != 0)
+                is_missing &= (values_of(columns, IS_TRUNCATION) == 0) | ~deletes_or_ends_snapshot
             yield name, is_missing
 
     def find_misfits(self, columns: Mapping[str, Column]) -> Iterator[tuple[str, Mask]]:
@@ -113,6 +118,12 @@ class TableRules:
         if not isinstance(parts, list) or not all(isinstance(part, str) for part in parts):
             raise ValueError("no array of numbers and texts")
         return [_parse_key_value(part, sql_type) for part, sql_type in zip(parts, types, strict=True)]
+
+
+def _is_listed(name: str, lists: Column, is_chosen: Mask) -> Mask:
+    assert isinstance(lists, Spans)
+    texts = lists.take(np.flatnonzero(is_chosen)).tolist()
+    return np.array([name.encode() in (text or b"").split(b",") for text in texts], np.bool_)
 
 
 def _as_canonical(column: Column, sql_type: SqlType) -> Column:

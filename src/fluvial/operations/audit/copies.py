@@ -349,7 +349,9 @@ class _CopyAuditor:
             for order in sorted({tuple(fields), *(order for order in written_orders if set(order) == fields.keys())}):
                 schema = {**declaration.schema, "fields": [fields[name] for name in order]}
                 for key in keys:
-                    yield Converter(topic, schema, source_format, 0, replace(privacy, key=key), erased=erased)
+                    converter = Converter(topic, schema, source_format, 0, replace(privacy, key=key), erased=erased)
+                    converter.adopt_encodings(self._position.encodings)
+                    yield converter
 
     def _read_field_orders(self, schema_ids: set[int]) -> Iterator[tuple[str, ...]]:
         for schema_id in schema_ids:

@@ -5,6 +5,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.operations.dead_letters.letters import TOO_LARGE_TO_KEEP, StoredDeadLetter
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.conversion import Conversion, Converter, new_converter
+from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
 from fluvial.transport.messages import PlainRecord, columns_of
 
@@ -34,6 +35,8 @@ class ExternalLetters:
         if record.topic not in self._converters:
             topic = self._topics[record.topic]
             self._converters[record.topic] = new_converter(self._settings, self._catalog, self._registry, topic)
+            for position in read_positions(self._settings.kafka, [topic.name]).values():
+                self._converters[record.topic].adopt_encodings(position.encodings)
         plain = PlainRecord(record.offset, record.timestamp, letter.key, letter.payload, letter.headers)
         return self._converters[record.topic].convert(
             columns_of(record.topic, record.partition, [plain], record.offset + 1)

@@ -1,8 +1,10 @@
 """How many rows the stored tables have and how far they are, from the manifests of the newest checkpoints."""
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from fluvial.formats.avro.change_fields import describe_doubt
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
@@ -20,12 +22,14 @@ class StoredTableStatus:
     Attributes:
         rows: a changing table also stores a row for each deleted key.
         behind: how many records of its topic are newer than the checkpoints.
+        warnings: why some rows may differ from those of an external source.
     """
 
     name: str
     topic: str
     rows: int
     behind: int
+    warnings: tuple[str, ...] = ()
 
 
 def summarize_tables(settings: Settings, catalog: Catalog) -> list[StoredTableStatus]:
@@ -61,4 +65,8 @@ def summarize_table(
         if name == topic
     ]
     rows = sum(component.get("rows", 0) for component in components.values())
-    return StoredTableStatus(step.table.name, topic, rows, sum(lags))
+    doubts: Counter[str] = Counter()
+    for component in components.values():
+        doubts.update(component.get("doubts", {}))
+    warnings = tuple(describe_doubt(step.table.name, doubt, count) for doubt, count in sorted(doubts.items()))
+    return StoredTableStatus(step.table.name, topic, rows, sum(lags), warnings)

@@ -2,11 +2,9 @@
 
 import base64
 import io
-import json
 import random
-from datetime import date
+from datetime import UTC, date, datetime
 from decimal import Decimal
-from functools import cache
 
 import fastavro
 import numpy as np
@@ -16,23 +14,18 @@ from google.protobuf import message_factory
 
 from fluvial import Declaration
 from fluvial.errors import PipelineError
-from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.change_fields import Doubt
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.change_inference import suggest_change_table
-from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.detected_format import DetectedFormat
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.protobuf_format import ProtobufFormat
 from fluvial.producers.table_text import format_table
-from fluvial.stream_apps.views.audit.reference import ViewReference
-from fluvial.stream_apps.views.plan.nodes import SIGN
-from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 from fluvial.stream_apps.views.storage.changes import consolidate
 from fluvial.stream_apps.views.tables.batches import open_table
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.testing import ExternalRecord, run
-from fluvial.transport.messages import PlainRecord
 from support.batches import framed
 from support.change_data import (
     SHOP_SQL,
@@ -43,57 +36,21 @@ from support.change_data import (
     read_recording,
     without_schema,
 )
-from support.dataflows import reference_database, shared_workspace
-from support.external import source_records
+from support.dataflows import shared_workspace
+from support.external_tables import UNAVAILABLE, as_records, convert_and_decode, declare_external, follow
 from support.protobuf import compile_file
 
 ORDER_COLUMNS = """customer TEXT NOT NULL, country TEXT, status TEXT, amount DECIMAL(12, 2), ordered TIMESTAMPTZ,
 due DATE, packed TIMESTAMP, note TEXT"""
 TOMBSTONE = ExternalRecord(None, {"id": 1})
-UNAVAILABLE = "__debezium_unavailable_value"
 
 
-@cache
 def declare(columns="x INT", options=""):
-    sql = f"CREATE TABLE t (id BIGINT PRIMARY KEY, {columns}) WITH (external = 'db.t', format = 'debezium', {options});"
-    return Declaration.from_sql(sql).tables[0]
-
-
-def as_records(given):
-    def encode(part):
-        return json.dumps(part).encode() if isinstance(part, dict) else part
-
-    records = [item if isinstance(item, ExternalRecord) else ExternalRecord(item) for item in given]
-    return source_records([PlainRecord(n, 1, encode(one.key), encode(one.value)) for n, one in enumerate(records)])
-
-
-def convert_and_decode(table, given, record_format=None):
-    schema = table_schema(table)
-    conversion = Converter(table_topic(table), schema, record_format or JsonFormat(), 1).convert(as_records(given))
-    events = Decoder(schema, StaticSchemas({1: schema})).decode(source_records(conversion.events.values.tolist()))
-    assert not events.errors
-    return conversion, events
+    return declare_external(f"id BIGINT PRIMARY KEY, {columns}", f"format = 'debezium', {options}")
 
 
 def read_table(table, given, record_format=None, batch_size=4):
-    """Return the rows, on which a worker and the reference must agree, and the messages of the dead letters."""
-    conversion, events = convert_and_decode(table, given, record_format)
-    offsets = np.arange(len(conversion.events))
-    names = [column.name for column in table.columns]
-    stored = open_table(table, shared_workspace(), 0)
-    rows = []
-    for first in range(0, len(offsets), batch_size):
-        batch = offsets[first : first + batch_size]
-        for row in (
-            stored.apply(events_to_arrow(table, events, batch, stored.schema), batch).select([*names, SIGN]).to_pylist()
-        ):
-            (rows.append if row.pop(SIGN) > 0 else rows.remove)(row)
-    rows.sort(key=lambda row: row["id"])
-    with reference_database().cursor() as connection:
-        reference = ViewReference(connection, [table])
-        reference.add_records(table.name, events_to_arrow(table, events, offsets, reference.schema_of(table.name)))
-        assert reference.compute(table.name).sort_by("id").to_pylist() == rows
-    return rows, [error.message for error in conversion.errors]
+    return follow(table, given, record_format, batch_size)[:2]
 
 
 def change(operation, lsn, **source):
@@ -106,7 +63,7 @@ def test_the_recording_gives_the_rows_of_postgresql_with_and_without_schemas(res
     for given in (records, list(map(without_schema, records))):
         rows, errors = read_table(declare(ORDER_COLUMNS), given)
         assert count_rows(rows) == count_rows(result["orders"])
-        assert ["REPLICA IDENTITY FULL" in error for error in errors] == [True] * str(records).count(UNAVAILABLE)
+        assert errors == []
 
 
 @pytest.mark.slow
@@ -117,12 +74,22 @@ def test_the_views_of_the_shop_equal_those_of_postgresql():
         assert count_rows(result.tables[view]) == count_rows(read_postgresql_results()[-1][view])
 
 
-def mysql(number, file, position):
-    return change("u", number, connector="mysql", file=file, pos=position, ts_ms=1_000)
+def mysql(number, file, position, operation="u", **source):
+    return change(operation, number, connector="mysql", file=file, pos=position, **{"ts_ms": 1_000} | source)
 
 
 def sql_server(number, commit_lsn, change_lsn):
     return change("u", number, connector="sqlserver", commit_lsn=commit_lsn, change_lsn=change_lsn, ts_ms=1_000)
+
+
+def at_once(operation, lsn, previous_commit):
+    return change(operation, lsn, ts_ms=1, sequence=f'["{previous_commit}","{lsn}"]')
+
+
+def routed(table, operation, lsn, key=1):
+    """Return a record of one of several tables in a topic. Without an operation, it is a tombstone."""
+    event = operation and change_event(operation, {"id": key, "x": lsn}, lsn, table=table)
+    return ExternalRecord(event, None if operation == "t" else {"id": key, "__dbz__physicalTableIdentifier": table})
 
 
 HISTORIES = {
@@ -143,11 +110,25 @@ HISTORIES = {
     "incremental snapshot": ([change("u", 6), change("r", 5, snapshot="incremental")], [5]),
     "new log after a failover": ([change("t", 8), change("u", 9), change("u", 1, ts_ms=10)], [1]),
     "clock set back": ([change("u", 8), change("u", 9, ts_ms=1)], [9]),
-    "MySQL": ([mysql(1, "bin.1000000", 4), mysql(2, "bin.1000000", 20), mysql(3, "bin.999999", 90)], [2]),
+    "MySQL": ([mysql(1, "bin.1000000", 20), mysql(2, "bin.1000000", 4), mysql(3, "bin.999999", 90, ts_ms=9)], [1]),
+    "replica within a second": ([mysql(1, "bin.412", 4), mysql(2, "bin.9", 4)], [2]),
+    "replica with the same file": ([mysql(1, "bin.1", 9, gtid="0-1-9"), mysql(2, "bin.1", 4, gtid="0-1-10")], [2]),
+    "repeated GTID": ([mysql(1, "bin.2", 4, gtid="a-b:10"), mysql(2, "bin.1", 9, gtid="a-b:9")], [1]),
+    "undated snapshot after a failover": ([mysql(1, "bin.412", 4), mysql(2, "bin.3", 4, "r", ts_ms=0)], [2]),
+    "undated snapshot is repeated": ([mysql(1, "bin.1", 4, "r", ts_ms=0), mysql(2, "bin.1", 9)] * 2, [2]),
+    "MySQL before a snapshot": ([mysql(1, "bin.1", 9, "r"), mysql(2, "bin.1", 4, ts_ms=9)], [1]),
     "SQL Server": (
-        [sql_server(1, "27:0a", "27:09"), sql_server(2, "27:0b", "27:02"), sql_server(3, "27:0b", "27:01")],
+        [sql_server(1, "27:0b", "27:05"), sql_server(2, "27:0b", "27:02"), sql_server(3, "27:0a", "27:09")],
         [2],
     ),
+    "insert that has waited": ([at_once("c", 2, 1), at_once("d", 4, 1), at_once("c", 3, 5)], [3]),
+    "repetition within a transaction": ([at_once("c", 2, 1), at_once("u", 3, 1), at_once("c", 2, 1)], [3]),
+    "replay after two snapshots": ([change("u", 2), change("r", 5), change("r", 6), change("u", 2)], [6]),
+    "replayed deletion after a snapshot": ([change("d", 2), TOMBSTONE, change("r", 5), change("d", 2), TOMBSTONE], [5]),
+    "replay after an incremental one": ([change("u", 2), change("r", 5, snapshot="incremental"), change("u", 2)], [5]),
+    "one partition is truncated": ([routed("a", "c", 1), routed("b", "c", 2, 2), routed("a", "t", 3)], [2]),
+    "its truncation overtakes": ([routed("a", "t", 3), routed("a", "c", 1), routed("b", "c", 2, 2)], [2]),
+    "row moves before its tombstone": ([routed("a", "d", 1), routed("b", "c", 2), routed("a", None, 0)], [2]),
     "other connector": ([change("u", 2, connector="db2"), change("u", 1, connector="db2")], [1]),
     "truncation of another connector": ([change("t", 2, connector="db2"), change("u", 1, connector="db2")], []),
 }
@@ -157,6 +138,63 @@ HISTORIES = {
 def test_the_newest_change_counts(records, values):
     rows, errors = read_table(declare(), records, batch_size=1)
     assert ([row["x"] for row in rows], errors) == (values, [])
+
+
+def update(lsn, value):
+    return change_event("u", {"id": 1, "x": value}, lsn)
+
+
+DOUBTS = {
+    "no stored value": ([update(1, UNAVAILABLE), update(2, UNAVAILABLE)], Doubt.UNKNOWN_VALUE, change("u", 9)),
+    "redriven value": ([update(1, 1), update(3, UNAVAILABLE), update(2, 2)], Doubt.UNCLEAR_ORDER, change("r", 9)),
+    "dropped column": ([change_event("c", {"id": 1}, 1)], Doubt.ABSENT_COLUMN, TOMBSTONE),
+    "key in two tables": ([routed("a", "c", 1), routed("b", "c", 3)], Doubt.SHARED_KEY, routed("a", "d", 2)),
+    "missed deletion": (
+        [change("c", 1), change_event("r", {"id": 2, "x": 2}, 5, snapshot="last")],
+        Doubt.NOT_IN_SNAPSHOT,
+        change("r", 5),
+    ),
+    "clock behind after a failover": ([change("u", 6), change("r", 5)], Doubt.UNCLEAR_ORDER, change("u", 6)),
+    "unseen change before a snapshot": ([change("r", 5), change("u", 4)], Doubt.UNCLEAR_ORDER, change("u", 6)),
+}
+
+
+@pytest.mark.parametrize(("records", "doubt", "settling"), DOUBTS.values(), ids=DOUBTS)
+def test_a_row_is_in_doubt_until_a_record_settles_it(records, doubt, settling):
+    assert follow(declare(), records).doubts == {doubt: 1}
+    assert follow(declare(), [*records, settling], batch_size=len(records)).doubts == {}
+
+
+def test_a_row_waits_for_an_unknown_value_that_must_not_be_null():
+    assert follow(declare("x INT NOT NULL"), [update(1, UNAVAILABLE)]) == ([], [], {Doubt.UNKNOWN_VALUE: 1})
+
+
+def test_tables_in_one_topic_can_be_selected_or_told_apart():
+    records = [routed("a", "c", 1), routed("b", "c", 2), routed("c", "c", 3), routed("b", "d", 4), routed("b", None, 0)]
+    selected = declare(options="where = {'$source.table': 'a'}")
+    assert follow(selected, [*records, routed("c", "t", 5)]) == ([{"id": 1, "x": 1}], [], {})
+    assert follow(selected, [*records, routed("a", "t", 5)]).rows == []
+    shards = suggest_change_table(SOURCE, JsonFormat(), [as_records(records)], None).table
+    rows = [{"id": 1, "x": 1, "source_table": "a"}, {"id": 1, "x": 3, "source_table": "c"}]
+    assert follow(shards, records) == (rows, [], {})
+
+
+@pytest.mark.parametrize(
+    ("sql_type", "values", "expected"),
+    [
+        ("DECIMAL(12, 0)", ["1500", "980"], [1500, 980]),
+        ("DECIMAL(12, 0)", ["1500", "Dw=="], [-2_646_732, 15]),
+        ("TIMESTAMP", [140_486_400 * 10**9, 803_174_400 * 10**9], [datetime(1974, 6, 15), datetime(1995, 6, 15)]),
+        ("TIMESTAMP", [253_402_214_400_000, 803_174_400_000], [datetime(9999, 12, 31), datetime(1995, 6, 15)]),
+        # The first is in January 1970, unless the column has got another unit.
+        ("TIMESTAMP", [803_174_400_000, 803_174_400_000_000], [datetime(1995, 6, 15)]),
+    ],
+)
+def test_all_values_of_a_column_have_one_encoding(sql_type, values, expected):
+    records = [change_event("c", {"id": key, "x": value}, 1) for key, value in enumerate(values)]
+    rows, errors = read_table(declare(f"x {sql_type}"), records)
+    assert [row["x"] for row in rows] == expected
+    assert len(errors) == len(values) - len(expected)
 
 
 def list_net_changes(records, refreshed, batch_size):
@@ -174,15 +212,19 @@ def test_an_outdated_deletion_and_its_tombstone_yield_no_changes(batch_size):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(25))
 def test_any_history_has_the_same_rows_however_it_is_cut(seed):
     rng = random.Random(seed)
     records = []
     for number in range(60):
         key = {"id": rng.randrange(8)}
-        event = change_event(rng.choice("ccuurrddt"), key | {"x": number}, rng.randrange(9), ts_ms=rng.randrange(9))
-        records.append(ExternalRecord(event if rng.random() < 0.8 else None, key))
-    assert read_table(declare(), records, batch_size=2) == read_table(declare(), records, batch_size=60)
+        table = rng.choice(["a", "a", "b", None])
+        source = {"ts_ms": rng.randrange(9), "table": table, "sequence": f'["{rng.randrange(3)}"]'}
+        source["snapshot"] = rng.choice(["true", "true", "true", "last"])
+        row = key | {"x": rng.choice([number, number, UNAVAILABLE])}
+        event = change_event(rng.choice("ccuuuurrddt"), row, rng.randrange(9), **source)
+        records.append(ExternalRecord(event if rng.random() < 0.8 else None, key | {"table": table}))
+    assert follow(declare(), records, batch_size=2) == follow(declare(), records, batch_size=60)
     assert list_net_changes(records[:25], 15, batch_size=1) == list_net_changes(records[:25], 15, batch_size=10)
 
 
@@ -193,6 +235,12 @@ def test_any_history_has_the_same_rows_however_it_is_cut(seed):
         ("DECIMAL(9, 2)", {"scale": 1, "value": "Dw=="}, "", Decimal("1.5")),
         ("DECIMAL(9, 2)", "Dw==", "logical_types = {'x': 'org.apache.kafka.connect.data.Decimal(0)'}", 15),
         ("DATE[]", [1, None], "", [date(1970, 1, 2), None]),
+        ("DECIMAL(9, 0)", "1500", "logical_types = {'x': 'string'}", 1500),
+        ("DECIMAL(9, 2)", "NULL", "nulls = ['NULL']", None),
+        ("DATE", 0, "nulls = ['0']", None),
+        ("TIMESTAMP", -1, "nulls = ['-1']", None),
+        ("TIMESTAMP", 9_223_372_036_825_200_000, "nulls = ['infinity']", None),
+        ("TIMESTAMPTZ", "infinity", "time_zone = 'Asia/Tokyo'", datetime.max.replace(tzinfo=UTC)),
         ("INT", {"y": 3}, "fields = {'x': 'x.y'}", 3),
     ],
 )
@@ -210,6 +258,7 @@ def test_a_value_without_a_schema_is_read_by_the_type_of_its_column(sql_type, va
         ("BLOB", {"after": {"id": 1, "x": base64.b64encode(UNAVAILABLE.encode()).decode()}}, "left out"),
         ("TEXT[]", {"after": {"id": 1, "x": [UNAVAILABLE]}}, "left out"),
         ("INT[]", {"after": {"id": 1, "x": list(UNAVAILABLE.encode())}}, "left out"),
+        ("INT", {"after": {"id": 1, "y": 1}}, "x is not in the record, which has 'y'"),
         ("INT", {"op": None}, "no change event"),
         ("INT", {"after": '{"_id": 1}'}, "relational"),
         ("INT", {"op": "d"}, "id is missing"),
@@ -217,7 +266,9 @@ def test_a_value_without_a_schema_is_read_by_the_type_of_its_column(sql_type, va
     ],
 )
 def test_what_could_be_misread_is_a_dead_letter(sql_type, members, message):
-    rows, [error] = read_table(declare(f"x {sql_type}"), [change_event("c", {"id": 2}, 1), change("c", 2) | members])
+    rows, [error] = read_table(
+        declare(f"x {sql_type}"), [change_event("c", {"id": 2, "x": None}, 1), change("c", 2) | members]
+    )
     assert rows == [{"id": 2, "x": None}]
     assert message in error
 

@@ -16,6 +16,8 @@ from fluvial.transport.erased import hash_id
 from support.external import NOON_MS, schema_with, source_records
 
 OTHER_VALUES = {
+    "aliases": {"a": "b"},
+    "defaults": {"a": None},
     "topic": "other",
     "format": "avro",
     "fields": {"id": "a.b"},

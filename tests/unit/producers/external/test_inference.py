@@ -151,3 +151,10 @@ def test_logical_types_decide_the_types_of_fields() -> None:
     suggestion = suggested([{"schema": schema, "payload": {"sold": NOON_MS, "due": 20_514, "opens": 0}}])
     assert [field["type"] for field in suggestion.schema["fields"]] == [TIME, TIME, "string"]
     assert "without a zone" in " ".join(suggestion.notes)
+
+
+def test_the_unit_of_epoch_numbers_is_declared_for_each_column() -> None:
+    assert suggested([{"at": NOON_MS}]).topic.source.time_unit == "ms"
+    suggestion = suggested([{"at": NOON_MS, "created": NOON_MS // 1_000}])
+    assert suggestion.topic.source.logical_types == {"at": "ms", "created": "s"}
+    assert suggestion.notes[-1] == "all 1 sampled records fit"

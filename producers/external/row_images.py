@@ -1,0 +1,100 @@
+"""Reads the row that a change has, in whatever envelope, as a document of a changing table. Pure."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from fluvial.declare.external import External
+from fluvial.formats.avro.change_fields import CHANGE_TYPES, DOUBT, UNCHANGED, Doubt
+from fluvial.producers.convert.mapping import PayloadError
+from fluvial.producers.external.absent_values import has_path, list_aliases
+from fluvial.producers.external.cells import find_value
+from fluvial.producers.external.fields import FieldMapping
+from fluvial.producers.external.placeholders import is_unavailable
+
+Document = dict[str, Any]
+# So many undeclared columns are named in an error.
+_SHOWN_NAMES = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """The values by path for one event, and the ``row`` of its record. ``has_schema``: logical types are decoded."""
+
+    row: int
+    document: Document
+    has_schema: bool = False
+
+
+class RowImages:
+    """Reads rows for one table.
+
+    Attributes:
+        key_paths: the paths of its primary key, each with its column.
+        column_paths: the paths in values from which it has its columns.
+    """
+
+    def __init__(self, source: External, mapping: FieldMapping) -> None:
+        self._mapping = mapping
+        self._paths = [path for path in mapping.paths if path not in CHANGE_TYPES]
+        self.key_paths = mapping.find_key_paths()
+        self._columns = mapping.find_columns_by_path()
+        self.column_paths = [path for path in self._columns if not path.startswith("$")]
+        aliases = (alias for path in source.aliases for alias in list_aliases(source, path))
+        self._known_paths = {*mapping.paths, *aliases}
+
+    def find_key(self, image: Document) -> Document | None:
+        """Return the primary key by path; None unless it is complete."""
+        key = {path: find_value(image, path) for path in self.key_paths}
+        return None if None in key.values() else key
+
+    def read(self, image: Document) -> Document:
+        """Return the values of a row. Placeholders are null, and their columns are listed as `UNCHANGED`.
+
+        Raises:
+            PayloadError: a column cannot do without such a value.
+        """
+        document = {path: find_value(image, path) for path in self._paths}
+        unchanged = []
+        for path, columns in self._columns.items():
+            value = document[path]
+            if not is_unavailable(find_value(image, path.rpartition(".")[0]) if value is None else value):
+                continue
+            if path in self.key_paths or not self._mapping.can_inherit(columns):
+                raise describe_left_out(path)
+            document[path] = None
+            unchanged += columns
+        return document | {UNCHANGED: ",".join(unchanged) or None}
+
+    def check_columns(self, image: Document, prefix: str) -> Document:
+        """Return the `DOUBT` about a database's row, whose columns are the paths that follow ``prefix``.
+
+        Raises:
+            PayloadError: a declared column seems to have another name now.
+        """
+        lacking = [path for path in self.column_paths if path.startswith(prefix) and not has_path(image, path)]
+        if not lacking:
+            return {}
+        row = find_value(image, prefix.removesuffix(".")) if prefix else image
+        names = [path.removeprefix(prefix).partition(".")[0] for path in lacking]
+        absent = [name for name in names if isinstance(row, dict) and name not in row and not is_envelope_name(name)]
+        if not absent:
+            return {}
+        known = {path.removeprefix(prefix).partition(".")[0] for path in self._known_paths}
+        if others := [name for name in row if name.partition(".")[0] not in known and not is_envelope_name(name)]:
+            raise PayloadError(
+                f"field {prefix}{absent[0]} is not in the record, which has {', '.join(map(ascii, others[:_SHOWN_NAMES]))}; "
+                "declare aliases if the column was renamed, or defaults if it was added or dropped"
+            )
+        return {DOUBT: Doubt.ABSENT_COLUMN}
+
+
+def is_envelope_name(name: str) -> bool:
+    """Return whether Debezium or fluvial has added a field to a row."""
+    return name.startswith(("__", "$"))
+
+
+def describe_left_out(path: str) -> PayloadError:
+    """Return the error for a placeholder that no stored value can replace."""
+    return PayloadError(
+        f"field {path}: the database has left out this large value; set REPLICA IDENTITY FULL, and take a snapshot"
+    )

@@ -1,0 +1,50 @@
+"""What the copier tells the workers about each change of an external changing table, besides its values."""
+
+from enum import StrEnum
+
+# The names of the columns that keep their stored value, separated by commas. They are null in the record.
+UNCHANGED = "__change_unchanged"
+# The database's table from which the change comes. It is empty if a flattened record does not name it.
+CHANGE_TABLE = "__change_table"
+# A checksum of those parts of the source's record key that are not in the primary key.
+CHANGE_KEY = "__change_key"
+# "log/ordinal": within one log, the ordinals sort like the commits. It orders changes that have the same time.
+CHANGE_SEQUENCE = "__change_sequence"
+# A `Doubt`.
+DOUBT = "__change_doubt"
+CHANGE_TYPES = {
+    UNCHANGED: "VARCHAR",
+    CHANGE_TABLE: "VARCHAR",
+    CHANGE_KEY: "BIGINT",
+    CHANGE_SEQUENCE: "VARCHAR",
+    DOUBT: "VARCHAR",
+}
+
+
+class Doubt(StrEnum):
+    """Why a row may differ from that of the source. The values are stored."""
+
+    UNKNOWN_VALUE = "unknown value"
+    ABSENT_COLUMN = "absent column"
+    SHARED_KEY = "shared key"
+    NOT_IN_SNAPSHOT = "not in snapshot"
+    UNCLEAR_ORDER = "unclear order"
+    LOWER_VERSION = "lower version"
+    LIST_ITEM = "list item"
+
+
+_EXPLANATIONS: dict[str, str] = {
+    Doubt.UNKNOWN_VALUE: "an update has left out a large value that the table never had. Take a snapshot",
+    Doubt.ABSENT_COLUMN: "a declared column is not in the record, and reads as null. Declare its value with defaults",
+    Doubt.SHARED_KEY: "different rows of the source have the same primary key. Extend it, or select one table with where",
+    Doubt.NOT_IN_SNAPSHOT: "the last snapshot lacks the key. Unless it was partial, take a snapshot into a new topic",
+    Doubt.UNCLEAR_ORDER: "a record seems older than the one before it, but may be no repetition. Take a snapshot",
+    Doubt.LOWER_VERSION: "the last insert or delete was ignored for its lower version. Remove the option version",
+    Doubt.LIST_ITEM: "with explode, an item that leaves its list keeps its row. Store the list, and unnest it in a view",
+}
+
+
+def describe_doubt(table: str, doubt: str, count: int) -> str:
+    """Return the warning for so many rows."""
+    rows = "1 row" if count == 1 else f"{count:,} rows"
+    return f"{rows} of table {table} may differ from the source: {_EXPLANATIONS.get(doubt, doubt)}"
