@@ -13,7 +13,7 @@ PROCESSES ?= 5
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows serving/query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.sql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade faults faults-of-servers faults-report containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-views bench-scale bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade debezium faults faults-of-servers faults-report containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-views bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
@@ -107,6 +107,9 @@ endurance: $(VENV)/.wheel ## one deployment on three brokers and nodes, under lo
 
 upgrade: $(VENV)/.wheel ## upgrade a running deployment of each release: FROM=revision or path
 	FROM=$(FROM) $(BIN)/pytest -q -s tests/faults/upgrade.py
+
+debezium: $(VENV)/.wheel ## compare tables with PostgreSQL through a real Debezium: SEED=1 TRANSACTIONS=100
+	$(BIN)/pytest -q -s tests/faults/debezium.py
 
 faults: $(VENV)/.wheel ## fault injection with a report: TRIALS=20 or MINUTES=60, ROW=4 SEED=17
 	$(BIN)/python tests/faults/run.py $(if $(ROW),--row $(ROW)) $(if $(SEED),--seed $(SEED)) $(if $(TRIALS),--trials $(TRIALS)) $(if $(MINUTES),--minutes $(MINUTES))
