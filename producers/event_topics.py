@@ -47,6 +47,12 @@ class EventField:
         return self.kind == "integer" and self.high == 1
 
     @property
+    def is_number(self) -> bool:
+        """Whether it has numbers of any type."""
+        is_decimal = self.sql_type is not None and self.sql_type.is_decimal
+        return is_decimal or (self.kind in ("number", "integer") and not self.is_boolean)
+
+    @property
     def required(self) -> bool:
         """Whether an import must specify a source for this field."""
         return not (self.nullable or self.has_default)

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from datetime import date, time
 from decimal import Context, Decimal, Inexact, InvalidOperation
+from math import isfinite
 from typing import Any
 from uuid import UUID
 
@@ -108,12 +109,17 @@ def _store_decimal(value: Any, scale: int) -> bytes:
     return encode_integer(int(number.scaleb(scale, _EXACT).to_integral_exact(context=_EXACT)))
 
 
+_write_scalar = json.JSONEncoder(ensure_ascii=False, default=as_text).encode
+
+
 def write_json(value: Any) -> str:
     """Return a value as JSON. Unlike `json.dumps`, this keeps all digits of numbers."""
+    if type(value) is int or (type(value) is float and isfinite(value)):
+        return repr(value)
     if isinstance(value, Mapping):
-        return "{" + ",".join(f"{write_json(str(name))}:{write_json(item)}" for name, item in value.items()) + "}"
+        return "{" + ",".join(f"{_write_scalar(str(name))}:{write_json(item)}" for name, item in value.items()) + "}"
     if isinstance(value, list | tuple):
         return "[" + ",".join(map(write_json, value)) + "]"
     if isinstance(value, WrittenNumber | Decimal):
         return as_text(value)
-    return json.dumps(value, ensure_ascii=False, default=as_text)
+    return _write_scalar(value)

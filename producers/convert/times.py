@@ -328,6 +328,11 @@ def _passes(second: I64, shift: I64, series: I64) -> I64:
         usual = steps[steps > 0].min(initial=shift[first])
         # Less is a repeated line, or one that came late.
         back = np.flatnonzero((steps <= 0) & (2 * (usual - steps) > shift[first]))
+        # Where other times occur twice as well, two equal ones are no sign of a second pass.
+        nearby = slice(max(a - 1, 0), b + 1)
+        neighbours = second[nearby][~inside[nearby] & (series[nearby] == series[first])]
+        if len(set(neighbours.tolist())) < len(neighbours):
+            back = back[steps[back] < 0]
         if len(back) == 1 and len(steps) > 1 and first < a + int(back[0]) + 1 < end:
             later = np.arange(first, end) > a + int(back[0])
             out[order[first:end]] = later != falling

@@ -2,18 +2,20 @@
 
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import chain
 
 from fluvial.formats.columnar.records import Column
 from fluvial.producers.convert.times import NO_ZONE
-from fluvial.producers.convert.values import DECIMAL_HINT, has_thousands_with_points, is_text
+from fluvial.producers.convert.values import DECIMAL_HINT
 from fluvial.producers.files.clocks import find_clock
+from fluvial.producers.files.column_formats import ColumnFormats
 from fluvial.producers.files.conflicts import ConflictFinder, SharedTimes, identity_fields
 from fluvial.producers.files.derived_columns import time_column_range
 from fluvial.producers.files.event_order import is_ordered
 from fluvial.producers.files.events import EventRows, build_events
-from fluvial.producers.files.import_plan import VALUE, ImportPlan
+from fluvial.producers.files.import_plan import ImportPlan
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.source_files import NOT_UTF8, Chunk, ImportFileError, SourceFile, list_names
 from fluvial.producers.files.text_files import encoding_hint
@@ -32,14 +34,14 @@ def check_beginnings(sources: Sequence[SourceFile], plan: ImportPlan) -> list[Ev
     """
     beginnings = []
     for source in sources:
-        chunk = next(source.chunks(plan.source_columns, plan.melt), None)
+        chunks = source.chunks(plan.source_columns, plan.melt)
+        chunk = next(chunks, None)
         if chunk is None:
             continue
         events = build_events(chunk, plan)
         _check_measure_names(source, chunk)
         _check_reasons(source, [*events.rejected, *events.dropped], chunk.lines, plan)
-        if plan.decimal is None:
-            _check_thousands(source, chunk, plan)
+        _check_formats(source, chain([chunk], chunks), plan)
         beginnings.append(events)
     return beginnings
 
@@ -68,22 +70,15 @@ def _check_reasons(source: SourceFile, rejected: Sequence[RejectedLine], lines: 
         )
 
 
-def _check_thousands(source: SourceFile, chunk: Chunk, plan: ImportPlan) -> None:
-    columns = {VALUE: chunk.columns.get(plan.columns.get(VALUE, "")), **{m.metric: m.cells for m in chunk.melted}}
-    for f in plan.fields:
-        if f.sql_type is not None and (f.kind in ("number", "integer") or f.sql_type.is_decimal):
-            columns[f.name] = chunk.columns.get(plan.columns.get(f.name, ""))
-    for name, cells in columns.items():
-        if cells is None or not is_text(cells.type):
-            continue
-        texts = [
-            t.decode(errors="replace") if isinstance(t, bytes) else t for t in cells[:1_000].drop_null().to_pylist()
-        ]
-        if (number := has_thousands_with_points(texts)) is not None:
-            raise ImportFileError(
-                f"{source.file.path}: {number} in {name} could be {number.replace('.', '')}",
-                hint="use --decimal , if points separate thousands, otherwise --decimal .",
-            )
+def _check_formats(source: SourceFile, chunks: Iterable[Chunk], plan: ImportPlan) -> None:
+    """Check the first chunk, and read on while its numbers can be read in two ways."""
+    formats = ColumnFormats(plan)
+    for chunk in chunks:
+        formats.add(chunk)
+        if contradiction := next(formats.list_contradictions(), None):
+            raise ImportFileError(f"{source.file.path}: {contradiction.problem}", hint=contradiction.hint)
+        if not formats.is_undecided:
+            return
 
 
 def _check_measure_names(source: SourceFile, chunk: Chunk) -> None:

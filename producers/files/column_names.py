@@ -3,6 +3,7 @@
 import re
 import unicodedata
 from collections.abc import Sequence
+from itertools import chain, count
 
 
 def _pattern(text: str) -> re.Pattern[str]:
@@ -77,6 +78,40 @@ OTHER_TIME = _pattern(
     r"|last change|end|stop|until|bis|expires)( .*)?"
 )
 
+# These are compared with each of `split_words`.
+VERSION_WORDS = frozenset({"version", "ver", "firmware", "fw", "release", "revision", "build"})
+MONEY_WORDS = frozenset({"amount", "price", "total", "cost", "fee", "balance", "revenue", "betrag", "preis", "umsatz"})
+# What can be added up, unlike a price or a temperature.
+AMOUNT_WORDS = MONEY_WORDS - {"price", "preis", "balance"} | {"quantity", "qty", "cents", "menge"}
+DURATION_WORDS = frozenset({"duration", "elapsed", "lap", "pace", "length", "runtime", "dauer"})
+_CODE_WORDS = VERSION_WORDS | {"id", "uuid", "key", "code", "sku", "zip", "ip", "phone", "eui", "imei", "ean", "isbn"}
+_TIME_WORDS = frozenset({"time", "timestamp", "ts", "at", "date", "datetime", "created", "updated", "ms"})
+
+
+def has_word(name: str, words: frozenset[str]) -> bool:
+    """Whether a name contains one of some words."""
+    return not words.isdisjoint(split_words(name))
+
+
+def is_time_name(name: str) -> bool:
+    """Whether a name says that its numbers may be times."""
+    return has_word(name, _TIME_WORDS) or TIME_NAME.search(name) is not None
+
+
+def is_code_name(name: str) -> bool:
+    """Whether a name says that its values are neither times nor measures, whatever they look like."""
+    words = [word for word in split_words(name) if not word.isdecimal()]
+    if not words or has_word(name, _TIME_WORDS):
+        return False
+    # Alone, NO is a gas.
+    is_numbered = len(words) > 1 and words[-1] in ("no", "nr") and not name[-1].isdecimal()
+    return is_numbered or words[-1] in _CODE_WORDS or words[0] in ("id", "code", "version")
+
+
+def is_measure_name(name: str) -> bool:
+    """Whether a name says that its values are measured or counted."""
+    return has_word(name, MONEY_WORDS | AMOUNT_WORDS) or has_name(name, VALUE) or QUANTITY_NAME.search(name) is not None
+
 
 def has_name(name: str, pattern: re.Pattern[str]) -> bool:
     """Whether the words of a column's name match one of the patterns above."""
@@ -93,9 +128,9 @@ def new_field_name(path: str, other_names: Sequence[str]) -> str:
     """Return a name for Avro that no other field has."""
     name = re.sub(r"[^A-Za-z0-9_]+", "_", remove_accents(path)).strip("_") or "field"
     name = f"field_{name}" if name[0].isdigit() else name
-    while any(other.lower() == name.lower() for other in other_names):
-        name += "_2"
-    return name
+    taken = {other.lower() for other in other_names}
+    candidates = chain([name], (f"{name}_{number}" for number in count(2)))
+    return next(candidate for candidate in candidates if candidate.lower() not in taken)
 
 
 def remove_accents(text: str) -> str:

@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from fluvial.producers.convert.units import known_unit
+from fluvial.producers.convert.values import DEFAULT_NULLS
 from fluvial.producers.files.column_names import TIME_NAME
 from fluvial.producers.files.csv_rows import split_rows
 from fluvial.producers.files.derived_columns import times_of_day
@@ -205,7 +206,11 @@ def _complete_names(
         names = [" ".join(filter(None, parts)) for parts in zip(names, *extra, strict=True)]
         notes.append(f"column names continue to line {found.line[first - 1]}")
     if "" in names:
-        names = _name_unnamed(names, [found.cells(i) for i in range(first, len(found.rows))])
+        rows = [found.cells(i) for i in range(first, len(found.rows))]
+        names = _name_unnamed(names, rows)
+        for i, name in enumerate(names):
+            if not name and any(len(row) > i and row[i] for row in rows):
+                notes.append(f"column {i + 1} has no name, and is left out as row numbers; to keep it, name it")
     repeated = tuple(name for name, count in Counter(names).items() if name and count > 1)
     for name in repeated:
         places = [i for i, other in enumerate(names) if other == name]
@@ -336,10 +341,14 @@ def _is_header(found: _Reading, row: int, first: int) -> bool:
 
 
 def _lacks_names(found: _Reading) -> bool:
-    """Whether the row of the column names has values: only numbers, or a date above a date."""
+    """Whether the row of the column names has values: only numbers, the same kinds as below, or a date above a date."""
     if found.header + 1 >= len(found.rows) or found.fields[found.header] != found.fields[found.header + 1]:
         return False
     cells, below = found.cells(found.header), found.cells(found.header + 1)
+    has_same_kinds = list(map(_is_value, cells)) == list(map(_is_value, below))
+    # Names can be numbers, such as years or depths, but not that of the first column.
+    if has_same_kinds and cells and _is_value(cells[0]):
+        return True
     return all(map(_VALUE.fullmatch, cells)) or any(
         _DATE.fullmatch(cell) and _DATE.fullmatch(other) for cell, other in zip(cells, below, strict=False)
     )
@@ -380,8 +389,18 @@ def _unit_rows(found: _Reading, width: int) -> int:
         if row >= len(found.rows) or found.fields[row] != width:
             return 0
         if any(_VALUE.fullmatch(c) or _YEAR_OR_CLOCK.search(c) for c in found.cells(row)):
-            return i
+            above = (found.cells(found.header + 1 + offset) for offset in range(i))
+            return next(
+                (offset for offset, cells in enumerate(above) if _has_missing_values(cells, found.cells(row))), i
+            )
     return 0
+
+
+def _has_missing_values(cells: Sequence[str], data_cells: Sequence[str]) -> bool:
+    """Whether a row without values is data: it has labels, and nulls wherever a row of data has values."""
+    above_values = {cell for cell, below in zip(cells, data_cells, strict=False) if _is_value(below)}
+    labels = [cell for cell in cells if cell not in DEFAULT_NULLS and not known_unit(cell)]
+    return bool(labels and above_values) and above_values <= set(DEFAULT_NULLS)
 
 
 def _findings(found: _Reading, expected: str, units: int) -> tuple[str, ...]:

@@ -1,6 +1,6 @@
-"""Notes about valid events that the tables will not show as the user expects: duplicates, and texts that were encoded twice.
+"""Notes about valid events that the tables will not show as the user expects: duplicates, replaced rows and changed values.
 
-Neither stops an import. An export can have several versions of a post, and a post can quote a damaged text.
+None stops an import. An export can have several versions of a post, and a post can quote a damaged text.
 """
 
 from collections.abc import Iterator, Sequence
@@ -9,13 +9,16 @@ from pathlib import Path
 import numpy as np
 
 from fluvial.formats.avro.sql_types import MICROS
+from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.hashing import hash_spans
 from fluvial.formats.columnar.records import I64, is_null
 from fluvial.producers.convert.mojibake import find_mojibake, repair_text
 from fluvial.producers.event_topics import EventIdentity
+from fluvial.producers.files.column_notes import ColumnNotes
 from fluvial.producers.files.conflicts import describe_lines, hash_columns, identity_fields
 from fluvial.producers.files.events import EncodedEvents
 from fluvial.producers.files.import_plan import ImportPlan
+from fluvial.producers.files.source_files import Chunk, SourceFile
 
 # 56 MB per identity. Beyond that, a part of all hash values is kept, so that equal ones stay together.
 MAX_EVENTS = 1 << 21
@@ -28,15 +31,20 @@ class EventNotes:
     def __init__(self, plan: ImportPlan, identities: Sequence[EventIdentity]) -> None:
         # `ConflictFinder` compares readings.
         self._finders = [] if identity_fields(plan) else [_DuplicateFinder(identity) for identity in identities]
+        if plan.table is not None and plan.table.primary_key:
+            self._finders = [_ReplacementFinder(plan.table)]
+        self._column_notes = ColumnNotes(plan)
         self._file_numbers: dict[Path, int] = {}
         self._text_fields = [field.name for field in plan.fields if field.kind in ("text", "texts")]
         self._text_note = ""
 
-    def add(self, path: Path, lines: I64, events: EncodedEvents) -> None:
-        """Add the events of a chunk. ``lines`` has the line number of each of its rows."""
+    def add(self, source: SourceFile, chunk: Chunk, events: EncodedEvents) -> None:
+        """Add a chunk and its events."""
+        path = source.file.path
+        self._column_notes.add(source, chunk, events.accepted)
         file_number = self._file_numbers.setdefault(path, len(self._file_numbers))
         for finder in self._finders:
-            finder.add(file_number, lines[events.accepted.row], events)
+            finder.add(file_number, chunk.line[events.accepted.row], events)
         for name in self._text_fields:
             if not self._text_note and (word := find_mojibake(events.accepted.columns[name])):
                 self._text_note = (
@@ -50,7 +58,7 @@ class EventNotes:
         for finder in self._finders:
             for where, note in finder.describe(list(self._file_numbers)):
                 notes_by_lines.setdefault(where, f"{where}: {note}")
-        return list(filter(None, [*notes_by_lines.values(), self._text_note]))
+        return list(filter(None, [*notes_by_lines.values(), self._text_note, *self._column_notes.finish()]))
 
 
 class _DuplicateFinder:
@@ -91,16 +99,34 @@ class _DuplicateFinder:
         entries = entries[np.argsort(entries["identity"], kind="stable")]
         repeats = np.flatnonzero(entries["identity"][1:] == entries["identity"][:-1])
         differs = entries["content"][repeats] != entries["content"][repeats + 1]
-        names = [*sorted(self._identity.scope), " or ".join(self._identity.choices)]
-        fields = " and ".join(name for name in dict.fromkeys(names) if name != MICROS)
         for kind, positions in (("different", repeats[differs]), ("equal", repeats[~differs])):
             if not len(positions):
                 continue
             position = positions[entries["line"][positions + 1].argmin()]
             first, second = ((paths[entry["file"]], int(entry["line"])) for entry in entries[position : position + 2])
-            note = (
-                f"{kind} events have the same {fields}. Only the first one counts, and the others are duplicates "
-                f"({len(positions):,} found). If they are separate events, fill {self._identity.choices[0]} from "
-                "columns that tell them apart, with --map or --hash"
-            )
-            yield describe_lines(first, second), note
+            count = f"{len(positions):,} found" + (" in a sample" if self._sampling > 1 else "")
+            yield describe_lines(first, second), self._explain(kind, count)
+
+    def _explain(self, kind: str, count: str) -> str:
+        names = [*sorted(self._identity.scope), " or ".join(self._identity.choices)]
+        fields = " and ".join(name for name in dict.fromkeys(names) if name != MICROS)
+        return (
+            f"{kind} events have the same {fields}. Only the first one counts, and the others are duplicates "
+            f"({count}). If they are separate events, fill {self._identity.choices[0]} from "
+            "columns that tell them apart, with --map or --hash"
+        )
+
+
+class _ReplacementFinder(_DuplicateFinder):
+    """Finds the rows of a changing table that replace each other. With another version, that is their purpose."""
+
+    def __init__(self, table: TableRules) -> None:
+        self._names = [*table.primary_key, *table.version]
+        scope = {*self._names[1:], *([MICROS] if table.time in self._names else [])}
+        super().__init__(EventIdentity(frozenset(scope), (self._names[0],)))
+
+    def _explain(self, kind: str, count: str) -> str:
+        return (
+            f"{kind} rows have the same {' and '.join(self._names)}, so the last one replaces the others ({count}). "
+            "If they are separate rows, add a column that tells them apart to the PRIMARY KEY"
+        )

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
-from typing import Protocol
+from typing import Any, Protocol
 from unicodedata import is_normalized
 
 import numpy as np
@@ -25,17 +25,22 @@ from fluvial.producers.convert.list_texts import lists_in_texts
 from fluvial.producers.convert.mojibake import repair_cells
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.convert.sql_columns import convert_field
-from fluvial.producers.convert.time_formats import interval_starts
-from fluvial.producers.convert.times import TimeRules, format_time
+from fluvial.producers.convert.time_formats import AMBIGUOUS_DATE, interval_starts
+from fluvial.producers.convert.times import DATE_HINT, TimeRules, format_time
 from fluvial.producers.convert.units import without_unit
 from fluvial.producers.convert.values import (
     FLAGGED_NUMBER,
     MIXED,
     bytes_of,
     cell_texts,
+    decoded_array,
     is_text,
+    mixed_array,
     mixed_values,
     plain_numbers,
+    scalar_text,
+    suggest_null_option,
+    suggest_number_option,
     to_doubles,
     to_texts,
     to_utf8,
@@ -44,6 +49,7 @@ from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.import_plan import METRIC, UNIT, VALUE, ImportPlan, default_column
 from fluvial.producers.files.rejections import InvalidRows, RejectedLine
 from fluvial.producers.files.source_files import Chunk, MeasureColumn
+from fluvial.producers.files.table_columns import remove_symbol
 
 # Below Kafka's default limit (1 MiB per record batch), with space for key and headers.
 MAX_EVENT_BYTES = 900_000
@@ -136,18 +142,15 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
     if plan.repair_text and f.kind in ("text", "texts"):
         parts = [repair_cells(part) for part in parts]
     source = ",".join(plan.columns_of(f.name))
-    cells = parts[0]
-    is_number = f.kind in ("number", "integer") or (f.sql_type is not None and f.sql_type.is_decimal)
-    if f.kind == "time":
-        cells = join_times(parts, invalid, f.name) if len(parts) > 1 else cells
-        valid_before = invalid.good
-        column = convert_field(cells, f, times, plan.nulls, invalid, source)
-        rows = np.flatnonzero(valid_before & ~invalid.good)
-        for row, text in zip(rows.tolist(), cell_texts(cells.take(rows)) if len(rows) else (), strict=True):
-            invalid.quote(row, text)
-        return column
-    if f.kind == "typed" and source in chunk.originals and not (is_number and is_text(cells.type)):
+    cells = join_times(parts, invalid, f.name) if f.kind == "time" and len(parts) > 1 else parts[0]
+    written_cells = cells
+    was_valid = invalid.good
+    has_notation = f.is_number and (plan.decimal is not None or plan.drop_flags or f.name in plan.symbols)
+    has_texts = is_text(cells.type) or cells.type == MIXED
+    if f.kind == "typed" and source in chunk.originals and not (has_notation and has_texts):
         cells = chunk.originals[source]()
+        if f.sql_type is not None and f.sql_type.name == "JSON":
+            cells = [_as_json(value) for value in cells]
     elif f.kind == "text" and f.sql_type is not None:  # SQL compares texts as they are
         cells = _join_texts(parts, invalid, f.name) if len(parts) > 1 else cells
     elif f.kind == "text":
@@ -158,11 +161,40 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
         for part in parts if is_name else ():
             _mark_shortened_numbers(part, invalid, f.name)
         cells = _join_texts(parts, invalid, f.name) if len(parts) > 1 else parts[0]
-    elif is_number:
+    elif f.is_number:
+        if f.kind == "integer":
+            _mark_shortened_numbers(cells, invalid, f.name)
         cells = _plain(cells, plan, invalid, f.name)
     elif f.kind in ("texts", "numbers") and is_text(cells.type):
         cells = lists_in_texts(to_utf8(cells, invalid, f.name), source)
-    return convert_field(cells, f, times, plan.nulls, invalid, source)
+    column = convert_field(cells, f, times, plan.nulls, invalid, source)
+    rows = np.flatnonzero(was_valid & ~invalid.good)
+    if len(rows) and (f.kind == "time" or f.sql_type is not None):
+        for row, text in zip(rows.tolist(), cell_texts(written_cells.take(rows)), strict=True):
+            invalid.quote(
+                row, text, "" if text in plan.nulls else _suggest_option(f, text, plan.symbols.get(f.name, ""))
+            )
+    return column
+
+
+def _suggest_option(f: EventField, text: str, symbol: str) -> str:
+    """Return the option with which a field might accept a cell, or ""."""
+    if f.is_number:
+        return suggest_number_option(text.replace(symbol, "").strip())
+    if f.kind in ("time", "text"):  # their conversions have hints of their own
+        return ""
+    return DATE_HINT if re.match(AMBIGUOUS_DATE, text) else suggest_null_option(text)
+
+
+def _as_json(value: Any) -> Any:
+    """Return a value of a record for a JSON column, which takes a text for encoded JSON. A plain word is encoded here."""
+    if not isinstance(value, str) or re.match(r'\s*[{\[]\s*["{\[]', value):
+        return value
+    try:
+        json.loads(value)
+    except ValueError:
+        return json.dumps(value, ensure_ascii=False)
+    return value
 
 
 def _is_wrapped(cells: pa.Array) -> bool:
@@ -190,12 +222,16 @@ def _filled(texts: Spans, others: Column) -> Spans:
 def _series(chunk: Chunk, plan: ImportPlan) -> I64:
     """Return a number for each row, equal for rows with the same record key and metric."""
     series = np.zeros(len(chunk), np.int64)
-    for name in (*plan.columns_of(plan.key), *plan.columns_of(METRIC)):
+    keys = (plan.key,) if plan.table is None else plan.table.record_key
+    labels = [f.name for f in plan.fields if f.name in (*keys, METRIC) and f.kind != "time"]
+    for name in (column for label in labels for column in plan.columns_of(label)):
         if name in chunk.columns:
             cells = np.array([str(cell) for cell in chunk.columns[name].to_pylist()])
             names, which = np.unique(cells, return_inverse=True)
             series = np.unique(series * len(names) + which, return_inverse=True)[1]
-    return series
+    # A key that no rows share, such as the number of an order, names no series.
+    is_row_id = plan.table is not None and series.max(initial=0) == len(chunk) - 1
+    return np.zeros_like(series) if is_row_id else series
 
 
 def _readable(cells: pa.Array, invalid: InvalidRows, where: str, padding: str) -> pa.Array:
@@ -245,7 +281,16 @@ def _join_texts(parts: Sequence[pa.Array], invalid: InvalidRows, where: str) -> 
 
 
 def _plain(cells: pa.Array, plan: ImportPlan, invalid: InvalidRows, where: str) -> pa.Array:
-    """Return numbers in texts without the flags and separators that the user has specified."""
+    """Return numbers in texts without the flags and separators that the user has specified, and without their symbol."""
+    if pa.types.is_dictionary(cells.type):
+        cells = cells.dictionary_decode()
+    if cells.type == MIXED and (plan.decimal is not None or where in plan.symbols):
+        # The numbers of JSON have a point, whatever the texts among them have.
+        values = mixed_values(cells)
+        texts = [scalar_text(v).replace(".", plan.decimal or ".") if isinstance(v, float) else v for v in values]
+        cells = decoded_array(mixed_array(texts))
+    if where in plan.symbols and is_text(cells.type):
+        cells = remove_symbol(to_utf8(cells, invalid, where), plan.symbols[where])
     if plan.drop_flags and (is_text(cells.type) or cells.type == MIXED):
         cells = pc.replace_substring_regex(to_texts(cells, (), invalid, where, where), FLAGGED_NUMBER, r"\1")
     if plan.decimal is None or not is_text(cells.type):

@@ -25,6 +25,7 @@ from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.clocks import find_clock
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import ImportFileError, MeltedColumn, SourceFile, comparable_name, list_names
+from fluvial.producers.files.table_columns import find_symbols, match_columns
 
 # The fields of a sensor reading.
 SENSOR_ID, EVENT_TIME, METRIC, VALUE, UNIT, SEQUENCE = "sensor_id", "event_time", "metric", "value", "unit", "sequence"
@@ -60,7 +61,7 @@ class ImportPlan:
     columns of one row. If a file lacks a column of ``columns``, the field has its default there. ``notes`` tell the user
     what is omitted. ``joined`` has the fields whose texts are in several columns, such as date and time. ``units``
     are those of the measures by metric, or that of the field value. ``labels`` are further text fields by which events are
-    grouped or identified. ``table`` has the rules of a SQL table.
+    grouped or identified. ``table`` has the rules of a SQL table, ``symbols`` the currency or percent signs of its numbers.
     """
 
     fields: tuple[EventField, ...]
@@ -80,6 +81,7 @@ class ImportPlan:
     repair_text: bool = False
     labels: frozenset[str] = frozenset()
     table: TableRules | None = None
+    symbols: Mapping[str, str] = field(default_factory=dict)
 
     def with_labels(self, labels: frozenset[str]) -> "ImportPlan":
         """Return the plan with its ``labels``. All other texts are content, which is empty where a line has none."""
@@ -158,6 +160,7 @@ def plan_import(
     _check_columns(hashed, sources, "--hash")
     free = [f for f in fields if f.name not in taken and f.kind != "unsupported"]
     columns = {**request.columns, **{f.name: f.name for f in free if _available(f, sources)}}
+    columns |= _match_sql_fields(free, sources)
     used = frozenset([*(c for f, text in columns.items() for c in joined.get(f, (text,))), *hashed])
     melted = [_parse_melt(text, sources, used, request) for text in request.melt]
     melt, notes = tuple(m for m, _ in melted), [note for _, note in melted if note]
@@ -187,6 +190,8 @@ def plan_import(
         clock = find_clock(sources, times)
         if clock is not None and clock.contradicts(request.times.zone):
             notes.append(f"--timezone {request.times.zone} may shift the times. {clock.advice}")
+    symbols = _find_field_symbols(fields, columns, sources)
+    notes += [f"the numbers of {name} are read without their {symbol}" for name, symbol in symbols.items()]
     return ImportPlan(
         tuple(fields),
         key,
@@ -203,7 +208,24 @@ def plan_import(
         units,
         request.drop_flags,
         request.repair_text,
+        symbols=symbols,
     )
+
+
+def _match_sql_fields(fields: Sequence[EventField], sources: Sequence[SourceFile]) -> dict[str, str]:
+    """Return the paths that the columns of a SQL table are named after. Every file must have the required ones."""
+    paths = match_columns([f.name for f in fields if f.sql_type is not None], sources)
+    return {
+        f.name: paths[f.name] for f in fields if f.name in paths and _available(replace(f, name=paths[f.name]), sources)
+    }
+
+
+def _find_field_symbols(
+    fields: Sequence[EventField], columns: Mapping[str, str], sources: Sequence[SourceFile]
+) -> dict[str, str]:
+    names = [f.name for f in fields if f.sql_type is not None and f.is_number and f.name in columns]
+    symbols = find_symbols(sources[0]) if names else {}
+    return {name: symbols[columns[name]] for name in names if columns[name] in symbols}
 
 
 def split_columns(text: str, names: frozenset[str]) -> Iterator[str]:

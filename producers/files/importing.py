@@ -202,7 +202,7 @@ class Importer:
             return None
         prepared = self._preparation.encode(chunk)
         if self._notes is not None:
-            self._notes.add(source.file.path, chunk.line, prepared)
+            self._notes.add(source, chunk, prepared)
         if self._check is not None:
             self._check.add(source, prepared.accepted)
         if self._order is not None:
@@ -228,7 +228,7 @@ def dry_run_file(
     for chunk in _chunks(source, preparation):
         prepared = preparation.encode(chunk)
         if notes is not None:
-            notes.add(source.file.path, chunk.line, prepared)
+            notes.add(source, chunk, prepared)
         if check is not None:
             check.add(source, prepared.accepted)
         if series is not None:

@@ -20,6 +20,7 @@ from fluvial.producers.files.text_files import BlockReader, TextBlocks
 from fluvial.producers.files.typed_json import TYPED_VALUE, plain_value
 
 MAX_LINE_BYTES = 64 << 20
+_BEGINNING_BYTES = 1 << 18
 # JSON in JavaScript: `window.data = [`, `const rows = {`, `export default [`, `callback({`.
 SCRIPT_PREFIX = re.compile(
     rb"""\s*(?:(?:export\s+)?(?:(?:var|let|const)\s+)?[A-Za-z_$][\w$.\[\]"']*\s*[=(]|export\s+default)\s*(?=\[\s*[{\]]|\{\s*")"""
@@ -35,7 +36,7 @@ class JsonRecords:
         self._file = file
         self._encoding = encoding
         self.notes: list[str] = []
-        beginning = next(iter(BlockReader(file, 1 << 18, encoding)), b"")
+        beginning = next(iter(BlockReader(file, _BEGINNING_BYTES, encoding)), b"")
         prefix = SCRIPT_PREFIX.match(beginning)
         self._prefix = prefix[0] if prefix else b""
         self._by_line = not (prefix or _is_array(beginning) or _is_spread(beginning))
@@ -197,7 +198,12 @@ def _is_spread(beginning: bytes) -> bool:
         return False
     try:
         _, end = json.JSONDecoder().raw_decode(text)
-    except (ValueError, RecursionError):  # longer than the beginning, or a broken line
+    except (ValueError, RecursionError) as error:  # longer than the beginning, or a broken line
+        failed_line = getattr(error, "lineno", 0)
+        is_cut_off = 2 * len(beginning) >= _BEGINNING_BYTES and failed_line > text.count("\n")
+        # A broken line can take in the next one, but no more.
+        if is_cut_off or failed_line > 3:
+            return True
         return re.match(r"[^\n]*[{\[,]\s*\n\s*[\"}]", text) is not None
     return "\n" in text[:end].strip() or bool(text[end:].partition("\n")[0].strip())
 

@@ -21,6 +21,7 @@ from fluvial.producers.files.record_paths import (
     Steps,
     UnequalListsError,
     explode,
+    find_filled_paths,
     leaves_of,
     paths_of,
     resolve_path,
@@ -207,6 +208,7 @@ class RecordFile:
             len(lines) + len(batch.rejected),
             batch.position,
             originals,
+            lambda skipped: list(find_filled_paths(records, skipped)),
         )
 
 

@@ -1,10 +1,12 @@
 """Dotted paths that address the values in nested records: ``a.b.0`` is item 0 of the list b in the object a."""
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
 from itertools import zip_longest
 from typing import Any
 
 MAX_DEPTH = 64
+_FEW_KEYS = 100
 Record = dict[str, Any]
 Steps = tuple[str, ...]
 
@@ -83,6 +85,27 @@ def paths_of(record: dict[str, Any], depth: int = 0) -> Iterator[str]:
             yield from (f"{key}.{p}" for p in paths_of(inner, depth + 1))
         else:
             yield key
+
+
+def find_filled_paths(records: Sequence[Record], skipped: Collection[str], steps: Steps = ()) -> Iterator[str]:
+    """Yield the paths at which any record has a value, except at and below the ``skipped`` ones."""
+    keys = {key for key in set().union(*records) if ".".join((*steps, key)) not in skipped}
+    for key, values in sorted(_collect_values(records, keys).items()):
+        objects = [value for value in values if isinstance(value, dict)] if len(steps) < MAX_DEPTH else []
+        if len(objects) + values.count(None) < len(values):
+            yield ".".join((*steps, key))
+        yield from find_filled_paths(objects, skipped, (*steps, key))
+
+
+def _collect_values(records: Sequence[Record], keys: set[str]) -> dict[str, list[Any]]:
+    if len(keys) <= _FEW_KEYS:
+        return {key: [record.get(key) for record in records] for key in keys}
+    # Where keys are data, each record has only some of them.
+    values_by_key = defaultdict(list)
+    for record in records:
+        for key in keys.intersection(record):
+            values_by_key[key].append(record[key])
+    return values_by_key
 
 
 class UnequalListsError(ValueError):

@@ -60,12 +60,12 @@ class InvalidRows:
             self._code[row] = len(self._rows)
             self._rows.append(InvalidRow(reason, hint, kind))
 
-    def quote(self, row: int, text: str) -> None:
-        """Add the text of the invalid cell to the reason of a row, unless that has details already."""
+    def quote(self, row: int, text: str, hint: str) -> None:
+        """Add the text of the invalid cell to the reason of a row, and a hint, unless it has these already."""
         fault = self.row(row)
-        if text and not fault.kind:
+        if text and not fault.kind and not fault.reason.endswith('"'):
             self._code[row] = len(self._rows)
-            self._rows.append(InvalidRow(f"{fault.reason}: {quoted(text)}", fault.hint, fault.reason))
+            self._rows.append(InvalidRow(f"{fault.reason}: {quoted(text)}", fault.hint or hint, fault.reason))
 
     @property
     def good(self) -> Mask:

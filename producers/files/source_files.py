@@ -1,6 +1,6 @@
 """The interface of file readers: a file is read in chunks of rows, with the requested columns only."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -71,7 +71,8 @@ class Chunk:
     ``line`` has line numbers from 1 (row numbers in Parquet). ``rejected`` are lines that are not rows. ``raw(i)`` is
     the original text of row i. ``lines`` is the number of lines read, without blank ones; ``position`` is the number of
     bytes read from the file so far. ``originals`` returns the cells of a column of records as they were parsed: in an
-    array, all objects have the same keys, and integers among other numbers are doubles.
+    array, all objects have the same keys, and integers among other numbers are doubles. ``list_paths`` returns the paths
+    at which these records have values, except at and below the given ones; it is None where all rows have the same columns.
     """
 
     columns: Mapping[str, pa.Array]
@@ -82,6 +83,7 @@ class Chunk:
     lines: int
     position: int
     originals: Mapping[str, Callable[[], list[Any]]] = field(default_factory=dict)
+    list_paths: Callable[[Collection[str]], list[str]] | None = None
 
     def __len__(self) -> int:
         return len(self.line)

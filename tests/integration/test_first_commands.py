@@ -58,12 +58,12 @@ def test_file_is_shown_and_follows_an_edit_and_further_events(commands: Commands
     views.write_text(inferred.out)
     up, import_ = (shlex.split(line)[1:] for line in inferred.err.splitlines()[-2:])
     commands.run(*up)
-    assert commands.run(*import_).out.split()[-4:] == ["m1", "2026-03-01T10:00:00Z", "2", "6.75"]
+    assert commands.run(*import_).out.split()[-4:] == ["m1", "2026-03-01T10:00:00Z", "2", "3.375"]
     assert "sensor_minute" not in commands.run("tables").out
 
-    views.write_text(inferred.out.replace("sum(", "max("))
+    views.write_text(inferred.out.replace("avg(", "max("))
     commands.run(*up)
-    assert read_value(commands, "SELECT total_power FROM readings_hour") == "4.25"
+    assert read_value(commands, "SELECT avg_power FROM readings_hour") == "4.25"
 
     with commands.started("run"):
         admin = KafkaAdmin.connect(settings.kafka)

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from itertools import islice
 
 import numpy as np
-import pyarrow as pa
 
 from fluvial.producers.convert.values import cell_texts
 from fluvial.producers.files.derived_columns import DerivedFile
@@ -22,13 +21,11 @@ class Sample:
         cells: the texts of each column, all of the same length; "" for null.
         typed_numbers: the columns that the file's format declares as numbers.
         nulls: the texts that mean null.
-        types: the type of each column in the first file that has rows.
     """
 
     cells: Mapping[str, Sequence[str]]
     typed_numbers: frozenset[str]
     nulls: Sequence[str]
-    types: Mapping[str, pa.DataType]
 
     def values(self, column: str) -> list[str]:
         """Return the cells of a column that are not null."""
@@ -38,10 +35,6 @@ class Sample:
         """Return the cells of some columns, row by row."""
         count = len(next(iter(self.cells.values()), ()))
         return list(zip(*(self.cells[column] for column in columns), strict=True)) if columns else [()] * count
-
-    def is_complete(self, column: str) -> bool:
-        """Whether a column has no nulls."""
-        return len(self.values(column)) == len(self.cells[column])
 
     def varies(self, column: str) -> bool:
         """Whether a column has different values."""
@@ -61,7 +54,6 @@ def read_sample(sources: Sequence[SourceFile], nulls: Sequence[str]) -> Sample:
     """Return the first rows of each file and others from its first chunk, in the columns that all files have."""
     shared = set.intersection(*(set(source.available()) for source in sources))
     cells: dict[str, list[str]] = {name: [] for name in sources[0].available() if name in shared}
-    types: dict[str, pa.DataType] = {}
     half = SAMPLE_ROWS // len(sources) // 2
     for source in sources:
         chunk = next((chunk for chunk in source.chunks(list(cells), ()) if len(chunk)), None)
@@ -70,8 +62,7 @@ def read_sample(sources: Sequence[SourceFile], nulls: Sequence[str]) -> Sample:
         rows = np.union1d(np.arange(min(half, len(chunk))), np.linspace(0, len(chunk) - 1, half).astype(np.int64))
         for name, texts in cells.items():
             texts += cell_texts(chunk.columns[name].take(rows))
-            types.setdefault(name, chunk.columns[name].type)
-    return Sample(cells, frozenset(name for source in sources for name in source.leaves("").numbers), nulls, types)
+    return Sample(cells, frozenset(name for source in sources for name in source.leaves("").numbers), nulls)
 
 
 class Beginning(DerivedFile):

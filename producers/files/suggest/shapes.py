@@ -11,7 +11,7 @@ from fluvial.producers.files.csv_file import CsvFile
 from fluvial.producers.files.derived_columns import time_column_range
 from fluvial.producers.files.formats import RECORD_FORMATS, ReadOptions, detect_format, open_reader, open_records
 from fluvial.producers.files.input_files import InputFile
-from fluvial.producers.files.record_paths import Steps
+from fluvial.producers.files.record_paths import Record, Steps, UnequalListsError, explode
 
 MAX_NESTING, MAX_LISTS, SAMPLE_RECORDS = 3, 6, 20
 
@@ -29,6 +29,24 @@ def reshaping_options(file: InputFile, options: ReadOptions) -> list[ReadOptions
     if (options.kind or detect_format(file, options.encoding)) not in RECORD_FORMATS:
         return []
     return list(islice(_exploded(file, options), MAX_LISTS))
+
+
+def find_row_list(file: InputFile, options: ReadOptions) -> str | None:
+    """Return the value of --explode if a JSON file is one object around its rows, like GeoJSON and the answers of APIs."""
+    if options.explode or (options.kind or detect_format(file, options.encoding)) != "ndjson":
+        return None
+    records = list(islice(open_records(file, options).records(), 2))
+    if len(records) != 1:
+        return None
+    paths = islice(_list_paths(records[0], ()), MAX_LISTS)
+    return max(paths, key=lambda path: _count_rows(records[0], path), default=None)
+
+
+def _count_rows(record: Record, paths: str) -> int:
+    try:
+        return len(explode(record, paths.split(",")))
+    except UnequalListsError:
+        return 0
 
 
 def _possible_sensors(name_rows: Sequence[Sequence[str]]) -> Iterator[str]:

@@ -1,23 +1,39 @@
 """Suggests a SQL table for files, with its time and keys, and the options that their import needs."""
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC
+
+import pyarrow as pa
 
 from fluvial.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.producers.convert.time_formats import AUTO, SPREADSHEET
-from fluvial.producers.convert.times import DATE_HINT, FORMAT_HINT, UNCLEAR_DATE, TimeRules
-from fluvial.producers.convert.values import DecimalSeparator
-from fluvial.producers.external.inference import ID_WORDS, TIME_WORDS
-from fluvial.producers.files.column_names import TIME_NAME, new_field_name, split_words
+from fluvial.producers.convert.values import DEFAULT_NULLS
+from fluvial.producers.files.column_names import (
+    AMOUNT_WORDS,
+    COORDINATE,
+    MONEY_WORDS,
+    has_name,
+    has_word,
+    is_code_name,
+    is_measure_name,
+    new_field_name,
+)
+from fluvial.producers.files.derived_columns import FILE, FOLDER, ROW
 from fluvial.producers.files.import_plan import EVENT_TIME, ImportRequest
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
-from fluvial.producers.files.suggest.column_types import choose_type, count_valid, is_code_name
-from fluvial.producers.files.suggest.commands import MAX_FILES
-from fluvial.producers.files.suggest.numbers import choose_numbers
-from fluvial.producers.files.suggest.sample import Sample, read_sample
-from fluvial.producers.files.suggest.times import ASSUMED_UTC, TimeChoice, choose_times, find_time_columns
+from fluvial.producers.files.suggest.column_types import choose_type, explain_type
+from fluvial.producers.files.suggest.file_columns import FileColumn, read_columns
+from fluvial.producers.files.suggest.keys import (
+    choose_primary_key,
+    choose_record_key,
+    choose_time,
+    find_untimed_rows,
+    list_labels,
+)
+from fluvial.producers.files.suggest.notation import DecimalChoice, choose_date_order, choose_decimal, choose_nulls
+from fluvial.producers.files.suggest.times import ASSUMED_UTC, TimeChoice, is_local
+from fluvial.producers.files.table_columns import find_symbols, match_columns, remove_symbol
 from fluvial.producers.table_text import format_table
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 
@@ -37,7 +53,7 @@ class FileTable:
 
 
 def suggest_table(name: str, sources: Sequence[SourceFile], request: ImportRequest) -> str:
-    """Return the paragraphs of a hint with a table for these files; none if the files do not decide on one."""
+    """Return the paragraphs of a hint with a table for these files; none if they have no rows."""
     try:
         inferred = infer_table(name, sources, request)
     except ImportFileError:
@@ -51,145 +67,146 @@ def suggest_table(name: str, sources: Sequence[SourceFile], request: ImportReque
 
 
 def infer_table(name: str, sources: Sequence[SourceFile], request: ImportRequest) -> FileTable:
-    """Return a table for these files.
+    """Return a table that holds all values of these files. What can be read in several ways stays a text.
 
     Raises:
-        ImportFileError: they have no rows, ambiguous dates or numbers, or neither a time nor a unique column.
+        ImportFileError: they have no rows.
     """
-    sources = sources[:MAX_FILES]
-    where = str(sources[0].file.path)
-    sample = read_sample(sources, request.nulls)
-    if not sample.rows(()):
-        raise _explain_no_rows(sources[0])
-    notes: list[str] = []
-    time = _choose_time(sample, sources, request.times)
-    rules = replace(request.times, time_format=time.time_format) if time else request.times
-    other_paths = [path for path in sample.cells if time is None or path not in time.columns]
-    decimal = _choose_decimal(sample, other_paths, request, where, notes)
-    columns = _infer_columns(sample, replace(request, times=rules, decimal=decimal))
-    labels = _list_labels(sample, columns, time)
-    if labels and not sample.repeats(labels[0]) and not _has_event_times(sample, columns, time):
-        time = None
-        table = SqlTable(name, name, tuple(columns.values()), primary_key=(columns[labels[0]].name,))
-        notes.append(
-            f"{labels[0]} is unique in a sample, so it is the primary key: rows that share it replace each other."
-        )
-    elif time is not None:
-        table = _make_event_table(name, columns, time, next(filter(sample.repeats, labels), next(iter(labels), None)))
-        notes.append("Every row counts, also if you import it twice. Declare an identity to prevent that.")
-    else:
-        raise ImportFileError(
-            f"{where} has neither a column of times nor a unique one, and a table needs one of them",
-            hint=f"{FORMAT_HINT}; if the rows are in a list, name it with --explode",
-        )
-    options = [
-        f"--map {shlex.quote(f'{column.name}={path}')}" for path, column in columns.items() if column.name != path
+    return _Inference(sources, request).infer(name)
+
+
+def choose_aggregate(table: SqlTable) -> tuple[str | None, str]:
+    """Return a column for a first view, if there is one, and its function: amounts are summed, and measures averaged."""
+    measures = [
+        column.name
+        for column in table.columns
+        if column.type == "DOUBLE" or (column.type.startswith(("DECIMAL", "BIGINT")) and is_measure_name(column.name))
+        if not (column.type.endswith("[]") or is_code_name(column.name) or has_name(column.name, COORDINATE))
     ]
-    if rules.time_format != request.times.time_format:
-        options.append(f"--time-format {rules.time_format}")
-        if rules.time_format == SPREADSHEET:
-            notes.append("The times are taken for the day numbers of a spreadsheet.")
-    if decimal != request.decimal:
-        options.append(f"--decimal {decimal}")
-    if zone := _choose_zone(sample, columns, time, rules, notes):
-        options.append(f"--timezone{'=' if zone[0] in '+-' else ' '}{shlex.quote(zone)}")
-    return FileTable(table, tuple(options), tuple(notes))
+    if amounts := [name for name in measures if has_word(name, AMOUNT_WORDS)]:
+        return max(amounts, key=lambda name: has_word(name, MONEY_WORDS)), "sum"
+    return max(measures, key=is_measure_name, default=None), "avg"
 
 
-def _explain_no_rows(source: SourceFile) -> ImportFileError:
-    rejected = next((line for chunk in source.chunks(source.available(), ()) for line in chunk.rejected), None)
-    if rejected is not None:
-        return ImportFileError(f"{source.file.path}, line {rejected.line}: {rejected.reason}", hint="check the line")
-    return ImportFileError(f"{source.file.path} has no rows", hint="use a file with some rows, which show the types")
+class _Inference:
+    """Makes one decision after another. ``_request`` has the user's options and those decided so far."""
 
+    def __init__(self, sources: Sequence[SourceFile], request: ImportRequest) -> None:
+        self._sources = sources
+        self._given = request
+        self._request = request
+        self._notes: list[str] = []
+        self._file_columns = read_columns(sources, self._notes)
+        # By what --map would name as their source.
+        self._table_columns: dict[str, SqlColumn] = {}
 
-def _choose_time(sample: Sample, sources: Sequence[SourceFile], rules: TimeRules) -> TimeChoice | None:
-    cells = {path: texts for path, texts in sample.cells.items() if not is_code_name(path)}
-    formats = find_time_columns(replace(sample, cells=cells), rules.time_format or AUTO)
-    # Of equally likely times, the first is chosen. A date and a time of day may not belong together.
-    candidates = [paths for paths in sorted(formats, key=len) if len(paths) > 1 or _may_be_time(sample, paths[0])]
-    if not candidates:
-        return None
-    # Rows without their time are rejected.
-    most_values = max(len(sample.values(paths[0])) for paths in candidates)
-    fullest = {paths: formats[paths] for paths in candidates if len(sample.values(paths[0])) == most_values}
-    time, *alternatives = choose_times(sample, fullest, sources, "", rules.zone)
-    if any(other.columns == time.columns for other in alternatives):
-        path = time.columns[0]
-        raise ImportFileError(
-            f"{sources[0].file.path}, column {path}: {UNCLEAR_DATE} in {sample.values(path)[0]}", hint=DATE_HINT
+    def infer(self, name: str) -> FileTable:
+        time = self._choose_time()
+        types = self._choose_types(time)
+        for path, sql_type in types.items():
+            self._add_column(path, path, sql_type)
+        table = self._choose_keys(SqlTable(name, name, ()), types, time)
+        options = tuple(self._list_options(types, time if table.time else None))
+        notes = tuple("".join(c if c.isprintable() else " " for c in note) for note in self._notes)
+        return FileTable(replace(table, columns=tuple(self._table_columns.values())), options, notes)
+
+    def _choose_time(self) -> TimeChoice | None:
+        request, columns = self._request, self._file_columns
+        order = None if request.times.only_format else choose_date_order(list(columns.values()), request.nulls)
+        time = choose_time(columns, self._sources, request, order, self._notes)
+        time_format = order or request.times.time_format
+        # One format serves all columns. An order of dates also accepts ISO 8601, but no epoch numbers.
+        if time and (not order or time.time_format != AUTO or find_untimed_rows(columns, time.columns, order).any()):
+            time_format = time.time_format
+        self._request = replace(request, times=replace(request.times, time_format=time_format))
+        return time
+
+    def _choose_types(self, time: TimeChoice | None) -> dict[str, str]:
+        columns = self._file_columns
+        values = {path: column.list_values(self._request.nulls) for path, column in columns.items()}
+        symbols = find_symbols(self._sources[0])
+        values |= {path: remove_symbol(values[path], symbols[path]) for path in symbols.keys() & values.keys()}
+        other_paths = [path for path in columns if time is None or path not in time.columns]
+        texts = {path: values[path] for path in other_paths if pa.string() in columns[path].arrow_types}
+        numbers = DecimalChoice(self._given.decimal) if self._given.decimal else choose_decimal(texts, self._notes)
+        self._request = replace(self._request, decimal=numbers.decimal)
+        used_nulls = sorted(
+            {text for column in columns.values() for text in column.find_texts(self._given.nulls) if text}
         )
-    return time
+        types = dict.fromkeys(columns, "VARCHAR")
+        for path, column in columns.items():
+            if path in numbers.ambiguous_paths:
+                continue
+            types[path] = choose_type(column, values[path], self._request)
+            if path in other_paths and (note := explain_type(path, values[path], types[path], used_nulls)):
+                self._notes.append(note)
+        return types
 
+    def _choose_keys(self, table: SqlTable, types: Mapping[str, str], time: TimeChoice | None) -> SqlTable:
+        others = [column for path, column in self._file_columns.items() if time is None or path not in time.columns]
+        labels = list_labels(others, types, self._request.nulls)
+        # Next to a unique id, a mere date is often an attribute, such as a birthday.
+        has_unique_id = bool(labels) and labels[0].is_unique
+        if time is None or (has_unique_id and [types[path] for path in time.columns] == ["DATE"]):
+            return replace(table, primary_key=self._choose_primary_key(labels))
+        self._notes.append("Every row counts, also if you import it twice. Declare an identity to prevent that.")
+        time_source = ",".join(time.columns)
+        if time_source not in self._table_columns:
+            self._add_column(time_source, EVENT_TIME, TIMESTAMPTZ)
+        table = replace(table, time=self._require(time_source, TIMESTAMPTZ))
+        key = choose_record_key(labels)
+        return replace(table, key=self._require(key.path, types[key.path])) if key else table
 
-def _may_be_time(sample: Sample, path: str) -> bool:
-    """A large number is only taken for a time if its name says so."""
-    is_number = sample.values(path)[0].replace(".", "", 1).isdecimal()
-    has_time_name = bool(TIME_NAME.search(path) or TIME_WORDS.intersection(split_words(path)))
-    return has_time_name or not is_number
+    def _choose_primary_key(self, labels: Sequence[FileColumn]) -> tuple[str, ...]:
+        if paths := [column.path for column in choose_primary_key(labels)]:
+            self._notes.append(
+                f"{' with '.join(paths)} is unique here, so it is the primary key: rows that share it replace each other."
+            )
+            return tuple(self._table_columns[path].name for path in paths)
+        self._notes.append(
+            "No column is a time or a key, so rows are identified by their number and the name of their file. "
+            "A file with the same name replaces them."
+        )
+        file_source = FILE if len(self._sources) == 1 else f"{FOLDER},{FILE}"
+        return self._add_column(file_source, "source_file", "VARCHAR"), self._add_column(ROW, "source_row", "BIGINT")
 
+    def _add_column(self, source: str, title: str, sql_type: str) -> str:
+        name = new_field_name(title, [column.name for column in self._table_columns.values()])
+        self._table_columns[source] = SqlColumn(name, sql_type)
+        return name
 
-def _choose_decimal(
-    sample: Sample, paths: Sequence[str], request: ImportRequest, where: str, notes: list[str]
-) -> DecimalSeparator | None:
-    """Return the value of --decimal. If plain numbers are one of several readings, it is noted that they are assumed."""
-    choices = [choice for choice in choose_numbers(sample, paths, request) if choice.drop_flags == request.drop_flags]
-    advice = [f"--decimal {choice.decimal} if {choice.condition}" for choice in choices if choice.decimal]
-    if len(advice) > 1:
-        raise ImportFileError(f"{where}: the numbers can be read in two ways", hint=f"use {', or '.join(advice)}")
-    if len(choices) > 1:
-        notes.append(f"Run this again with {advice[0]}.")
-    return choices[0].decimal
+    def _require(self, source: str, sql_type: str) -> str:
+        name = self._table_columns[source].name
+        self._table_columns[source] = SqlColumn(name, sql_type, is_nullable=False)
+        return name
 
+    def _list_options(self, types: Mapping[str, str], time: TimeChoice | None) -> Iterator[str]:
+        matches = match_columns([column.name for column in self._table_columns.values()], self._sources)
+        for source, column in self._table_columns.items():
+            if source != matches.get(column.name, column.name):
+                yield f"--map {shlex.quote(f'{column.name}={source}')}"
+        if (time_format := self._request.times.time_format) != self._given.times.time_format:
+            yield f"--time-format {time_format}"
+            if time_format == SPREADSHEET:
+                self._notes.append("The times are taken for the day numbers of a spreadsheet.")
+        if self._request.decimal != self._given.decimal:
+            yield f"--decimal {self._request.decimal}"
+        if self._given.nulls == DEFAULT_NULLS:
+            yield from (
+                f"--null {shlex.quote(text)}" for text in choose_nulls(list(self._file_columns.values()), types)
+            )
+        if zone := self._choose_zone(time):
+            yield f"--timezone{'=' if zone[0] in '+-' else ' '}{shlex.quote(zone)}"
 
-def _infer_columns(sample: Sample, request: ImportRequest) -> dict[str, SqlColumn]:
-    """Return the columns of the table by their paths in the files."""
-    columns: dict[str, SqlColumn] = {}
-    for path in sample.cells:
-        sql_type = choose_type(path, sample.values(path), sample.types[path], request)
-        columns[path] = SqlColumn(new_field_name(path, [column.name for column in columns.values()]), sql_type)
-    return columns
-
-
-def _list_labels(sample: Sample, columns: Mapping[str, SqlColumn], time: TimeChoice | None) -> list[str]:
-    """Return the paths that could be a key, ids first."""
-    paths = [path for path in columns if sample.is_complete(path) and (time is None or path not in time.columns)]
-    labels = [path for path in paths if columns[path].type in ("VARCHAR", "BIGINT", "UUID")]
-    ids = [path for path in labels if ID_WORDS.intersection(split_words(path))]
-    return ids + [path for path in labels if path not in ids and columns[path].type != "BIGINT"]
-
-
-def _has_event_times(sample: Sample, columns: Mapping[str, SqlColumn], time: TimeChoice | None) -> bool:
-    """Whether all rows have a time of day. A mere date is often an attribute, such as a birthday."""
-    if time is None or not sample.is_complete(time.columns[0]):
-        return False
-    return len(time.columns) > 1 or columns[time.columns[0]].type != "DATE"
-
-
-def _make_event_table(name: str, columns: dict[str, SqlColumn], time: TimeChoice, key_path: str | None) -> SqlTable:
-    """Make the time and the key required in ``columns``. A time of several parts becomes a further column."""
-    path = ",".join(time.columns)
-    names = [column.name for column in columns.values()]
-    time_name = columns[path].name if path in columns else new_field_name(EVENT_TIME, names)
-    columns[path] = SqlColumn(time_name, TIMESTAMPTZ, is_nullable=False)
-    if key_path is None:
-        return SqlTable(name, name, tuple(columns.values()), time=time_name)
-    columns[key_path] = replace(columns[key_path], is_nullable=False)
-    return SqlTable(name, name, tuple(columns.values()), key=columns[key_path].name, time=time_name)
-
-
-def _choose_zone(
-    sample: Sample, columns: Mapping[str, SqlColumn], time: TimeChoice | None, rules: TimeRules, notes: list[str]
-) -> str | None:
-    """Return the value of --timezone if any column needs one, and the user has given none."""
-    if time is not None and time.zone is not None:
-        notes += [time.assumption] if time.assumption else []
-        return time.zone
-    in_utc = replace(rules, zone=UTC)
-    instants = (sample.values(path) for path in sample.cells if columns[path].type == TIMESTAMPTZ)
-    if rules.zone is None and any(
-        count_valid(texts, TIMESTAMPTZ, rules) < count_valid(texts, TIMESTAMPTZ, in_utc) for texts in instants
-    ):
-        notes.append(ASSUMED_UTC)
-        return "UTC"
-    return None
+    def _choose_zone(self, time: TimeChoice | None) -> str | None:
+        """Return the value of --timezone if any column needs one, and the user has given none."""
+        if time is not None and time.zone is not None:
+            self._notes += [time.assumption] if time.assumption else []
+            return time.zone
+        rules = self._request.times
+        for path, column in self._file_columns.items():
+            lacks_zone = rules.zone is None and self._table_columns[path].type == TIMESTAMPTZ
+            if lacks_zone and is_local(column.list_values(self._request.nulls), rules.time_format or AUTO):
+                self._notes.append(ASSUMED_UTC)
+                return "UTC"
+        return None

@@ -95,7 +95,7 @@ def choose_times(
             not _are_dates(texts.to_pylist()),
             not has_name(columns[0], names.OTHER_TIME),
             len(columns) > 1 or bool(TIME_NAME.search(columns[0])),
-            not _is_local(texts, candidates[columns][0]) or bool(_UTC_NAME.search(" ".join(columns))),
+            not is_local(texts, candidates[columns][0]) or bool(_UTC_NAME.search(" ".join(columns))),
         )
 
     ranks = {columns: rank(columns) for columns in candidates}
@@ -127,6 +127,10 @@ def sort_by_time(sample: Sample, time: TimeChoice) -> list[int]:
 def _candidates(sample: Sample) -> Iterator[tuple[str, ...]]:
     filled = [name for name in sample.cells if sample.values(name)]
     clocks = [name for name in filled if _has_times_of_day(sample, name)]
+    # 13.03.26 is also a time of day, but only under such a name, and beside a date.
+    short_dates = [name for name in clocks if _are_short_dates(sample.values(name))]
+    named_clocks = [name for name in short_dates if CLOCK_NAME.search(name) and _has_other_date(sample, name)]
+    clocks = [name for name in clocks if name not in short_dates or name in named_clocks]
     clock_parts = _named_parts(sample, _CLOCK_PARTS)
     date_parts = _named_parts(sample, _DATE_PARTS)
     if len(date_parts) == len(_DATE_PARTS):
@@ -163,10 +167,21 @@ def _named_parts(sample: Sample, patterns: Sequence[re.Pattern[str]]) -> list[st
 
 def _has_times_of_day(sample: Sample, name: str) -> bool:
     """Whether a column has times of day. 18.00 is one only if the name says so."""
+    if names.has_word(name, names.DURATION_WORDS):
+        return False
     named = CLOCK_NAME.search(name) is not None
     return _most(
         [is_time_of_day(t) or (named and bool(re.fullmatch(r"\d{1,2}\.[0-5]\d", t))) for t in sample.values(name)]
     )
+
+
+def _are_short_dates(texts: Sequence[str]) -> bool:
+    with_digits = pa.array([text for text in texts if text[0].isdecimal()], pa.large_string())
+    return bool(parse_formatted(with_digits, DAY_FIRST).found.all())
+
+
+def _has_other_date(sample: Sample, name: str) -> bool:
+    return any(other != name and TIME_NAME.search(other) for other in sample.cells)
 
 
 def _are_dates(texts: Sequence[str]) -> bool:
@@ -199,7 +214,8 @@ def _count_valid(texts: pa.Array, time_format: str) -> int:
     return int(_parse(texts, time_format)[1].good.sum())
 
 
-def _is_local(texts: pa.Array, time_format: str) -> bool:
+def is_local(texts: pa.Array, time_format: str) -> bool:
+    """Whether some texts are times without a zone."""
     invalid = InvalidRows(len(texts))
     times_from_text(spans_from_arrow(texts), 1_000, TimeRules(time_format=time_format), invalid, "")
     return any(NO_ZONE in invalid.reason(row) for row in invalid.bad_rows().tolist())
@@ -241,7 +257,7 @@ def _narrow_formats(formats: list[str], columns: tuple[str, ...], sources: Seque
 def _with_zone(choice: TimeChoice, sample: Sample, sources: Sequence[SourceFile]) -> TimeChoice:
     """Add the zone of local times: from their column's name, from another column, or from the text above the table."""
     texts = _texts(sample, choice.columns).drop_null()
-    if not _is_local(texts, choice.time_format):
+    if not is_local(texts, choice.time_format):
         return choice
 
     def assume(zone: str, sentence: str) -> TimeChoice:
@@ -261,7 +277,7 @@ def _with_zone(choice: TimeChoice, sample: Sample, sources: Sequence[SourceFile]
         zone_columns if not any("/" in sample.values(n)[0] and not sample.varies(n) for n in zone_columns) else ()
     ):
         joined = _texts(sample, (*choice.columns, name)).drop_null()
-        if _count_valid(joined, choice.time_format) == len(texts) and not _is_local(joined, choice.time_format):
+        if _count_valid(joined, choice.time_format) == len(texts) and not is_local(joined, choice.time_format):
             return replace(choice, columns=(*choice.columns, name))
     named_zones = zones_in(" ".join(sample.values(n)[0] for n in zone_columns))
     if clock is not None and (clock.zone or clock.is_fixed or not named_zones):

@@ -24,7 +24,7 @@ DecimalOption = Annotated[
 ]
 NullOption = Annotated[
     list[str] | None,
-    typer.Option(help="A text that means null in numbers and times, instead of NA, null, - and others."),
+    typer.Option(help="A text that means null, instead of NA, null, - and others. In a table, also for texts."),
 ]
 ExplodeOption = Annotated[
     list[str] | None,

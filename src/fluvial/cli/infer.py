@@ -4,6 +4,7 @@ import json
 import re
 import shlex
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -67,7 +68,8 @@ def infer(
 ) -> None:
     """Write a table and a first view for your file or topic.
 
-    Reads a sample, and prints a declaration to start from. For a topic without --sql, that is a Python file with a pipeline.
+    Reads the file or a sample of the topic, and prints a declaration to start from.
+    For a topic without --sql, that is a Python file with a pipeline.
     What you should check is printed to standard error. Nothing is written to Kafka, and a file needs no servers.
     The options from --time-format on are for files, as in `fluvial import`.
 
@@ -81,6 +83,7 @@ def infer(
         from fluvial.producers.files.formats import ReadOptions, open_sources
         from fluvial.producers.files.import_plan import ImportRequest
         from fluvial.producers.files.input_files import input_files
+        from fluvial.producers.files.suggest.shapes import find_row_list
         from fluvial.producers.files.text_files import check_encoding
 
         warn_without_effect({"--sample": sample != SAMPLED_RECORDS}, "for a file")
@@ -89,8 +92,12 @@ def infer(
         request = ImportRequest(times=times, decimal=decimal, nulls=DEFAULT_NULLS if null is None else tuple(null))
         encoding = None if encoding is None else check_encoding(encoding)
         options = ReadOptions(None, delimiter, encoding, header_line, sheet, decimal, tuple(explode or ()))
-        sources = open_sources(input_files([path], member), options)
-        _infer_file(path, sources, request, list(list_given_options(context, "--sample", "--sql")))
+        files = input_files([path], member)
+        import_options = list(list_given_options(context, "--sample", "--sql"))
+        if row_list := find_row_list(files[0], options):
+            options = replace(options, explode=(row_list,))
+            import_options += ["--explode", row_list]
+        _infer_file(path, open_sources(files, options), request, import_options)
         return
     if file_option := next(list_given_options(context, "--sample", "--sql", "--timezone"), None):
         raise typer.BadParameter(f"it is for files, and {topic} is taken for a topic", param_hint=file_option)
@@ -126,14 +133,13 @@ def infer(
 def _infer_file(
     path: Path, sources: Sequence["SourceFile"], request: "ImportRequest", given_options: Sequence[str]
 ) -> None:
-    from fluvial.producers.files.suggest.tables import infer_table
+    from fluvial.producers.files.suggest.tables import choose_aggregate, infer_table
 
     name = _as_name(path.name.partition(".")[0])
     print_findings(sources)
     inferred = infer_table(name, sources, request)
     table = inferred.table
-    measures = [column.name for column in table.columns if column.type.partition("(")[0] in ("DOUBLE", "DECIMAL")]
-    typer.echo(_format_statements(table, name, table.key, next(iter(measures), None)), nl=False)
+    typer.echo(_format_statements(table, name, table.key, *choose_aggregate(table)), nl=False)
     for note in inferred.notes:
         typer.echo(f"Note: {note}", err=True)
     import_command = shlex.join(["fluvial", "import", name, str(path), *given_options])
@@ -155,16 +161,19 @@ def _wrap_in_python(sql: str) -> str:
     return f'from fluvial import Declaration\n\nDECLARATION = Declaration.from_sql("""\n{escaped}""")\n'
 
 
-def _format_statements(table: "SqlTable", name: str, group: str | None, total: str | None) -> str:
-    """Return a table, and a view whose name begins with ``name``. It sums the column ``total`` by ``group``."""
+def _format_statements(
+    table: "SqlTable", name: str, group: str | None, measure: str | None, function: str = "sum"
+) -> str:
+    """Return a table, and a view whose name begins with ``name``. It aggregates ``measure`` by ``group``."""
     from fluvial.producers.table_text import format_name, format_table
 
     columns = [format_name(group)] if group else []
     if table.time:
         columns.append(f"time_bucket(INTERVAL 1 HOUR, {format_name(table.time)}) AS window_start")
     columns.append("count(*) AS row_count")
-    if total:
-        columns.append(f"sum({format_name(total)}) AS total_{total}")
+    if measure:
+        prefix = "total" if function == "sum" else function
+        columns.append(f"{function}({format_name(measure)}) AS {prefix}_{measure}")
     lines = [format_table(table)]
     lines.append(f"CREATE MATERIALIZED VIEW {_view_name(table, name)} AS")
     lines.append(f"SELECT {', '.join(columns)}\nFROM {format_name(table.name)} GROUP BY ALL;\n")

@@ -23,6 +23,8 @@ def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Commands:
     ("name", "text"),
     [
         ("2026 Zähler.csv", "Meter ID;time;Power (kW)\nm1;2026-03-01 10:00;2.5\nm1;2026-03-01 11:00;3\n"),
+        ("no_key.csv", "name,value\na,1.5\na,2.5\n"),
+        ("answer.json", '{"count": 2, "items": [{"id": 1}, {"id": 2}]}'),
         ("order.ndjson", '{"id": 1, "price": 2.5}\n{"id": 2, "price": 3}\n'),
     ],
 )
@@ -52,11 +54,6 @@ def test_import_stops_at_points_that_may_separate_thousands(commands: Commands) 
     (commands.folder / "views.sql").write_text("CREATE TABLE t (k INT PRIMARY KEY, weight DOUBLE)")
     LocalCluster(commands.folder / ".fluvial").store_declarations("views.sql")
     assert "1.200 in weight could be 1200" in commands.run("import", "t", "a.csv", "--dry-run", code=1).err
-
-
-def test_file_without_time_or_key_is_refused(commands: Commands) -> None:
-    (commands.folder / "a.csv").write_text("name,value\na,1.5\na,2.5\n")
-    assert "nor a unique one" in commands.run("infer", "a.csv", code=1).err
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import csv
 import json
 import math
+from decimal import Decimal
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
@@ -229,7 +230,7 @@ def test_number_is_parsed_the_same_regardless_of_other_cells(texts: list[str]) -
                 assert value == float(text)
                 assert math.isfinite(value)
             elif isinstance(value, int):
-                assert value == int(text.strip().partition(".")[0])
+                assert value == Decimal(text)
 
 
 @pytest.mark.parametrize("block", [50, 1 << 20])

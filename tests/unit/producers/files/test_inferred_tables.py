@@ -1,5 +1,6 @@
 """The table and the options that are suggested for a file, however it writes its times and numbers."""
 
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
 
@@ -11,7 +12,8 @@ from fluvial.producers.files.formats import ReadOptions, open_sources
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.files.source_files import ImportFileError
-from fluvial.producers.files.suggest.tables import FileTable, infer_table
+from fluvial.producers.files.suggest.tables import FileTable, choose_aggregate, infer_table
+from support.table_imports import infer_and_import, write_column, write_lines, write_records
 
 
 def infer_file(path: Path) -> FileTable:
@@ -51,17 +53,23 @@ def test_numbers_with_separators_keep_their_types(tmp_path: Path, cells: str, de
 
 
 @pytest.mark.parametrize(
-    ("rows", "problem"),
+    ("cells", "advice"),
     [
-        (["a;01/03/2026", "a;02/03/2026"], "the day or the month could come first in 01/03/2026"),
-        (["a;1,200", "b;3,400"], "two ways"),
-        (["a;1773482400", "a;1773482401"], "neither a column of times"),
-        ([], "has no rows"),
+        (["01/03/2026", "02/03/2026"], "--time-format day-first"),
+        (["1,200", "3,400"], "--decimal , if 1,200"),
+        (["1.200", "950"], "--decimal , if 1.200"),
+        (["1.5", "2", "ERR"], "--null ERR"),
     ],
 )
-def test_nothing_is_guessed(tmp_path: Path, rows: list[str], problem: str) -> None:
-    with pytest.raises(ImportFileError, match=problem):
-        infer_lines(tmp_path, "store;sold", *rows)
+def test_ambiguous_values_stay_texts(tmp_path: Path, cells: list[str], advice: str) -> None:
+    inferred, imported = infer_and_import(write_column(tmp_path, "sold", cells))
+    assert imported.values("sold") == cells
+    assert advice in " ".join(inferred.notes)
+
+
+def test_file_without_rows_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ImportFileError, match="has no rows"):
+        infer_lines(tmp_path, "store;sold")
 
 
 def test_file_of_invalid_lines_is_refused_with_the_first_reason(tmp_path: Path) -> None:
@@ -86,3 +94,121 @@ def test_declared_types_count_where_the_values_would_mislead(tmp_path: Path) -> 
     pq.write_table(pa.table(columns), tmp_path / "sales.parquet")
     table = infer_file(tmp_path / "sales.parquet").table
     assert [column.type for column in table.columns] == ["BIGINT", "DOUBLE", "DECIMAL(4,4)", "VARCHAR"]
+
+
+@pytest.mark.parametrize(
+    ("name", "cells", "sql_type", "values"),
+    [
+        ("firmware_version", ["2.1", "2.20"], "VARCHAR", None),
+        ("app", ["2.1", "2.10", "2.9"], "VARCHAR", None),
+        ("stock", ["41001", "41003", "41002B"], "VARCHAR", None),
+        ("colour", ["1234", "12E4"], "VARCHAR", None),
+        ("week", ["2026-W10"], "VARCHAR", None),
+        ("lap", ["1:30"], "VARCHAR", None),
+        ("country", ["NA", "DE"], "VARCHAR", None),
+        ("remark", ["a", "\\N"], "VARCHAR", ["a", None]),
+        ("no2", [".5", "-.25", "5.", "1e5", "−2", "+3", "NA"], "DOUBLE", [0.5, -0.25, 5, 1e5, -2, 3, None]),
+        ("mass", ["1234567890123.5", "0.10000000000000001"], "DOUBLE", [1234567890123.5, 0.1]),
+        ("mass", ["9007199254740993", "0.5"], "DECIMAL(18,1)", [9007199254740993, 0.5]),
+        ("wei", ["1", str(10**20 + 1)], "DECIMAL(38,0)", [1, 10**20 + 1]),
+        ("customer_id", ["17850.0", ""], "BIGINT", [17850, None]),
+        ("price", ["0.125", "2"], "DECIMAL(18,3)", [0.125, 2]),
+        ("price", ["$1,234.50", "($2.00)", "-$3"], "DECIMAL(18,2)", [1234.5, -2, -3]),
+        ("price", ["$1", "€2"], "VARCHAR", None),
+        ("share", ["12,5 %", "3 %"], "DOUBLE", [12.5, 3]),
+        ("booked", ["02.03.26", "13.03.26"], "DATE", [date(2026, 3, 2), date(2026, 3, 13)]),
+        ("time", ["1772360000", "1772360000000"], "BIGINT", [1772360000, 1772360000000]),
+    ],
+)
+def test_type_loses_nothing(tmp_path, name, cells, sql_type, values) -> None:
+    inferred, imported = infer_and_import(write_column(tmp_path, name, cells))
+    assert inferred.table.columns[1].type == sql_type
+    assert imported.values(name) == (values or cells)
+
+
+@pytest.mark.parametrize(
+    ("usual", "rare", "value"),
+    [("7", "007", "007"), ("7", "7.5", 7.5), ("1.250", "19,5", 19.5), ("01/02/2026", "01/13/2026", date(2026, 1, 13))],
+)
+def test_one_value_in_a_later_chunk_decides(tmp_path, monkeypatch, usual, rare, value) -> None:
+    monkeypatch.setattr("fluvial.producers.files.csv_file.BLOCK_BYTES", 1 << 13)
+    _, imported = infer_and_import(write_column(tmp_path, "sold", [*[usual] * 3001, rare, usual]))
+    assert imported.values("sold")[3001] == value
+
+
+def test_key_that_repeats_late_is_no_primary_key(tmp_path) -> None:
+    ids = [*range(4001), *range(4000, 5000)]
+    table = infer_lines(tmp_path, "order_id,date", *(f"{number},2026-03-01" for number in ids)).table
+    assert (table.primary_key, table.time) == ((), "date")
+
+
+@pytest.mark.parametrize(
+    ("lines", "primary_key"),
+    [
+        (["name,region,placeid", "a,north,7", "a,south,8", "b,north,9"], ("placeid",)),
+        (["country,year,people", "a,2020,1", "a,2021,2", "b,2020,3"], ("country", "year")),
+        (["name,team,score", "Ada,red,NA", "Bob,red,3"], ("name",)),
+        (["width,height", "1.5,2", "1.5,2"], ("source_file", "source_row")),
+        (["id,shipped_at", "1,2026-03-01 10:00", "2,2026-03-01 11:00", "3,"], ("id",)),
+        (["id,due_at", "1,2026-03-01 10:00", "2,2999-03-01 11:00"], ("id",)),
+    ],
+)
+def test_file_without_event_times_keeps_all_rows(tmp_path, lines, primary_key) -> None:
+    inferred, imported = infer_and_import(write_lines(tmp_path, *lines))
+    assert inferred.table.primary_key == primary_key
+    assert (len(imported.rows), imported.notes) == (len(lines) - 1, "")
+
+
+def test_date_with_a_short_year_is_the_time(tmp_path) -> None:
+    path = write_lines(tmp_path, "Konto;Buchungstag;Betrag", "K1;02.03.26;-1.250,00", "K1;13.03.26;-3,20")
+    inferred, imported = infer_and_import(path)
+    assert imported.values("Buchungstag") == [datetime(2026, 3, day, tzinfo=UTC) for day in (2, 13)]
+    assert choose_aggregate(inferred.table) == ("Betrag", "sum")
+
+
+def test_fields_of_later_records_are_declared(tmp_path) -> None:
+    records = [{"id": number, "card": None, "extra": "word", "seen": {f"u{number % 200}": 1}} for number in range(1100)]
+    last = {"id": -1, "refund": 5, "card": {"kind": "debit"}, "extra": {"a": 1}}
+    _, imported = infer_and_import(write_records(tmp_path, [*records, last]))
+    assert imported.rows[0] == {"id": 0, "refund": None, "card_kind": None, "extra": '"word"', "seen": '{"u0":1}'}
+    assert imported.rows[-1] == {"id": -1, "refund": 5, "card_kind": "debit", "extra": '{"a":1}', "seen": None}
+    assert not imported.notes
+
+
+def test_uplinks_need_no_mapping_and_get_the_mean_of_a_measure(tmp_path) -> None:
+    uplink = {"app_eui": "00", "dev_eui": "A8", "_place": {"latitude": 45.1}, "decoded": {"temperature": 7.5}}
+    path = write_records(tmp_path, [uplink | {"reported_at": 1772360000 + second} for second in range(2)])
+    inferred, imported = infer_and_import(path)
+    assert (inferred.table.key, inferred.options) == ("dev_eui", ())
+    assert choose_aggregate(inferred.table) == ("decoded_temperature", "avg")
+    assert imported.values("place_latitude") == [45.1, 45.1]
+
+
+def test_parquet_keeps_its_values(tmp_path) -> None:
+    row = {"id": 1, "data": b"\xff", "flags": [True], "days": [date(2026, 3, 1)], "grid": [[1.5]]}
+    columns = {name: [value] for name, value in row.items()} | {
+        "large": pa.array([2**64 - 1], pa.uint64()),
+        "price": pa.array([21.3], pa.float32()),
+        "kind": pa.array(["a"]).dictionary_encode(),
+        "place": [{"x": 1}],
+        "parts": [[{"x": 1}]],
+    }
+    pq.write_table(pa.table(columns), tmp_path / "sales.parquet")
+    _, imported = infer_and_import(tmp_path / "sales.parquet")
+    others = {"large": 2**64 - 1, "price": Decimal("21.3"), "kind": "a", "place_x": 1, "parts": '[{"x":1}]'}
+    assert (imported.rows, imported.notes) == ([row | others], "")
+
+
+def test_reading_only_a_part_is_noted(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("fluvial.producers.files.csv_file.BLOCK_BYTES", 1 << 13)
+    monkeypatch.setattr("fluvial.producers.files.suggest.file_columns.MAX_BYTES", 1)
+    assert infer_file(write_column(tmp_path, "sold", ["1"] * 5000)).notes[0].startswith("Only the first")
+
+
+def test_first_row_of_a_file_without_names_is_data(tmp_path) -> None:
+    _, imported = infer_and_import(write_lines(tmp_path, "5.1,3.5,rose", "4.9,3.0,rose"))
+    assert imported.values("column_1") == [5.1, 4.9]
+
+
+def test_advice_for_a_missing_value_keeps_the_usual_ones(tmp_path) -> None:
+    assert "--null NA --null -999." in infer_file(write_column(tmp_path, "depth", ["1.5", "NA", "-999"])).notes[0]

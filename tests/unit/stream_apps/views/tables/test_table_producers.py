@@ -220,12 +220,12 @@ def test_the_table_that_an_import_suggests_takes_the_file(changed, tmp_path, mon
     (tmp_path / "a.csv").write_text(f"id,changed,zip,unit price\n1,{changed},01234,19.90\n2,{changed},12345,\n")
     hint = CliRunner().invoke(app, ["import", "sales", "a.csv", "--dry-run"]).exception.hint
     assert "zip VARCHAR,\n    unit_price DECIMAL(18,2)" in hint
-    assert hint.endswith("--map 'unit_price=unit price'")
+    assert hint.endswith("import again")
     view = "CREATE MATERIALIZED VIEW totals AS SELECT sum(unit_price) AS total FROM sales;"
     (tmp_path / "views.sql").write_text(re.search(r"(?s)CREATE.*?;", hint)[0] + view)
     monkeypatch.setenv("FLUVIAL_WORKER__DECLARATIONS", str(tmp_path / "views.sql"))
     monkeypatch.setenv("FLUVIAL_WORKER__SHIPPED", "false")
-    arguments = ["import", "sales", "a.csv", "--dry-run", "--complete", "--map", "unit_price=unit price"]
+    arguments = ["import", "sales", "a.csv", "--dry-run", "--complete"]
     output = CliRunner().invoke(app, arguments, catch_exceptions=False).output
     assert "2 events, 0 lines rejected" in output
     assert changed in output
