@@ -397,6 +397,8 @@ def _parse_integers(texts: pa.Array) -> pa.Array:
 def _parse_integer(text: str) -> int | None:
     if not re.fullmatch(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,3})?", text):
         return None
+    if re.fullmatch(r"[0-9]+[eE][0-9]+", text):  # "12E4" may be a hexadecimal id
+        return None
     number = Decimal(text)
     # A number with an exponent has been a double, which may have rounded it.
     limit = _EXACT[pa.float64()] if "e" in text.lower() else 1 << 63
