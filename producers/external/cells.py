@@ -94,7 +94,8 @@ class Cells:
 def cells_of_documents(documents: Sequence[Any], paths: Sequence[str]) -> Cells:
     """Return the cells of decoded records. None is a record without values."""
     items: list[bytes | None] = []
-    shapes, counts = [], []
+    shapes: list[int] = []
+    counts: list[int] = []
     times: dict[int, dict[int, TypedTime]] = {}
 
     def add_item(path: int, value: Any) -> None:
@@ -107,7 +108,7 @@ def cells_of_documents(documents: Sequence[Any], paths: Sequence[str]) -> Cells:
         present = [value for value in values if value is not None]
         types = set(map(type, present))
         if types <= {str, int, bool}:  # most columns, whose values then need no inspection
-            items += map(b"%d".__mod__ if types == {int} else cell_text, present)
+            items += [b"%d" % value for value in present] if types == {int} else map(cell_text, present)
             shapes += [MISSING if value is None else SCALAR for value in values]
             counts += [0 if value is None else 1 for value in values]
             continue

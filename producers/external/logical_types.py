@@ -51,6 +51,7 @@ _ISO_TEXTS = (_ISO_TIMESTAMP, "io.debezium.time.IsoDate", "io.debezium.time.IsoT
 # Only in declarations: the units of epoch numbers, in ns.
 EPOCH_UNITS = {"s": 1_000 * _MILLISECOND_NS, "ms": _MILLISECOND_NS, "us": _MICROSECOND_NS, "ns": 1}
 NAMES = (*_TIMES, *_ISO_TEXTS, DECIMAL, VARIABLE_DECIMAL)
+_DECLARED_TIMES: dict[str, tuple[TimeKind, int]] = {name: ("instant", unit) for name, unit in EPOCH_UNITS.items()}
 DECLARED_NAMES = (*NAMES, *EPOCH_UNITS, TEXT)
 _QUOTED_INTEGER = re.compile(r"-?[0-9]{1,19}(\.0+)?")
 _DECLARED_DECIMAL = re.compile(re.escape(DECIMAL) + r"\((-?[0-9]{1,4})\)")
@@ -111,7 +112,7 @@ class LogicalType:
         As ``io.debezium.time.Date``, 20514 is 2026-03-02; as a decimal of scale 2, "B8Y=" is 19.90.
         """
         if self.name in _TIMES or self.name in EPOCH_UNITS:
-            kind, unit_ns = _TIMES.get(self.name) or ("instant", EPOCH_UNITS[self.name])
+            kind, unit_ns = _TIMES.get(self.name) or _DECLARED_TIMES[self.name]
             if isinstance(value, datetime) and kind == "wall clock":
                 return value.replace(tzinfo=None)
             number = _as_integer(value)

@@ -36,6 +36,8 @@ class UpsertReader:
             not f"{path}.".startswith(f"{source.explode}.") for path in self._images.column_paths
         )
         self._exploded = source.explode
+        # JSON may leave out a null, but a record with a schema has all fields of that.
+        self._schema_paths = [path for path in self._images.column_paths if source.format != "json" and "." not in path]
 
     def read_tombstone(self, record_key: Any) -> list[Document]:
         """Return the deletion for a tombstone, unless its key shows that ``where`` excludes it."""
@@ -74,6 +76,8 @@ class UpsertReader:
         document = self._images.read(item)
         if envelope:
             document |= self._images.check_columns(item, envelope.prefix) | {CHANGE_TABLE: envelope.table}
+        elif any(path not in item for path in self._schema_paths):
+            document[DOUBT] = Doubt.ABSENT_COLUMN
         is_batch = envelope is not None and envelope.prefix == f"{self._exploded}."
         return document | {DOUBT: Doubt.LIST_ITEM} if self._has_child_rows and not is_batch else document
 

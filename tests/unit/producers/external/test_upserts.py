@@ -120,6 +120,7 @@ def test_a_table_has_the_rows_of_its_source(columns, options, records, expected)
     [
         ("", [plain(1, "a"), ExternalRecord(None, b"1"), plain(1, UNAVAILABLE)], Doubt.UNKNOWN_VALUE),
         (MAXWELL, [maxwell("insert", 1, "a"), maxwell("delete", 1, "b", "other")], Doubt.SHARED_KEY),
+        ("format = 'avro'", [{"id": 1, "renamed": "a"}], Doubt.ABSENT_COLUMN),
         ("version = 'x'", [flat(1, "b"), flat(1, "", "true"), flat(1, "a")], Doubt.LOWER_VERSION),
         ("explode = 'lines', fields = {'id': 'lines.id'}", [{"x": "a", "lines": [{"id": 1}]}], Doubt.LIST_ITEM),
     ],
