@@ -16,6 +16,7 @@ from fluvial.operations.monitoring.pipeline import PipelineObserver
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
+from fluvial.stream_apps.views.deployed import record_digests
 from fluvial.transport.admin import KafkaAdmin, existing_topics
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views
@@ -115,6 +116,25 @@ def test_a_view_with_an_unknown_plan_is_rebuilt(cluster_settings, tmp_path, monk
         assert "after an upgrade" in shop.plan()["items"]["reasons"][0]
         shop.run("apply", "--yes")
         assert shop.rows("items") == [("rum", 18), ("tea", 5), (None, 8)]
+
+
+@pytest.mark.extended
+def test_views_with_a_faulty_plan_are_named_and_corrected_one_by_one(cluster_settings, tmp_path):
+    means = "SELECT item, round(avg(pieces * 0.01), 2) AS mean FROM sales GROUP BY ALL"
+    with deployed_views(
+        cluster_settings, tmp_path, sql_of(means=means, peak="SELECT max(mean) AS mean FROM means")
+    ) as views:
+        record_digests(views.settings, [view.versions[2] for view in views.catalog.views])
+        shop = Shop(views)
+        sales = [("b", "tea", cents) for cents in (200, 200, 200, 200, 200, 245)]
+        for name in ("means", "peak"):
+            shop.sell(sales)
+            views.catch_up()
+            assert shop.rows(name, "mean") == [(2.07,)]
+            assert f"View {name} may have wrong rows" in shop.run("plan")
+            shop.run("apply", "--rebuild", name, "--yes")
+            assert shop.rows(name, "mean") == [(2.08,)]
+        assert "wrong rows" not in shop.run("plan")
 
 
 @pytest.mark.extended

@@ -11,6 +11,7 @@ from fluvial.stream_apps.views.plan.joins import plan_subquery
 from fluvial.stream_apps.views.plan.names import Namespace, Relation, find_shadowed_tables
 from fluvial.stream_apps.views.plan.nodes import Node
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError, Obstacle
+from fluvial.stream_apps.views.plan.rules.unused_columns import can_fail
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
@@ -49,7 +50,10 @@ class SubqueryPlanner:
             query = query | {"select_list": [parse_expression("1")]}
         try:
             inner = self._environment.plan_query(query)
-            plan = Correlated(inner.node, parse_query(f"SELECT {', '.join(inner.columns)} FROM __input1"))
+            columns = inner.columns
+            if expression["subquery_type"] == "EXISTS" and can_fail(self._builder, inner.node, set(columns)):
+                columns = ["1"] if self._builder.corrects(Fault.UNUSED_COLUMN) else columns
+            plan = Correlated(inner.node, parse_query(f"SELECT {', '.join(columns)} FROM __input1"))
         except NotDivisibleError:  # it names columns of the outer query
             plan = self.plan_correlated(query, outer)
         self._plans.append(plan)

@@ -3,6 +3,7 @@
 SELECT copy FROM (SELECT text::INT, unnest(copies) AS copy …)       becomes     SELECT unnest(copies) …
 """
 
+import re
 from collections.abc import Set
 from dataclasses import replace
 
@@ -14,6 +15,8 @@ from fluvial.stream_apps.views.plan.pruning import prune_columns
 from fluvial.stream_apps.views.plan.rules.folds import can_fold
 from fluvial.stream_apps.views.plan.syntax import find, is_unnesting, parse_expression, print_expression
 from fluvial.stream_apps.views.plan.traversal import list_nodes, rewrite_nodes
+
+_TABLE_FUNCTION = re.compile(r'SELECT \* FROM [\w"]+\(')
 
 
 def prune_unused(builder: Builder, root: Node, outputs: Set[str]) -> Node:
@@ -44,7 +47,7 @@ def _drop_unused(builder: Builder, node: Node) -> Node | None:
     if type(node) is Recompute and node.kind in ("window", "ranking"):
         [source] = node.inputs
         is_unused = set(node.columns) <= set(source.columns)
-        if is_unused and _can_fail(builder, source, set(source.columns) - set(node.columns)):
+        if is_unused and can_fail(builder, source, set(source.columns) - set(node.columns)):
             return Map(inputs=node.inputs, columns=node.columns, traits=node.traits)
     return None
 
@@ -53,13 +56,14 @@ def _keep_only_unnesting(builder: Builder, node: Map, column: str) -> str:
     """Return an expression that yields as many rows as that of a column, and computes nothing else."""
     text = node.computed[column]
     if node.source != "__input0":
-        is_table_function = node.source.startswith("hop(") or "LATERAL (SELECT * FROM unnest(" in node.source
-        return text if is_table_function else "NULL"
+        query = node.source.partition("LATERAL (")[2].rpartition(") AS items(")[0]
+        computes_values = bool(columns_in(query)) and not _TABLE_FUNCTION.match(query)
+        return "NULL" if computes_values else text
     expression = parse_expression(text)
     if calls := find(expression, is_unnesting):
         are_null = " AND ".join(f"{print_expression(call)} IS NULL" for call in calls)
         return text if is_unnesting(expression) else f"CASE WHEN {are_null} THEN NULL END"
-    return "NULL" if _can_fail(builder, node, {column}) else text
+    return "NULL" if can_fail(builder, node, {column}) else text
 
 
 def _has_fallible_unused(builder: Builder, total: Total) -> bool:
@@ -68,10 +72,10 @@ def _has_fallible_unused(builder: Builder, total: Total) -> bool:
     unused = [one for one in total.partials.values() if one not in used]
     if any(one.function == "sum" and not can_fold(one, set(source.columns), builder.types) for one in unused):
         return True
-    return _can_fail(builder, source, columns_in(repr(unused)) - columns_in(repr(used), *total.groups))
+    return can_fail(builder, source, columns_in(repr(unused)) - columns_in(repr(used), *total.groups))
 
 
-def _can_fail(builder: Builder, root: Node, columns: Set[str]) -> bool:
+def can_fail(builder: Builder, root: Node, columns: Set[str]) -> bool:
     """Return whether computing some columns of a node may fail, there or in an earlier node."""
     sought = set(columns)
     for node in reversed(list_nodes(root)) if sought else ():
@@ -84,7 +88,7 @@ def _can_fail(builder: Builder, root: Node, columns: Set[str]) -> bool:
             expression = parse_expression(text)
             if node.source != "__input0" or find(expression, is_unnesting):
                 return True
-            if not cannot_fail(builder, node.inputs[0], expression):
+            if text != "NULL" and not cannot_fail(builder, node.inputs[0], expression):
                 return True
             sought |= columns_in(text)
     return False

@@ -63,6 +63,7 @@ VIEWS = {
         "(SELECT to_hours(-3000001 * id) AS span, {'spans': [MAP {'a': span}]} AS nested FROM shop)",
     ],
     "unused": [
+        "SELECT count(*) FROM shop WHERE EXISTS (SELECT note::INT FROM sales WHERE id = 1)",
         "SELECT item, n FROM (SELECT item, count(*) AS n, sum(note::INT), max(note::INT) FROM sales GROUP BY item)",
         "SELECT id, copy FROM (SELECT id, note::INT, unnest(tags)::INT, unnest([1]) AS copy FROM sales)",
         "SELECT id, twice FROM sales, LATERAL (SELECT note::INT AS points, 2 * id AS twice)",

@@ -6,7 +6,7 @@ SELECT id, rank() OVER (ORDER BY amount / 0 DESC) AS r FROM orders; -- exchange 
 SELECT if(n > 3, INTERVAL 30 DAY, INTERVAL 1 MONTH) = INTERVAL 30 DAY AS same, to_hours(n) AS i, max(t - date_trunc('day', t)) AS m FROM readings GROUP BY ALL; -- exchange aggregate
 SELECT meter, histogram(n) AS h, min(md5(site)::UUID) AS u, bitstring_agg(n, 0, 8) AS b, min(t::TIMESTAMP_NS) AS ns, max(tags) AS l FROM readings GROUP BY meter; -- aggregate
 SELECT DISTINCT [n, 1]::INT[2] AS a, MAP {meter: n} AS m, [] AS nothing, site::BLOB AS b, t::TIMESTAMP::TIME AS clock, n::UHUGEINT AS h FROM readings; -- total exchange merge
-WITH a AS (SELECT NULL AS x, [] AS l, t FROM readings) SELECT coalesce(x, t) AS t, list_append(l, 'a') AS l FROM a; -- exchange whole
+WITH a AS (SELECT NULL AS x, [] AS l, t FROM readings) SELECT coalesce(x, t) AS t, list_append(l, 'a') AS l FROM a; -- exchange
 SELECT NULL AS a, '7' AS b FROM orders UNION ALL SELECT t, n FROM readings UNION ALL SELECT NULL, 2.5; -- exchange exchange constant
 SELECT id, t FROM orders JOIN readings ON amount = power AND placed::DATE = date_trunc('day', t); -- exchange exchange join
 SELECT meter, sum(n::FLOAT) AS f, avg(n::UTINYINT) AS u, sum(n > 2) AS b, avg(t) AS t, count(NULL) AS z, sum(2) AS two FROM readings GROUP BY meter; -- aggregate
