@@ -93,7 +93,7 @@ def test_erasure_purges_the_readers(cluster):
 
 
 def test_new_reader_continues_the_state_of_a_running_view(cluster):
-    cluster._views["meters"] = type(cluster._views["meters"])(cluster.deployment.catalog.select_views("meters")[0])
+    cluster._views["meters"]._rows.clear()
     for partition in range(3):
         stage = cluster._stages["readings", partition]
         [branch] = [branch for branch in stage.branches if branch.step.name == "meters"]
