@@ -267,8 +267,8 @@ class UnusualGrammar(Grammar):
         return self._pick(
             f"SELECT k, max(t) AS t, (hash({mean}) % 99)::BIGINT AS n, x FROM {source} GROUP BY k, x",
             f"SELECT k, t, (hash({mean} OVER ({self._partition()} ORDER BY t)) % 99)::BIGINT AS n, x FROM {source}",
-            f"SELECT k, max(t) AS t, (sum(0.1::DOUBLE) > count(*) / 10)::BIGINT AS n, x FROM {source} "
-            "GROUP BY k, x HAVING count(*) < 3",
+            f"SELECT k, NULL::TIMESTAMPTZ AS t, (hash(sum(0.1 * x + 7)) % 99)::BIGINT AS n, 0::DOUBLE AS x FROM {source} "
+            "GROUP BY k, n % 3 HAVING count(x) < 3",
         )
 
     def _shadow(self, depth):
@@ -279,7 +279,7 @@ class UnusualGrammar(Grammar):
 
     def _carry(self, depth):
         packed, unpacked = self._pick(
-            ("NULL", "length(coalesce(packed, k))"),
+            ("NULL", "coalesce(packed, 'open') = 'open'"),
             ("[]", "length(list_append(packed, k)[1])"),
             ("{'n': n}::VARIANT", "packed.n"),
             ("n::UNION(num BIGINT, word VARCHAR)", "packed.num"),

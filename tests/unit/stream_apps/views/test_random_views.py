@@ -30,7 +30,7 @@ def test_random_incremental_view_equals_sql(seed, monkeypatch):
 
 
 # The last seeds draw productions that the first ones miss.
-@pytest.mark.parametrize("seed", split_seeds([*range(25), 31], default=2, unit=0))
+@pytest.mark.parametrize("seed", split_seeds([*range(25), 31, 67, 25], default=2, unit=0))
 def test_random_unusual_view_equals_sql(seed):
     select, earlier = draw_view(seed, (1, 1, 1, 2, 3)[seed % 5], UnusualGrammar)
     print(earlier, select)
