@@ -15,6 +15,7 @@ from fluvial.producers.files.events import build_events
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from support.importing import READING, events, open_source, plan, rejected
+from support.table_imports import infer_and_import
 
 Cell = str | float | datetime | None
 MAIN = "http://schemas.openxmlformats.org/spreadsheetml/2006/main"
@@ -110,3 +111,12 @@ def test_unreadable_and_missing_sheets_are_explained(tmp_path: Path) -> None:
     path.write_bytes(b"\xd0\xcf\x11\xe0")
     with pytest.raises(ImportFileError, match=r"cannot be read as a spreadsheet.*save the sheet as CSV"):
         open_source(path)
+
+
+def test_inferred_table_keeps_the_cells_of_a_sheet(tmp_path: Path) -> None:
+    sold_at = datetime(2026, 3, 14, 10, 15)
+    rows: list[list[Cell]] = [["Item", "Sold at", "Price (€)"], [41001, sold_at, 2.5], ["41002B", sold_at, None]]
+    _, imported = infer_and_import(xlsx(tmp_path / "sales.xlsx", {"sales": rows}))
+    assert imported.values("Item") == ["41001", "41002B"]
+    assert imported.values("Sold_at") == [sold_at.replace(tzinfo=UTC)] * 2
+    assert imported.values("Price") == [2.5, None]
