@@ -59,7 +59,7 @@ def choose_decimal(texts_by_path: Mapping[str, pa.Array], notes: list[str]) -> D
 
 def choose_date_order(columns: Sequence[FileColumn], nulls: Sequence[str]) -> str | None:
     """Return whether the day or the month comes first, if some dates show it and none contradicts them."""
-    orders = set()
+    orders = set[str]()
     for column in columns:
         texts = column.list_values(nulls)
         first_texts = texts[:FIRST_VALUES]

@@ -26,6 +26,9 @@ class SharedScopes:
         scopes: those with several keys, ascending.
     """
 
+    keys: I64
+    scopes: I64
+
     def __init__(self, keys: I64 | None = None) -> None:
         self._set_keys(np.zeros((0, 2), np.int64) if keys is None else keys)
 
@@ -59,4 +62,4 @@ class SharedScopes:
     def _set_keys(self, keys: I64) -> None:
         self.keys = keys
         scopes = np.sort(keys[:, 0])
-        self.scopes: I64 = np.unique(scopes[~starts_of(scopes)])
+        self.scopes = np.unique(scopes[~starts_of(scopes)])
