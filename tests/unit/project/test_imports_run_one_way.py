@@ -39,6 +39,7 @@ PIPELINES = "stream_apps.pipelines"
 MEMBERS = {
     "operations.rebuild": (f"{VIEWS}.rebuild", f"{PIPELINES}.rebuild"),
     "operations.audit": (f"{VIEWS}.audit", f"{PIPELINES}.audit"),
+    f"{VIEWS}.audit.reference": (f"{VIEWS}.audit.external_rows",),
     "operations.erase": (f"{VIEWS}.erase", f"{PIPELINES}.erasure"),
     "serving.sql": (f"{VIEWS}.read.sql", f"{VIEWS}.read.tables", f"{VIEWS}.read.table_scans"),
     "serving.alerts": (f"{PIPELINES}.alerts",),
