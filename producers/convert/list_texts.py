@@ -15,6 +15,19 @@ from fluvial.producers.convert.values import scalar_text
 # The key with the name in objects such as {"text": "rain", "indices": [10, 15]}.
 _NAME_KEYS = ("text", "tag", "name")
 _QUOTED_ITEM = re.compile("'[^']*'|\"[^\"]*\"")
+_ARRAY_ITEM = re.compile(r'"(?:[^"\\]|\\.)*"|[^\s"\\,{}]+')
+_ARRAY = re.compile(rf"\{{(?:(?:{_ARRAY_ITEM.pattern})(?:,(?:{_ARRAY_ITEM.pattern}))*)?\}}")
+
+
+def parse_postgresql_array(text: str) -> list[str | None] | None:
+    """Return the items of a text such as {a,"b c",NULL}; None unless it is an array of one dimension."""
+    if not _ARRAY.fullmatch(text):
+        return None
+    return [None if item == "NULL" else _unquote(item) for item in _ARRAY_ITEM.findall(text)]
+
+
+def _unquote(item: str) -> str:
+    return re.sub(r"\\(.)", r"\1", item[1:-1]) if item.startswith('"') else item
 
 
 def lists_in_texts(texts: pa.Array, column: str) -> pa.Array:

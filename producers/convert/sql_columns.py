@@ -15,9 +15,11 @@ import pyarrow.compute as pc
 
 from fluvial.formats.avro.sql_types import SqlType
 from fluvial.formats.avro.sql_values import column_of, find_misfits, member_values, stored_values
+from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
 from fluvial.formats.columnar.columns import take_or_null
 from fluvial.formats.columnar.records import Column, Doubles, Mask, Spans
+from fluvial.producers.convert.list_texts import parse_postgresql_array
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, parse_decimal, store_scalar
 from fluvial.producers.convert.time_formats import AUTO, parse_formatted
 from fluvial.producers.convert.times import TimeRules
@@ -58,6 +60,11 @@ def convert_field(
     return fill_nulls(_Conversion(field.sql_type, rules, nulls, invalid, where).convert(cells), field, invalid, where)
 
 
+def select_nulls(nulls: Sequence[str], field: EventField, table: TableRules | None) -> Sequence[str]:
+    """Return the texts for null that apply to a field. None can be meant for a text that must have a value."""
+    return () if table is not None and field.kind == "text" and field.name in table.not_null else nulls
+
+
 @dataclass(frozen=True, slots=True)
 class _Conversion:
     """Converts the cells of one column, or the members of its values."""
@@ -92,10 +99,12 @@ class _Conversion:
     def _missing_texts(self) -> Sequence[str]:
         """The texts that mean null in this type. NA is also Namibia, so a valid value is only null at the user's wish."""
         is_default = tuple(self.nulls) == DEFAULT_NULLS
+        # A code such as 0 or 99 is meant for numbers and times. In a text, it is an ordinary value.
+        words = [text for text in self.nulls if not text.isdecimal()]
         if self.sql_type.name in ("VARCHAR", "BLOB"):
-            return () if is_default else self.nulls
-        if self.sql_type.name == "JSON" and is_default:
-            return [text for text in self.nulls if text != "null"]
+            return () if is_default else words
+        if self.sql_type.name == "JSON":
+            return [text for text in words if text != "null"] if is_default else ("", *words)
         return ("", *self.nulls)
 
     def _find_missing_texts(self, column: Column) -> Mask:
@@ -222,7 +231,8 @@ def _rewrite_dates(values: Sequence[Any], time_format: str) -> list[Any]:
 def _copy_container(value: Any, sql_type: SqlType) -> list[Any] | dict[str, Any]:
     """Return a list, struct or map, which may be given as the text of its JSON."""
     if isinstance(value, str | bytes):
-        value = json.loads(value, parse_float=parse_float)
+        items = parse_postgresql_array(as_text(value)) if sql_type.carrier == "array" else None
+        value = json.loads(value, parse_float=parse_float) if items is None else items
     if sql_type.carrier == "array" and isinstance(value, list | tuple | np.ndarray):
         return list(value)
     if sql_type.carrier == "array" or not isinstance(value, Mapping):

@@ -17,7 +17,7 @@ from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenBytes,
 _EPOCH_DAY = date(1970, 1, 1).toordinal()
 _EXACT = Context(prec=38, Emax=38, traps=[Inexact, InvalidOperation])
 # Spreadsheets and data frames store a date as its midnight.
-_MIDNIGHT = re.compile(r"[T ]00:00(:00(\.0+)?)?$")
+_MIDNIGHT = re.compile(r"[T ]00:00(:00(\.0+)?)?(Z|\+00(:?00)?)?$")
 _TWELVE_HOURS = re.compile(r"(?P<hour>0?[1-9]|1[0-2])(?P<rest>:[\d:.]+)\s?(?P<half>[AaPp])\.?[Mm]\.?")
 _EXAMPLES = {"DATE": " such as 2026-03-01", "TIME": " such as 13:30:00", "BLOB": " in Base64"}
 

@@ -79,6 +79,7 @@ class TimeRules:
 
 NO_ZONE = "a time without a zone (add one, or use --timezone)"
 NO_TIME = "not an ISO 8601 time or an epoch number"
+ISO_ADVICE = "write times as ISO 8601"
 UNIT_HINT = "for epoch numbers use --time-unit s, ms, us or ns"
 FORMAT_HINT = "describe other times with --time-format, e.g. '%H:%M %d.%m.%Y'"
 UNCLEAR_DATE = "the day or the month could come first"
@@ -266,7 +267,7 @@ def _powers(numbers: F64 | I64, rules: TimeRules, rows: Mask, invalid: InvalidRo
 def _mark_unclear(row: int, number: str, invalid: InvalidRows, where: str) -> None:
     invalid.mark_row(
         row,
-        f"{where}: {possible_meanings(number)}; write times as ISO 8601",
+        f"{where}: {possible_meanings(number)}; {ISO_ADVICE}",
         _format_hint(number) + UNIT_HINT,
         f"{where}: no plausible epoch",
     )

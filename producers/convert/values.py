@@ -107,14 +107,15 @@ MAX_QUOTED = 20
 EXPLODE_HINT = "to import each item of a list as a row, use --explode with the path of the list"
 UNIT_HINT = "numbers may only have a unit in columns of --melt, the same one in every line"
 
-# Those of databases, and of spreadsheets in some languages.
-_SQL_TRUTH_WORDS = (
+# Those of databases, and of spreadsheets in some languages: false and true in turn.
+SQL_TRUTH_WORDS = (
     "false", "true", "f", "t", "no", "yes", "n", "y", "off", "on", "falsch", "wahr", "nein", "ja", "faux", "vrai",
     "falso", "verdadero",
 )  # fmt: skip
 
 NUMBER = r"^[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?$"
 NUMBER_OR_NAN = rf"{NUMBER}|^[+-]?[nN][aA][nN]$"
+NOT_A_NUMBER = "?"
 NAN_HINT = "if NaN stands for a missing value, use --null NaN"
 
 MIXED = pa.json_(pa.large_string())
@@ -342,7 +343,7 @@ def to_longs(array: pa.Array, field: EventField, nulls: Sequence[str], invalid: 
 
 def _whole_texts(texts: pa.Array, field: EventField, nulls: Sequence[str], invalid: InvalidRows, where: str) -> Longs:
     if field.is_boolean:
-        texts = _as_bits(texts, _SQL_TRUTH_WORDS if field.sql_type else ("false", "true"), nulls)
+        texts = _as_bits(texts, SQL_TRUTH_WORDS if field.sql_type else ("false", "true"), nulls)
     whole, given = _numeric_texts(texts, nulls, pa.int64())
     missing = coded_null(whole, nulls)
     valid = mask_of(whole.is_valid()) & ~missing
@@ -567,12 +568,12 @@ def count_numbers(texts: Sequence[str], nulls: Sequence[str], decimal: DecimalSe
 
 
 def plain_number_texts(texts: Sequence[str], nulls: Sequence[str], decimal: DecimalSeparator | None) -> Sequence[str]:
-    """Return the numbers of a column with a decimal point, and "?" for those with other separators."""
+    """Return the numbers of a column with a decimal point, and `NOT_A_NUMBER` for those with other separators."""
     if not decimal or not texts:
         return [text.replace("−", "-") for text in texts]
     array = pa.array(texts, pa.large_string())
     plain = plain_numbers(array, decimal, nulls, InvalidRows(len(texts)), "").to_pylist()
-    return ["?" if text is None else text for text in plain]
+    return [NOT_A_NUMBER if text is None else text for text in plain]
 
 
 def cell_texts(array: pa.Array) -> list[str]:

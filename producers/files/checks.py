@@ -8,7 +8,7 @@ from itertools import chain
 
 from fluvial.formats.columnar.records import Column
 from fluvial.producers.convert.times import NO_ZONE
-from fluvial.producers.convert.values import DECIMAL_HINT
+from fluvial.producers.convert.values import DECIMAL_HINT, decoded_array, is_text
 from fluvial.producers.files.clocks import find_clock
 from fluvial.producers.files.column_formats import ColumnFormats
 from fluvial.producers.files.conflicts import ConflictFinder, SharedTimes, identity_fields
@@ -42,6 +42,8 @@ def check_beginnings(sources: Sequence[SourceFile], plan: ImportPlan) -> list[Ev
         _check_measure_names(source, chunk)
         _check_reasons(source, [*events.rejected, *events.dropped], chunk.lines, plan)
         _check_formats(source, chain([chunk], chunks), plan)
+        if paths := _list_written_numbers(chunk, plan):
+            _check_separators(source, paths, plan)
         beginnings.append(events)
     return beginnings
 
@@ -75,10 +77,30 @@ def _check_formats(source: SourceFile, chunks: Iterable[Chunk], plan: ImportPlan
     formats = ColumnFormats(plan)
     for chunk in chunks:
         formats.add(chunk)
-        if contradiction := next(formats.list_contradictions(), None):
-            raise ImportFileError(f"{source.file.path}: {contradiction.problem}", hint=contradiction.hint)
+        _raise_contradiction(source, formats)
         if not formats.is_undecided:
             return
+
+
+def _list_written_numbers(chunk: Chunk, plan: ImportPlan) -> list[str]:
+    """Return the columns of texts that become the numbers of a table, unless an option says how to read them."""
+    if plan.table is None or plan.decimal is not None or plan.drop_flags:
+        return []
+    paths = {path for field in plan.fields if field.is_number for path in plan.columns_of(field.name)}
+    return [path for path, cells in chunk.columns.items() if path in paths and is_text(decoded_array(cells).type)]
+
+
+def _check_separators(source: SourceFile, paths: Sequence[str], plan: ImportPlan) -> None:
+    """Check some columns of the whole file. A misread event would stay in its table when the import is repeated."""
+    formats = ColumnFormats(plan)
+    for chunk in source.chunks(paths, ()):
+        formats.add(chunk)
+    _raise_contradiction(source, formats)
+
+
+def _raise_contradiction(source: SourceFile, formats: ColumnFormats) -> None:
+    if contradiction := next(formats.list_contradictions(), None):
+        raise ImportFileError(f"{source.file.path}: {contradiction.problem}", hint=contradiction.hint)
 
 
 def _check_measure_names(source: SourceFile, chunk: Chunk) -> None:

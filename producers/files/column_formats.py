@@ -38,6 +38,7 @@ _SWAPPED_DATES = {
 }
 _CLEAR_DATES = {DAY_FIRST: _SWAPPED_DATES[MONTH_FIRST], MONTH_FIRST: _SWAPPED_DATES[DAY_FIRST]}
 _FAR_FROM_OTHERS = "far from the other numbers"
+_AMONG_COMMAS = "an unclear point among decimal commas"
 _SURPLUS_DECIMALS = "more decimals than its type"
 
 
@@ -89,15 +90,23 @@ class ColumnFormats:
         for name, cells in self._examples.items():
             if _UNCLEAR_POINT in cells and _DECIMAL_POINT not in cells:
                 yield from self._question_point(name, cells)
-            if len(units := [f"{unit} ({cells[unit]})" for unit in UNIT_NAMES if unit in cells]) > 1:
+            if _AMONG_COMMAS in cells:
                 yield Contradiction(
-                    f"{name} seems to have both {' and '.join(units)}",
-                    "set the unit of the whole column with --time-unit, or import the parts separately",
+                    f"{name} has {cells[_DECIMAL_POINT]} and {cells[_COMMA_NOTATION]}, so {cells[_AMONG_COMMAS]} is unclear",
+                    "import the parts separately, each with its --decimal",
                 )
             swapped = cells.get(_SWAPPED_DATES.get(time_format, ""))
             if swapped and _CLEAR_DATES[time_format] not in cells:
                 yield Contradiction(
                     f"{name} has {swapped}, so its other dates may not be {time_format} either", "check --time-format"
+                )
+
+    def list_mixed_units(self) -> Iterator[Contradiction]:
+        """Yield the columns whose epoch numbers have several units. That may be right, as for devices of two kinds."""
+        for name, cells in self._examples.items():
+            if len(units := [f"{unit} ({cells[unit]})" for unit in UNIT_NAMES if unit in cells]) > 1:
+                yield Contradiction(
+                    f"{name} is read as {' and as '.join(units)}", "if the column has one unit, set it with --time-unit"
                 )
 
     def _question_point(self, name: str, cells: Mapping[str, _Cell]) -> Iterator[Contradiction]:
@@ -112,10 +121,14 @@ class ColumnFormats:
 
     def _add_numbers(self, field: EventField, cells: pa.Array, lines: I64) -> None:
         examples = self._examples[field.name]
-        if self._plan.decimal is not None or self._plan.drop_flags or _DECIMAL_POINT in examples:
+        if self._plan.decimal is not None or self._plan.drop_flags:
             return
         cells = decoded_array(cells)
         characters = bytes_of(cells)
+        if _DECIMAL_POINT in examples:
+            if field.sql_type is not None and (characters == ord(",")).any():
+                self._find_change_of_notation(field.name, cells, lines)
+            return
         if not ((characters == ord(".")) | (characters == ord(","))).any():
             return
         for pattern in (_DECIMAL_POINT, _UNCLEAR_POINT, _COMMA_NOTATION, _WHOLE):
@@ -129,16 +142,21 @@ class ColumnFormats:
         if has_thousands_with_points(sample):
             examples[_FAR_FROM_OTHERS] = examples[_UNCLEAR_POINT]
 
+    def _find_change_of_notation(self, name: str, cells: pa.Array, lines: I64) -> None:
+        """Notice a part from another program, as in joined files. Single typos are only rejected."""
+        has_comma = find_matches(cells, _COMMA_NOTATION)
+        if has_comma.sum() > max(1, len(cells) // 100):
+            self._remember(name, _COMMA_NOTATION, has_comma, cells, lines)
+            self._remember(name, _AMONG_COMMAS, find_matches(cells, _UNCLEAR_POINT), cells, lines)
+
     def _add_times(self, name: str, cells: pa.Array, lines: I64) -> None:
         rules = self._plan.times
         if rules.time_format in _SWAPPED_DATES and is_text(cells.type):
             self._search(name, _SWAPPED_DATES[rules.time_format], cells, lines)
             self._search(name, _CLEAR_DATES[rules.time_format], cells, lines)
         elif rules.only_format is None and rules.epoch_unit == "auto":
-            if is_text(cells.type):  # one cell of each shape shows the units
-                lengths = np.asarray(pc.binary_length(cells).fill_null(0)).astype(np.uint8)
-                shapes = 2 * lengths + (read_characters(cells, len(str(LATEST_EPOCH))) == ord("."))
-                rows = np.sort(np.unique(shapes, return_index=True)[1])
+            if is_text(cells.type):
+                rows = sample_epoch_shapes(cells)
                 cells, lines = cells.take(rows), lines[rows]
             for unit, has_unit in find_epoch_units(cells).items():
                 self._remember(name, unit, has_unit, cells, lines)
@@ -166,6 +184,13 @@ def read_characters(texts: pa.Array, position: int) -> U8:
         return np.zeros(len(texts), np.uint8)
     characters: U8 = spans.buffer.take(spans.start + position, mode="clip") * (spans.length > position)
     return characters
+
+
+def sample_epoch_shapes(texts: pa.Array) -> I64:
+    """Return the first row of each shape that a text can have. These few show the units of all epoch numbers."""
+    lengths = np.asarray(pc.binary_length(texts).fill_null(0)).astype(np.uint8)
+    shapes = 2 * lengths + (read_characters(texts, len(str(LATEST_EPOCH))) == ord("."))
+    return np.sort(np.unique(shapes, return_index=True)[1])
 
 
 def find_epoch_units(cells: pa.Array) -> dict[str, Mask]:

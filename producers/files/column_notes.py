@@ -46,7 +46,7 @@ class ColumnNotes:
     def finish(self) -> Iterator[str]:
         """Yield the notes."""
         for path, formats in self._formats.items():
-            for contradiction in formats.list_contradictions():
+            for contradiction in (*formats.list_contradictions(), *formats.list_mixed_units()):
                 yield f"{path}: {contradiction.problem}; {contradiction.hint}"
         yield from self._changes.values()
         if self._unread_paths:

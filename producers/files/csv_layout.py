@@ -390,10 +390,26 @@ def _unit_rows(found: _Reading, width: int) -> int:
             return 0
         if any(_VALUE.fullmatch(c) or _YEAR_OR_CLOCK.search(c) for c in found.cells(row)):
             above = (found.cells(found.header + 1 + offset) for offset in range(i))
-            return next(
-                (offset for offset, cells in enumerate(above) if _has_missing_values(cells, found.cells(row))), i
-            )
+            return next((offset for offset, cells in enumerate(above) if _is_data(cells, found.cells(row))), i)
     return 0
+
+
+def _is_data(cells: Sequence[str], data_cells: Sequence[str]) -> bool:
+    """Whether a row without values is data. It is if its labels look like those below, as A-1,XL does above B-2,42."""
+    labels = [(cell, below) for cell, below in zip(cells, data_cells, strict=False) if below and not _is_value(below)]
+    has_similar_labels = bool(labels) and all(_outline(cell) == _outline(below) for cell, below in labels)
+    is_timed = any(map(_DATE.fullmatch, data_cells))
+    has_unit = any(known_unit(cell) for cell, below in zip(cells, data_cells, strict=False) if _is_value(below))
+    return (has_similar_labels and not is_timed and not has_unit) or _has_missing_values(cells, data_cells)
+
+
+def _outline(label: str) -> str:
+    """Return Aa-0 for Box-12, and for Crate-7. A word in lower case stays, because it may name a type or a unit."""
+    if label.isalpha() and label.islower():
+        return label
+    for characters, symbol in (("[A-Z]+", "A"), ("[a-z]+", "a"), ("[0-9]+", "0")):
+        label = re.sub(characters, symbol, label)
+    return label
 
 
 def _has_missing_values(cells: Sequence[str], data_cells: Sequence[str]) -> bool:

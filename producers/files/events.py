@@ -23,8 +23,9 @@ from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, 
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
 from fluvial.producers.convert.mojibake import repair_cells
+from fluvial.producers.convert.nested_numbers import with_plain_members
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
-from fluvial.producers.convert.sql_columns import convert_field
+from fluvial.producers.convert.sql_columns import convert_field, select_nulls
 from fluvial.producers.convert.time_formats import AMBIGUOUS_DATE, interval_starts
 from fluvial.producers.convert.times import DATE_HINT, TimeRules, format_time
 from fluvial.producers.convert.units import without_unit
@@ -151,6 +152,8 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
         cells = chunk.originals[source]()
         if f.sql_type is not None and f.sql_type.name == "JSON":
             cells = [_as_json(value) for value in cells]
+        elif f.sql_type is not None and f.sql_type.members and plan.decimal is not None:
+            cells = [with_plain_members(value, f.sql_type, plan.decimal) for value in cells]
     elif f.kind == "text" and f.sql_type is not None:  # SQL compares texts as they are
         cells = _join_texts(parts, invalid, f.name) if len(parts) > 1 else cells
     elif f.kind == "text":
@@ -167,7 +170,7 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
         cells = _plain(cells, plan, invalid, f.name)
     elif f.kind in ("texts", "numbers") and is_text(cells.type):
         cells = lists_in_texts(to_utf8(cells, invalid, f.name), source)
-    column = convert_field(cells, f, times, plan.nulls, invalid, source)
+    column = convert_field(cells, f, times, select_nulls(plan.nulls, f, plan.table), invalid, source)
     rows = np.flatnonzero(was_valid & ~invalid.good)
     if len(rows) and (f.kind == "time" or f.sql_type is not None):
         for row, text in zip(rows.tolist(), cell_texts(written_cells.take(rows)), strict=True):

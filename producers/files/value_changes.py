@@ -47,6 +47,10 @@ def find_change(field: EventField, cells: pa.Array, column: Column) -> ValueChan
     for is_changed, effect, hint in _list_changes(field, cells, column):
         if len(rows := np.flatnonzero(is_changed & is_stored)):
             return ValueChange(int(rows[0]), effect, hint)
+    if field.kind == "text" and is_text(cells.type) and not is_stored.all():
+        is_marker = mask_of(pc.is_in(cells, pa.array(["", *NULL_MARKERS], cells.type)))
+        if len(rows := np.flatnonzero(mask_of(cells.is_valid()) & ~is_stored & ~is_marker)):
+            return ValueChange(int(rows[0]), "is null because of --null", "A column with NOT NULL keeps such texts")
     return None
 
 

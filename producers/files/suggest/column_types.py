@@ -45,6 +45,7 @@ FIRST_VALUES = 100
 # With more decimals, amounts have been computed as doubles.
 _MAX_MONEY_SCALE = 6
 _MAX_STRAY_TEXTS = 3
+_IP_ADDRESS = r"^[12]?\d?\d(\.[12]\d\d){3}$"
 _ANY_NUMBER = f"{NUMBER}|{NOT_FINITE}"
 
 
@@ -77,6 +78,8 @@ def fits(texts: pa.Array, sql_type: str, rules: TimeRules) -> bool:
 def read_numbers(texts: pa.Array, decimal: DecimalSeparator | None) -> pa.Array | None:
     """Return texts as numbers with at most a decimal point; None unless all are numbers."""
     if len(texts) > FIRST_VALUES and read_numbers(texts[:FIRST_VALUES], decimal) is None:
+        return None
+    if decimal == "," and find_matches(texts, _IP_ADDRESS).all():
         return None
     numbers = plain_numbers(texts, decimal, (), InvalidRows(len(texts)), "") if decimal else with_plain_minus(texts)
     return numbers if find_matches(numbers, _ANY_NUMBER).all() else None

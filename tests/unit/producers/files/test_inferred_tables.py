@@ -212,3 +212,13 @@ def test_first_row_of_a_file_without_names_is_data(tmp_path) -> None:
 
 def test_advice_for_a_missing_value_keeps_the_usual_ones(tmp_path) -> None:
     assert "--null NA --null -999." in infer_file(write_column(tmp_path, "depth", ["1.5", "NA", "-999"])).notes[0]
+
+
+def test_first_row_with_a_word_among_numbers_is_no_row_of_units(tmp_path) -> None:
+    _, imported = infer_and_import(write_lines(tmp_path, "sku,size", "A-1,XL", "B-20,42"))
+    assert imported.values("size") == ["XL", "42"]
+
+
+def test_ip_addresses_are_no_numbers_with_thousands(tmp_path) -> None:
+    addresses = ["10.100.200.100", "192.168.100.200"]
+    assert infer_and_import(write_column(tmp_path, "host", addresses))[1].values("host") == addresses

@@ -1,7 +1,7 @@
 """A SQL table gets what its file has, or the import says what differs."""
 
 import json
-from datetime import UTC, datetime, time
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 
 import pytest
@@ -46,9 +46,24 @@ def test_one_decimal_comma_in_a_later_chunk_stops_the_import(tmp_path, monkeypat
         import_cells(tmp_path, sql_type, [*["2.000"] * 2000, "19,90"])
 
 
-def test_contradiction_after_a_clear_beginning_is_noted(tmp_path, monkeypatch):
+@pytest.mark.parametrize("beginning", ["2", "2.5"])
+def test_contradiction_after_a_clear_beginning_stops_the_import(tmp_path, monkeypatch, beginning):
     monkeypatch.setattr("fluvial.producers.files.csv_file.BLOCK_BYTES", 1 << 13)
-    assert "could be 1250" in import_cells(tmp_path, "DOUBLE", [*["2"] * 3000, "1.250", "19,90"]).notes
+    with pytest.raises(ImportFileError, match='"19,90" in line 3003'):
+        import_cells(tmp_path, "DOUBLE", [*[beginning] * 3000, "1.250", *["19,90"] * 30])
+
+
+def test_devices_with_different_epoch_units_are_imported_with_a_note(tmp_path):
+    imported = import_cells(tmp_path, TIMESTAMPTZ, ["1772360000000", "1772360000"])
+    assert imported.values("v") == [datetime.fromtimestamp(1772360000, UTC)] * 2
+    assert "--time-unit" in imported.notes
+
+
+def test_null_spares_keys_and_digits_and_is_noted_in_other_texts(tmp_path):
+    table = table_of(SqlColumn("id", "VARCHAR", is_nullable=False), SqlColumn("v", "VARCHAR"), primary_key=("id",))
+    imported = import_table(table, write_lines(tmp_path, "id,v", "DE,0", "NA,NA"), "--null NA --null 0")
+    assert (imported.values("id"), imported.values("v")) == (["DE", "NA"], ["0", None])
+    assert '"NA" in v is null because of --null' in imported.notes
 
 
 @pytest.mark.parametrize(
@@ -58,7 +73,6 @@ def test_contradiction_after_a_clear_beginning_is_noted(tmp_path, monkeypatch):
         ("DECIMAL(12,2)", ["$5.00", "$1,250.00"], "", "--decimal"),
         ("INTEGER", ["2.000", "5"], "", "--decimal"),
         ("INTEGER", ["2,000", "5"], "", "--decimal"),
-        (TIMESTAMPTZ, ["1772360000000", "864000000"], "", "--time-unit"),
         ("DATE", ["01/02/2026", "01/13/2026"], "--time-format day-first", "--time-format"),
     ],
 )
@@ -76,6 +90,9 @@ def test_format_is_decided_for_the_whole_column(tmp_path, sql_type, cells, optio
         ("BOOLEAN", ["t", "No", "WAHR", "0", "NA"], "", [True, False, True, False, None]),
         ("TIME", ["8:05", "12:30 AM", "1:02:03 pm"], "", [time(8, 5), time(0, 30), time(13, 2, 3)]),
         ("INTEGER[]", ["[1, -999]"], "--null -999", [[1, None]]),
+        ("DATE", ["2026-03-01T00:00:00.000Z"], "", [date(2026, 3, 1)]),
+        ("INTEGER[]", ["{1,NULL}", "{}"], "", [[1, None], []]),
+        ("VARCHAR[]", ['{a,"b, c","NULL"}'], "", [["a", "b, c", "NULL"]]),
         ("VARCHAR[]", ['["NA"]'], "", [["NA"]]),
         ("FLOAT", ["21.5", "0.500000000"], "", [21.5, 0.5]),
     ],
@@ -157,3 +174,9 @@ def test_large_object_may_have_an_item_in_each_line(tmp_path, count, size):
 def test_column_without_a_name_is_noted(tmp_path):
     [finding] = open_source(write_lines(tmp_path, ",id,v", "17,1,5")).findings()
     assert finding.startswith("column 1 has no name, and is left out")
+
+
+def test_decimal_comma_applies_to_nested_numbers(tmp_path):
+    path = write_records(tmp_path, [{"id": 1, "v": {"prices": ["1.250", "2,5", 1.125], "code": "1.250"}}])
+    imported = import_table(table_with("STRUCT(prices DOUBLE[], code VARCHAR)"), path, "--decimal ,")
+    assert imported.values("v") == [{"prices": [1250, 2.5, 1.125], "code": "1.250"}]
