@@ -11,20 +11,22 @@ import numpy as np
 
 from fluvial.declare.external import Format
 from fluvial.declare.topics import SOURCE_SUFFIX, Topic
-from fluvial.formats.avro.change_fields import CHANGE_TYPES
+from fluvial.formats.avro.change_fields import CHANGE_TABLE, CHANGE_TYPES, DOUBT, Doubt
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES
-from fluvial.formats.columnar.columns import repeat_text, values_of
+from fluvial.formats.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES, TOMBSTONE
+from fluvial.formats.columnar.columns import concat_spans, repeat_text, values_of
 from fluvial.formats.columnar.keys import as_key_text
 from fluvial.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null, take
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
+from fluvial.producers.external.absent_fields import AbsentFields
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.detected_format import DetectedFormat
 from fluvial.producers.external.documents import DocumentReader
+from fluvial.producers.external.epoch_units import EpochUnits
 from fluvial.producers.external.erased_ids import NO_ERASED_IDS, ErasedIdFilter, EventOrigins, list_ids
 from fluvial.producers.external.fields import VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat
@@ -69,6 +71,7 @@ class Conversion:
     """What became of some records. Each has events, or an error and a dead letter, or is skipped.
 
     ``filled`` are the fields that are not null in some event; ``taken_as_utc`` are those with wall-clock times of no zone.
+    ``mixed_units`` are the paths with epoch numbers in another unit than their column.
     """
 
     records: int
@@ -78,6 +81,7 @@ class Conversion:
     skipped: int
     filled: frozenset[str]
     taken_as_utc: frozenset[str] = frozenset()
+    mixed_units: frozenset[str] = frozenset()
 
 
 class Converter:
@@ -109,6 +113,8 @@ class Converter:
         self._encoder = Encoder(schema, schema_id)
         self._privacy = privacy
         self._reader = DocumentReader(self.source, self.mapping, record_format)
+        self._units = EpochUnits(self.source, self.mapping, self._reader.columns.encodings)
+        self._absent_fields = AbsentFields(self.source, self.mapping)
         self.is_changing = self.mapping.is_changing
 
     @property
@@ -143,7 +149,11 @@ class Converter:
             is_selected &= ~is_erased
             erased_rows = set(documents.row[is_erased].tolist())
             field_errors = [error for error in field_errors if error.row not in erased_rows]
-        chosen = np.flatnonzero(is_selected & is_usable[documents.row])
+        is_chosen = is_selected & is_usable[documents.row]
+        other_units = self._units.find_others(documents, is_chosen)
+        if self.mapping.has_change_fields:
+            columns = {**columns, DOUBT: self._add_doubts(documents, columns, is_chosen, other_units)}
+        chosen = np.flatnonzero(is_chosen)
         if len(chosen) < len(documents.row):
             columns = {name: take(column, chosen) for name, column in columns.items()}
         values, rows = self._encoder.encode(columns), documents.row[chosen]
@@ -160,7 +170,24 @@ class Converter:
         skipped = len(records) - len(errors) - int(np.count_nonzero(np.diff(rows, prepend=-1)))
         letters = self._dead_letters(documents, errors, all_keys)
         taken_as_utc = self.mapping.find_taken_as_utc(documents)
-        return Conversion(len(records), events, errors, letters, skipped, _filled_fields(columns), taken_as_utc)
+        filled = _filled_fields(columns)
+        return Conversion(len(records), events, errors, letters, skipped, filled, taken_as_utc, frozenset(other_units))
+
+    def _add_doubts(
+        self, documents: Documents, columns: Mapping[str, Column], is_chosen: Mask, other_units: Mapping[str, Mask]
+    ) -> Column:
+        """Return the column `DOUBT`, with those doubts that apply to scanned records too."""
+        assert self.mapping.table is not None
+        doubts = columns[DOUBT]
+        is_checked = is_chosen & is_null(doubts)
+        for name in filter(None, (TOMBSTONE, self.mapping.table.deleted)):
+            is_checked &= values_of(columns, name) == 0
+        for has_other_unit in other_units.values():
+            doubts = _with_text(doubts, is_checked & has_other_unit, Doubt.OTHER_UNIT)
+        if self.source.format != "json":
+            return doubts
+        is_plain = is_checked & is_null(columns[CHANGE_TABLE])
+        return _with_text(doubts, self._absent_fields.find(documents, is_plain), Doubt.ABSENT_COLUMN)
 
     def _record_keys(self, columns: Mapping[str, Column], count: int) -> Spans:
         if self.mapping.table is not None:
@@ -197,6 +224,13 @@ class Converter:
             )
             letters[i] = DeadLetter(keys.bytes_at(first) if has_key else None, letters[i].fields | hidden)
         return letters
+
+
+def _with_text(texts: Column, is_replaced: Mask, text: str) -> Column:
+    assert isinstance(texts, Spans)
+    if not is_replaced.any():
+        return texts
+    return concat_spans([texts, repeat_text(text, 1)]).take(np.where(is_replaced, len(texts), np.arange(len(texts))))
 
 
 def _filled_fields(columns: Mapping[str, Column]) -> frozenset[str]:

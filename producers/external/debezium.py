@@ -16,6 +16,9 @@ from fluvial.producers.external.logical_types import decode_paths
 from fluvial.producers.external.row_images import Document, RowImages, describe_left_out
 from fluvial.producers.external.tombstones import as_key_fields, place_key
 
+# A tombstone of some versions of Connect's JsonConverter.
+_WRAPPED_TOMBSTONE = {"schema": None, "payload": None}
+
 
 class ChangeReader:
     """Reads the change events for one table. Thread-safe.
@@ -47,7 +50,7 @@ class ChangeReader:
             PayloadError: it cannot be read.
         """
         identity = {CHANGE_KEY: self._sum_further_fields(record_key)}
-        if change is None:
+        if change is None or change == _WRAPPED_TOMBSTONE:
             return [] if self._skips_tombstones else [self._read_key(record_key) | identity | {TOMBSTONE: True}]
         operation = change.get("op") if isinstance(change, dict) else None
         if operation not in ("c", "r", "u", "d", "t"):

@@ -19,6 +19,7 @@ from fluvial.producers.external.fields import INVALID_FIELD, MEASURE_PATHS, VALI
 from fluvial.producers.external.json_format import JsonFormat, JsonScanner
 from fluvial.producers.external.json_schemas import is_envelope, without_envelope
 from fluvial.producers.external.logical_types import decode_paths
+from fluvial.producers.external.renames import find_renames
 from fluvial.producers.external.row_images import Change, Document
 from fluvial.producers.external.tombstones import as_key_fields, find_tombstones, place_key, read_keys
 from fluvial.producers.external.upserts import UpsertReader, may_be_special
@@ -72,7 +73,8 @@ class DocumentReader:
             rows += [row] * len(parts)
             if self._has_encodings_of_debezium(value):
                 encoded += [Change(row, part, _has_schema(records, row, value)) for part in parts]
-        errors += self.columns.decode(encoded)
+        renames = find_renames(records, rows, documents, self.columns.encodings) if self.mapping.is_changing else []
+        errors += {error.row: error for error in (*self.columns.decode(encoded), *renames)}.values()
         cells = cells_of_documents(documents, self.mapping.paths)
         result = Documents(records, np.array(rows, np.int64), cells, documents)
         return replace(result, are_values_selected=self._upserts is not None), errors
@@ -101,7 +103,8 @@ class DocumentReader:
         table = self.mapping.table
         is_one_event = source.explode is None and source.values is None
         has_versioned_deletes = self._upserts and table and table.deleted and table.version
-        needs_documents = self.mapping.needs_decoded or self._needs_all_keys or source.aliases or source.defaults
+        has_defaults = any(default is not None for default in source.defaults.values())
+        needs_documents = self.mapping.needs_decoded or self._needs_all_keys or source.aliases or has_defaults
         return source.format == "json" and is_one_event and not needs_documents and not has_versioned_deletes
 
     def _needs_parser(self, records: RecordColumns) -> bool:

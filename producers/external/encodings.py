@@ -11,7 +11,8 @@ from datetime import UTC, date, datetime
 from typing import Any
 
 from fluvial.declare.external import External
-from fluvial.formats.avro.sql_types import TIMESTAMPS, SqlType
+from fluvial.formats.avro.change_fields import DOUBT, Doubt
+from fluvial.formats.avro.sql_types import TIMESTAMPS, TOMBSTONE, SqlType
 from fluvial.formats.columnar.records import RowError
 from fluvial.producers.external.absent_values import DeclaredDefault
 from fluvial.producers.external.fields import INVALID_FIELD, VALIDATE, FieldMapping
@@ -27,8 +28,12 @@ _TIMESTAMP_SIZES = {
     "io.debezium.time.Timestamp": range(10**11, 10**13),
 }
 _DATE = LogicalType("io.debezium.time.Date")
+# An integer such as 20260301. As days, it would be after the year 9999.
+_COMPACT_DATES = range(1000_01_01, 9999_12_32)
 # Debezium writes PostgreSQL's infinity as a number near the end of 64 bits, or as a date beyond that many microseconds.
 _INFINITE_MICROS = 9_223_372 * 10**12
+# In some versions, the days of the date infinity overflow 32 bits and turn negative: one number in changes, two in snapshots.
+_INFINITE_DAYS = (-2_147_472_692, -622_191_234, -622_191_233)
 _INFINITIES = {"infinity": datetime.max.replace(tzinfo=UTC), "-infinity": datetime.min.replace(tzinfo=UTC)}
 
 
@@ -36,12 +41,14 @@ class ColumnDecoder:
     """Decodes the values of changes by the types of their columns. Thread-safe.
 
     Attributes:
-        encodings: the logical type that was decided for a column, by its path and SQL type.
+        encodings: the logical type that was decided for a column, by its path and SQL type. Entries that begin with
+            $unit and $columns belong to `EpochUnits` and `find_renames`.
     """
 
     def __init__(self, source: External, mapping: FieldMapping) -> None:
         self.encodings: dict[str, str] = {}
         self._source = source
+        self._is_flattened = source.format != "debezium"
         self._types = {
             path: field.sql_type
             for field in mapping.fields
@@ -63,7 +70,7 @@ class ColumnDecoder:
             for change in changes:
                 try:
                     decided = TEXT if change.has_schema and _item_type(sql_type).is_decimal else encoding
-                    change.document[path] = self._decode_value(change.document.get(path), sql_type, decided)
+                    change.document[path] = self._decode_value(change.document.get(path), sql_type, decided, change)
                 except ValueError as error:
                     errors.setdefault(
                         change.row, RowError(change.row, VALIDATE, INVALID_FIELD, f"field {path}: {error}")
@@ -73,27 +80,33 @@ class ColumnDecoder:
     def _is_null(self, value: Any) -> bool:
         return value is None or (bool(self._source.nulls) and str(value) in self._source.nulls)
 
-    def _decode_value(self, value: Any, sql_type: SqlType, encoding: str | None) -> Any:
+    def _decode_value(self, value: Any, sql_type: SqlType, encoding: str | None, change: Change) -> Any:
         if isinstance(value, list) and sql_type.carrier == "array":
-            return [self._decode_value(item, sql_type.item, encoding) for item in value]
+            return [self._decode_value(item, sql_type.item, encoding, change) for item in value]
         is_time = sql_type.name in (*TIMESTAMPS, "DATE", "TIME")
         if isinstance(value, DeclaredDefault) or not (is_time or sql_type.is_decimal):
             return value
         if self._is_null(value):
             return None
         if sql_type.is_decimal:
-            return _decode_number(value, sql_type.scale, encoding)
+            # Flattened rows are declared as plain records, in which digits are a number.
+            return _decode_number(value, sql_type.scale, encoding or (TEXT if self._is_flattened else None))
         if type(value) is int and abs(value) < _INFINITE_MICROS:
             value = self._decode_time(value, sql_type, encoding)
         if (infinity := _name_infinity(value)) is None:
             return value
-        return None if self._is_null(infinity) else _clamp(infinity, sql_type)
+        if self._is_null(infinity):
+            return None
+        if not change.document.get(TOMBSTONE):
+            change.document.setdefault(DOUBT, Doubt.INFINITE_TIME)
+        return _clamp(infinity, sql_type)
 
     def _decode_time(self, number: int, sql_type: SqlType, encoding: str | None) -> Any:
         if sql_type.name == "DATE":
-            return _DATE.decode(number)
-        is_flattened = self._source.format != "debezium"
-        if sql_type.name in TIMESTAMPS and (self._source.time_unit != "auto" or (is_flattened and encoding is None)):
+            return number if number in _COMPACT_DATES else _DATE.decode(number)
+        if sql_type.name in TIMESTAMPS and (
+            self._source.time_unit != "auto" or (self._is_flattened and encoding is None)
+        ):
             return number
         if number == 0 and sql_type.name in TIMESTAMPS:  # the same in all units
             encoding = encoding or next(iter(_TIMESTAMP_SIZES))
@@ -103,7 +116,7 @@ class ColumnDecoder:
             raise ValueError(f"this time seems to have another unit than its column, {encoding}; declare logical_types")
         decoded = LogicalType(encoding).decode(number)
         # Outside the format debezium, an epoch number is an instant, whatever ``time_zone`` says.
-        return EncodedTime(number, "instant", decoded.unit_ns) if is_flattened else decoded
+        return EncodedTime(number, "instant", decoded.unit_ns) if self._is_flattened else decoded
 
 
 def choose_encoding(values: Iterable[Any], sql_type: SqlType) -> str | None:
@@ -141,6 +154,8 @@ def _decode_number(value: Any, scale: int, encoding: str | None) -> Any:
 
 
 def _name_infinity(value: Any) -> str | None:
+    if isinstance(value, EncodedTime) and value.kind == "date" and value in _INFINITE_DAYS:
+        return "infinity"
     if isinstance(value, int):
         micros = value * value.unit_ns // 1_000 if isinstance(value, EncodedTime) else value
         if max(abs(value), abs(micros)) >= _INFINITE_MICROS:

@@ -19,9 +19,9 @@ from fluvial.formats.columnar.arrow_columns import mask_of
 from fluvial.formats.columnar.columns import longs
 from fluvial.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null
 from fluvial.producers.convert.json_scanner import LIST, NESTED_LIST, OBJECT
-from fluvial.producers.convert.sql_columns import convert_field
+from fluvial.producers.convert.sql_columns import convert_field, select_nulls
 from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check_format
-from fluvial.producers.convert.times import NO_ZONE, TimeRules, parse_zone
+from fluvial.producers.convert.times import ISO_ADVICE, NO_ZONE, TimeRules, parse_zone
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.external.cells import Cells, TypedTime, cell_text, find_value
 from fluvial.producers.external.envelopes import DELETING_OPERATIONS, WRITING_OPERATIONS
@@ -345,7 +345,7 @@ class FieldMapping:
         if self.table is not None and field.name == self.table.deleted:
             cells = _read_operations(cells)
         nulls = () if field.name in ORIGIN_TYPES or field.name in CHANGE_TYPES else self._external.nulls
-        column = convert_field(cells, field, rules, nulls, invalid, field.name)
+        column = convert_field(cells, field, rules, select_nulls(nulls, field, self.table), invalid, field.name)
         if self.table is not None:
             return column
         if field.name in (self._topic.key, self._topic.event_time):
@@ -388,6 +388,7 @@ def _timestamps(documents: Documents) -> pa.Array:
 
 def _describe_error(row: int, source: _Source, reason: str, cell: object) -> RowError:
     reason = reason.removeprefix(f"{source.field.name}: ").replace(NO_ZONE, "a time without a zone (set time_zone)")
+    reason = reason.replace(ISO_ADVICE, "declare its unit with logical_types or time_unit")
     if reason == "missing":
         return RowError(row, VALIDATE, MISSING_FIELD, f"field {source.label} is missing or null")
     # Texts may be long or private, and their reasons need no example.

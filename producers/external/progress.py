@@ -76,6 +76,7 @@ class CopyCounts:
         self._unfilled = {field.name for field in converter.mapping.fields} - set(converter.unread)
         self._has_checked_filter = False
         self._taken_as_utc: set[str] = set()
+        self._mixed_units: set[str] = set()
         self._warned_ms: dict[str, int] = {}
 
     def note_conversion(self, conversion: Conversion) -> None:
@@ -93,6 +94,13 @@ class CopyCounts:
             label = self._converter.mapping.describe(name)
             log.warning(
                 "field %s of %s has wall-clock times, which are taken as UTC: set time_zone", label, source.topic
+            )
+        for path in sorted(conversion.mixed_units - self._mixed_units):
+            self._mixed_units.add(path)
+            log.warning(
+                "field %s of %s seems to have epoch numbers in several units; if it has one, declare logical_types",
+                path,
+                source.topic,
             )
         self._unfilled -= conversion.filled
         if self._unfilled and self._converted >= SAMPLE_RECORDS:

@@ -1,5 +1,6 @@
 """Reads the row that a change has, in whatever envelope, as a document of a changing table. Pure."""
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,8 +13,8 @@ from fluvial.producers.external.fields import FieldMapping
 from fluvial.producers.external.placeholders import is_unavailable
 
 Document = dict[str, Any]
-# So many undeclared columns are named in an error.
-_SHOWN_NAMES = 5
+# Where a document has its `RowLayout`.
+LAYOUT = "$layout"
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +24,23 @@ class Change:
     row: int
     document: Document
     has_schema: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RowLayout:
+    """The columns of a database's ``row``, whose paths begin with ``prefix``.
+
+    ``absent`` are the declared ones that it lacks. Only then are the ``undeclared`` ones listed.
+    """
+
+    row: Document
+    prefix: str
+    absent: Collection[str] = ()
+    undeclared: Collection[str] = ()
+
+    def list_names(self) -> list[str]:
+        """Return the names of the columns, in their order."""
+        return [name for name in self.row if not is_envelope_name(name)]
 
 
 class RowImages:
@@ -66,26 +84,18 @@ class RowImages:
         return document | {UNCHANGED: ",".join(unchanged) or None}
 
     def check_columns(self, image: Document, prefix: str) -> Document:
-        """Return the `DOUBT` about a database's row, whose columns are the paths that follow ``prefix``.
-
-        Raises:
-            PayloadError: a declared column seems to have another name now.
-        """
-        lacking = [path for path in self.column_paths if path.startswith(prefix) and not has_path(image, path)]
-        if not lacking:
-            return {}
+        """Return the `LAYOUT` and `DOUBT` of a database's row, whose columns are the paths that follow ``prefix``."""
         row = find_value(image, prefix.removesuffix(".")) if prefix else image
-        names = [path.removeprefix(prefix).partition(".")[0] for path in lacking]
-        absent = [name for name in names if isinstance(row, dict) and name not in row and not is_envelope_name(name)]
-        if not absent:
+        if not isinstance(row, dict):
             return {}
+        lacking = [path for path in self.column_paths if path.startswith(prefix) and not has_path(image, path)]
+        names = [path.removeprefix(prefix).partition(".")[0] for path in lacking]
+        absent = [name for name in names if name not in row and not is_envelope_name(name)]
+        if not absent:
+            return {LAYOUT: RowLayout(row, prefix)}
         known = {path.removeprefix(prefix).partition(".")[0] for path in self._known_paths}
-        if others := [name for name in row if name.partition(".")[0] not in known and not is_envelope_name(name)]:
-            raise PayloadError(
-                f"field {prefix}{absent[0]} is not in the record, which has {', '.join(map(ascii, others[:_SHOWN_NAMES]))}; "
-                "declare aliases if the column was renamed, or defaults if it was added or dropped"
-            )
-        return {DOUBT: Doubt.ABSENT_COLUMN}
+        undeclared = [name for name in row if name.partition(".")[0] not in known]
+        return {LAYOUT: RowLayout(row, prefix, absent, undeclared), DOUBT: Doubt.ABSENT_COLUMN}
 
 
 def is_envelope_name(name: str) -> bool:

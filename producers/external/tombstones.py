@@ -1,6 +1,7 @@
 """The record keys of an external topic, and the rows of a changing table that its tombstones delete."""
 
 import json
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -14,6 +15,9 @@ from fluvial.producers.external.avro_format import PrimitiveDatum
 from fluvial.producers.external.cells import RecordFormat, find_value
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.json_schemas import without_envelope
+
+# How Kafka Connect's StringConverter writes a key: Struct{shop=a,id=7}.
+_STRUCT = re.compile(r"Struct\{(\w+=.*)\}", re.DOTALL)
 
 
 def find_tombstones(records: RecordColumns) -> Mask:
@@ -55,6 +59,8 @@ def _read_plain_key(key: bytes) -> Any:
     with suppress(ValueError):
         if key.startswith(b'"'):
             return json.loads(key)
+        if struct := _STRUCT.fullmatch(key.decode()):
+            return dict(field.split("=", 1) for field in re.split(r",(?=\w+=)", struct[1]))
     return key
 
 

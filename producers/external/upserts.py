@@ -7,7 +7,8 @@ from typing import Any
 from fluvial.declare.external import External
 from fluvial.formats.avro.change_fields import CHANGE_TABLE, DOUBT, Doubt
 from fluvial.formats.avro.sql_types import TOMBSTONE
-from fluvial.producers.external.absent_values import has_path
+from fluvial.producers.convert.values import SQL_TRUTH_WORDS
+from fluvial.producers.external.absent_values import fill_absent, has_path
 from fluvial.producers.external.cells import cell_text, find_value
 from fluvial.producers.external.envelopes import DELETING_OPERATIONS, TABLE_IDENTIFIER, Envelope
 from fluvial.producers.external.fields import FieldMapping
@@ -17,7 +18,7 @@ from fluvial.producers.external.tombstones import place_key
 
 # What a delete has in the place of a version that the database's log lacks.
 _NO_VERSION = re.compile(rb"0?|(1970-01-01|0000-00-00|0001-01-01)([T ][0:.+Z]*)?")
-_TRUE_TEXTS = frozenset(text.encode() for text in ("true", "1", *DELETING_OPERATIONS))
+_TRUE_TEXTS = frozenset(text.encode() for text in ("1", *SQL_TRUTH_WORDS[1::2], *DELETING_OPERATIONS))
 
 
 class UpsertReader:
@@ -31,11 +32,10 @@ class UpsertReader:
         self._version_paths = [source.fields.get(name, name) for name in mapping.table.version]
         deleted = mapping.table.deleted
         self._deleted_paths = [TOMBSTONE, *([source.fields.get(deleted, deleted)] if deleted else [])]
-        # Items with columns of their record belong to it. Otherwise the list is only a batch of changes.
-        self._has_child_rows = source.explode is not None and any(
-            not f"{path}.".startswith(f"{source.explode}.") for path in self._images.column_paths
-        )
-        self._exploded = source.explode
+        # Items with columns of their record belong to it. Others are a batch of changes if they can be deletions.
+        reads_parent = any(not f"{path}.".startswith(f"{source.explode}.") for path in self._images.column_paths)
+        self._has_child_rows = source.explode is not None and (reads_parent or not deleted)
+        self._source = source
         # JSON may leave out a null, but a record with a schema has all fields of that.
         self._schema_paths = [path for path in self._images.column_paths if source.format != "json" and "." not in path]
 
@@ -47,6 +47,7 @@ class UpsertReader:
                 known |= dict.fromkeys(("__table", "__source_table"), str(identifier).rpartition(".")[2])
             if any(path in known and not self._mapping.accepts(path, known[path]) for path in self._conditions):
                 return []
+            record_key = fill_absent(record_key, self._source, {})
         return [place_key(record_key, self._images.key_paths) | {TOMBSTONE: True}]
 
     def read(self, items: Sequence[Document], envelope: Envelope | None, record_key: Any) -> Iterator[Document]:
@@ -78,7 +79,7 @@ class UpsertReader:
             document |= self._images.check_columns(item, envelope.prefix) | {CHANGE_TABLE: envelope.table}
         elif any(path not in item for path in self._schema_paths):
             document[DOUBT] = Doubt.ABSENT_COLUMN
-        is_batch = envelope is not None and envelope.prefix == f"{self._exploded}."
+        is_batch = envelope is not None and envelope.prefix == f"{self._source.explode}."
         return document | {DOUBT: Doubt.LIST_ITEM} if self._has_child_rows and not is_batch else document
 
     def _read_deletion(self, item: Document, envelope: Envelope | None) -> Document:
@@ -114,7 +115,8 @@ class UpsertReader:
         version = find_value(item, self._version_paths[0])
         # Debezium also fills in the default of a column, which for a counter is usually 1.
         is_default = version == 1 and envelope is not None and envelope.is_flattened
-        return version is None or is_default or bool(_NO_VERSION.fullmatch(cell_text(version)))
+        is_missing = version is None or str(version) in self._source.nulls
+        return is_missing or is_default or bool(_NO_VERSION.fullmatch(cell_text(version)))
 
     def _find_former_key(self, item: Document, number: int, envelope: Envelope) -> Document:
         """Maxwell and Canal send a new primary key as an update, with the changed columns in ``old``."""

@@ -33,7 +33,8 @@ def check_phase(recording: dict, phase: dict, form: str) -> None:
     assert outcome.errors == []
     assert outcome.rows == (list(map(_parse_ticket, rows)) if name == "tickets" else rows)
     # The old slot also has changes that only the snapshot had shown.
-    assert set(outcome.doubts) <= ({Doubt.UNCLEAR_ORDER} if phase is recording["phases"][-1] else set())
+    doubts = outcome.doubts.keys() - {Doubt.INFINITE_TIME}  # the workload writes such times
+    assert doubts <= ({Doubt.UNCLEAR_ORDER} if phase is recording["phases"][-1] else set())
 
 
 def _parse_ticket(row: dict) -> dict:

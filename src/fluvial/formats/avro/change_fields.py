@@ -31,16 +31,20 @@ class Doubt(StrEnum):
     UNCLEAR_ORDER = "unclear order"
     LOWER_VERSION = "lower version"
     LIST_ITEM = "list item"
+    OTHER_UNIT = "other unit"
+    INFINITE_TIME = "infinite time"
 
 
 _EXPLANATIONS: dict[str, str] = {
     Doubt.UNKNOWN_VALUE: "an update has left out a large value that the table never had. Take a snapshot",
-    Doubt.ABSENT_COLUMN: "a declared column is not in the record, and reads as null. Declare its value with defaults",
+    Doubt.ABSENT_COLUMN: "a declared column is not in the record, and reads as null. Declare aliases or defaults",
     Doubt.SHARED_KEY: "different rows of the source have the same primary key. Extend it, or select one table with where",
     Doubt.NOT_IN_SNAPSHOT: "the last snapshot lacks the key. Unless it was partial, take a snapshot into a new topic",
     Doubt.UNCLEAR_ORDER: "a record seems older than the one before it, but may be no repetition. Take a snapshot",
     Doubt.LOWER_VERSION: "the last insert or delete was ignored for its lower version. Remove the option version",
     Doubt.LIST_ITEM: "with explode, an item that leaves its list keeps its row. Store the list, and unnest it in a view",
+    Doubt.OTHER_UNIT: "an epoch number was read in another unit than the rest of its column. Declare logical_types",
+    Doubt.INFINITE_TIME: "an infinite time is stored in the year 9999 or 1. For null, declare nulls = ['infinity', '-infinity']",
 }
 
 

@@ -96,6 +96,7 @@ HISTORIES = {
     "repeated update": ([change("u", 9), change("u", 16), change("u", 9)], [16]),
     "repeated insert after a deletion": ([change("c", 1), change("d", 2), TOMBSTONE, change("c", 1)], []),
     "repeated deletion and tombstone": ([change("d", 2), TOMBSTONE, change("c", 3), change("d", 2), TOMBSTONE], [3]),
+    "wrapped tombstone": ([change("c", 1), ExternalRecord({"schema": None, "payload": None}, {"id": 1})], []),
     "compacted deletion": ([change("c", 1), TOMBSTONE], []),
     "deletion without an image": ([change("c", 1), ExternalRecord(change_event("d", None, 2), {"id": 1})], []),
     "key changed by an update": (
@@ -163,6 +164,21 @@ DOUBTS = {
 def test_a_row_is_in_doubt_until_a_record_settles_it(records, doubt, settling):
     assert follow(declare(), records).doubts == {doubt: 1}
     assert follow(declare(), [*records, settling], batch_size=len(records)).doubts == {}
+
+
+@pytest.mark.parametrize(
+    "layouts", [["y"], ["y", "yx"], ["xy", "y"], ["xy", "yz"]], ids=["not yet", "added", "dropped", "and another added"]
+)
+def test_an_added_or_dropped_column_is_null_beside_undeclared_ones(layouts):
+    records = [change_event("c", {"id": key} | dict.fromkeys(names, 7), 1) for key, names in enumerate(layouts)]
+    rows = [{"id": key, "x": 7 if "x" in names else None} for key, names in enumerate(layouts)]
+    assert follow(declare(), records) == (rows, [], {Doubt.ABSENT_COLUMN: 1})
+
+
+def test_an_infinite_time_is_in_doubt_until_it_is_replaced():
+    records = [update(1, "infinity"), update(2, "9999-12-31")]
+    assert follow(declare("x DATE"), records[:1]).doubts == {Doubt.INFINITE_TIME: 1}
+    assert follow(declare("x DATE"), records).doubts == {}
 
 
 def test_a_row_waits_for_an_unknown_value_that_must_not_be_null():
@@ -237,6 +253,9 @@ def test_any_history_has_the_same_rows_however_it_is_cut(seed):
         ("DATE[]", [1, None], "", [date(1970, 1, 2), None]),
         ("DECIMAL(9, 0)", "1500", "logical_types = {'x': 'string'}", 1500),
         ("DECIMAL(9, 2)", "NULL", "nulls = ['NULL']", None),
+        ("DATE", -2_147_472_692, "", date.max),
+        ("DATE", -2_147_472_691, "", date.min),
+        ("DATE", -622_191_234, "", date.max),
         ("DATE", 0, "nulls = ['0']", None),
         ("TIMESTAMP", -1, "nulls = ['-1']", None),
         ("TIMESTAMP", 9_223_372_036_825_200_000, "nulls = ['infinity']", None),

@@ -14,6 +14,7 @@ from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.history import CopyDeclaration, CopyHistory
 from fluvial.producers.external.inference import suggest
 from fluvial.producers.external.json_format import JsonFormat
+from fluvial.producers.external.progress import CopyCounts
 from fluvial.producers.external.time_order import TimeOrder
 from fluvial.producers.table_text import format_table
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
@@ -76,6 +77,19 @@ CASES = {
         {2: "b"},
     ),
     "words": (", op BOOL", "deleted = 'op'", [plain(1, "a", op="I"), plain(2, "b", op="DELETE")], {1: "a"}),
+    "yes with a code for no version": (
+        ", v INT, gone BOOL",
+        "version = 'v', deleted = 'gone', nulls = ['-1']",
+        [plain(1, "a", v=5), plain(1, None, v=-1, gone="Y")],
+        {},
+    ),
+    "key of a StringConverter": ("", "", [plain(1, "a"), ExternalRecord(None, b"Struct{shop=a,b,id=1}")], {}),
+    "renamed key": ("", "aliases = {'id': 'uid'}", [plain(1, "a"), ExternalRecord(None, {"uid": 1})], {}),
+    "nulls in plain JSON": ("", "", [{"id": 1}, plain(2, None, other=1)], {1: None, 2: None}),
+    "unusual name": ("", "fields = {'x': 'Größe (m)'}", [{"id": 1, "Größe (m)": None, "y": 1}], {1: None}),
+    "optional field": ("", "defaults = {'x': NULL}", [{"id": 1, "other": 1}], {1: None}),
+    "required text": (" NOT NULL", "nulls = ['NA']", [plain(1, "NA")], {1: "NA"}),
+    "flattened digits": (", yen DECIMAL(9, 0), day DATE", "", [flat(1, "a", yen="1500", day=20260301)], {1: "a"}),
     "Maxwell": ("", MAXWELL, MAXWELL_CHANGES, {3: "b"}),
     "Maxwell's tombstone": ("", MAXWELL, [maxwell("insert", 1, "a"), maxwell(None, 1, None)], {}),
     "Maxwell's other tables": (
@@ -121,6 +135,9 @@ def test_a_table_has_the_rows_of_its_source(columns, options, records, expected)
         ("", [plain(1, "a"), ExternalRecord(None, b"1"), plain(1, UNAVAILABLE)], Doubt.UNKNOWN_VALUE),
         (MAXWELL, [maxwell("insert", 1, "a"), maxwell("delete", 1, "b", "other")], Doubt.SHARED_KEY),
         ("format = 'avro'", [{"id": 1, "renamed": "a"}], Doubt.ABSENT_COLUMN),
+        ("", [plain(1, "a"), {"id": 1, "renamed": "a"}], Doubt.ABSENT_COLUMN),
+        ("fields = {'x': 'a.x'}", [{"id": 1, "a": {"y": 1}}, ExternalRecord(None, b"2")], Doubt.ABSENT_COLUMN),
+        (MAXWELL + ", explode = 'data'", [{"data": [{"id": 1, "x": "a"}]}], Doubt.LIST_ITEM),
         ("version = 'x'", [flat(1, "b"), flat(1, "", "true"), flat(1, "a")], Doubt.LOWER_VERSION),
         ("explode = 'lines', fields = {'id': 'lines.id'}", [{"x": "a", "lines": [{"id": 1}]}], Doubt.LIST_ITEM),
     ],
@@ -129,8 +146,20 @@ def test_what_the_records_cannot_tell_is_a_doubt(options, records, doubt):
     assert follow(declare_external(COLUMNS, options), records).doubts == {doubt: 1}
 
 
+def test_an_epoch_number_in_another_unit_than_its_column_is_reported(caplog):
+    table = declare_external("id BIGINT PRIMARY KEY, x TIMESTAMP", "")
+    records = [plain(1, 803_174_400_000), plain(2, 864_000_000)]
+    assert follow(table, records).doubts == {Doubt.OTHER_UNIT: 1}
+    first, successor = (Converter(table_topic(table), table_schema(table), JsonFormat(), 1) for _ in range(2))
+    assert not first.convert(as_records(records[:1])).mixed_units
+    successor.adopt_encodings(first.encodings)
+    CopyCounts(successor, lambda: 0).note_conversion(successor.convert(as_records(records[1:])))
+    assert "field x of db.t seems to have epoch numbers in several units" in caplog.text
+
+
 def test_a_renamed_column_is_a_dead_letter():
-    [error] = follow(declare_external(COLUMNS, MAXWELL), [maxwell("insert", 1, None, data={"id": 1, "y": 2})]).errors
+    records = [maxwell("insert", 1, "a"), maxwell("update", 1, None, data={"id": 1, "y": "a"})]
+    [error] = follow(declare_external(COLUMNS, MAXWELL), records).errors
     assert error.startswith("field data.x is not in the record, which has 'y'")
 
 

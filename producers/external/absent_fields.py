@@ -1,0 +1,77 @@
+"""Finds plain JSON that may have a declared field under another name. Pure.
+
+JSON may leave out a null, so an absent field is only suspicious next to one that the table does not read.
+"""
+
+import re
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.declare.external import External
+from fluvial.formats.columnar.arrow_columns import spans_to_arrow
+from fluvial.formats.columnar.records import Mask
+from fluvial.producers.convert.json_scanner import MISSING
+from fluvial.producers.external.absent_values import has_path, list_aliases
+from fluvial.producers.external.fields import Documents, FieldMapping
+from fluvial.producers.external.json_format import JsonFormat
+from fluvial.producers.files.column_formats import find_matches
+
+_TEXT_VALUE = r'"(?:[^"\\]|\\.)*"\s*[,}\]]'
+
+
+class AbsentFields:
+    """Checks the records for one changing table. Thread-safe."""
+
+    def __init__(self, source: External, mapping: FieldMapping) -> None:
+        deleted = mapping.table and mapping.table.deleted
+        # By the position of a path in the cells: that path and its aliases.
+        self._alternatives = {
+            mapping.paths.index(path): (path, *list_aliases(source, path))
+            for path, columns in mapping.find_columns_by_path().items()
+            if not path.startswith("$") and path not in source.defaults and columns != [deleted]
+        }
+        aliases = (alias for path in source.aliases for alias in list_aliases(source, path))
+        self._known_names = {name for path in (*mapping.paths, *aliases) for name in (path, *path.split("."))}
+        known_name = "|".join(map(re.escape, sorted(self._known_names)))
+        self._only_known_names = rf'^(?:[^"]|"(?:{known_name})"|{_TEXT_VALUE})*$'
+
+    def find(self, documents: Documents, is_checked: Mask) -> Mask:
+        """Return which of some documents are suspicious."""
+        records = documents.records
+        candidates = self._list_candidates(documents, is_checked)
+        is_suspicious = np.zeros_like(is_checked)
+        if candidates:
+            values = records.value.take(documents.row[list(candidates)])
+            parsed, _ = JsonFormat().decode(replace(records, value=values))
+            for (document, fields), record in zip(candidates.items(), parsed, strict=True):
+                is_suspicious[document] = any(self._may_be_renamed(record, paths) for paths in fields)
+        return is_suspicious
+
+    def _list_candidates(self, documents: Documents, is_checked: Mask) -> dict[int, list[tuple[str, ...]]]:
+        """Return the documents that need the parser, each with its missing fields. Searching their text rules out most."""
+        is_missing = documents.cells.shape[list(self._alternatives)] == MISSING
+        incomplete = np.flatnonzero(is_checked & is_missing.any(axis=0))
+        if not len(incomplete):
+            return {}
+        texts = spans_to_arrow(documents.records.value.take(documents.row[incomplete]), pa.large_binary())
+        has_other_name = ~find_matches(texts, self._only_known_names)
+        candidates: dict[int, list[tuple[str, ...]]] = {}
+        for paths, lacks_value in zip(self._alternatives.values(), is_missing[:, incomplete], strict=True):
+            if len(rows := np.flatnonzero(lacks_value & has_other_name)):
+                is_null = find_matches(texts.take(rows), rf'"{re.escape(paths[0].rpartition(".")[2])}": ?null')
+                for document in incomplete[rows[~is_null]].tolist():
+                    candidates.setdefault(document, []).append(paths)
+        return candidates
+
+    def _may_be_renamed(self, record: Any, paths: tuple[str, ...]) -> bool:
+        parent = record
+        for step in paths[0].split("."):
+            if not isinstance(parent, dict):
+                break
+            if step not in parent:
+                return not parent.keys() <= self._known_names and not any(has_path(record, path) for path in paths)
+            parent = parent[step]
+        return False
