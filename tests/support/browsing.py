@@ -63,18 +63,22 @@ def check_page(settings: Settings, folder: Path) -> None:
         expect.set_options(timeout=60_000)
         page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
         page.on("pageerror", lambda error: errors.append(str(error)))
-        _visit_views(page, url, [result.name for result in load_catalog(settings).select_results()])
+        catalog = load_catalog(settings)
+        expiring = [view.name for view in catalog.views if view.declared.retention_ms]
+        _visit_views(page, url, [result.name for result in catalog.select_results()], expiring)
         browser.close()
     assert errors == []
 
 
-def _visit_views(page: Page, url: str, tables: list[str]) -> None:
+def _visit_views(page: Page, url: str, tables: list[str], expiring: list[str]) -> None:
     page.goto(f"{url}/?view=pipeline")
     expect(page.locator(".node")).to_have_count(len(httpx.get(f"{url}/v1/declaration").json()["graph"]))
     for table in tables:
         page.locator(".node").get_by_role("link", name=table, exact=True).first.click()
         page.locator(f"{SHOWN}, .state.failed, .state.empty").first.wait_for()
-        assert page.locator(".state.failed, .state.empty").all_text_contents() == [], table
+        # The rows of fixed data expire one day. The audit checks whether that day has come.
+        unexpected = ".state.failed" if table in expiring else ".state.failed, .state.empty"
+        assert page.locator(unexpected).all_text_contents() == [], table
         assert overflow_px(page) == 0, table
         page.get_by_role("navigation").get_by_role("link", name="Pipeline").click()
     page.get_by_role("navigation").get_by_role("link", name="SQL").click()
