@@ -32,7 +32,7 @@ from fluvial.stream_apps.operators.protocol import (
 from fluvial.stream_apps.operators.registry import build_operator
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, operator_owners
-from fluvial.stream_apps.shared_state import SHARES, SOURCE, has_equal_source, is_attached
+from fluvial.stream_apps.shared_state import SHARES, SOURCE, SOURCE_HISTORY, has_equal_source, is_attached
 from fluvial.stream_apps.validation import Rejection, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
@@ -150,6 +150,13 @@ class PartitionStage:
         """The event time (epoch ms) that the partition has reached; None before the first event or tick."""
         times = [branch.head.newest_ms for branch in self._publishing_branches()]
         return max((time for time in times if time is not None), default=None)
+
+    def list_stopped_views(self) -> list[str]:
+        """Return the views of its table that are paused or left out, and that `fluvial apply` has not removed."""
+        removed = {name for name, rebuild in self.rebuilds.deployment.rebuilds.items() if rebuild.status == "removed"}
+        left_out = {name for name, component in self._left_out.items() if SOURCE_HISTORY in component}
+        paused = {branch.head.name for branch in self.branches if branch.pause}
+        return sorted(paused | (left_out - removed))
 
     def branches_before(self, offset: int) -> list[Branch]:
         """Return the branches that need records before an offset."""

@@ -28,7 +28,7 @@ from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka,
 from fluvial.stream_apps.checkpoints.links import link_key, list_proven_links, pack_link, read_linked_names
 from fluvial.stream_apps.checkpoints.snapshots import FileSource, Immutable, RemoteSegment, StoredFile
 from fluvial.stream_apps.checkpoints.storage import SHARED_HINT, FileStorage, locate_partition
-from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, select_listed
+from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, select_listed, select_tables
 from fluvial.transport.publisher import ProducerRecord, Publisher
 
 __all__ = ["SegmentStore", "Uploads", "segment_topic"]
@@ -160,9 +160,9 @@ class SegmentStore:
         return self._storage
 
     def _choose_folders(self, uploads: Uploads, components: _Components) -> dict[Immutable, str]:
-        """Return the table's folder of each segment; empty for those that only views have, and without a storage."""
+        """Return the table's folder of each segment; empty for those that no list has, and without a storage."""
         folders: dict[Immutable, str] = {}
-        for name, component in components.items():
+        for name, component in {**components, **select_tables(components)}.items():
             folder = ""
             if self._storage is not None and name.startswith(TABLE_PREFIX):
                 folder = self._storage.table_folder(name.removeprefix(TABLE_PREFIX), uploads.source_partition)

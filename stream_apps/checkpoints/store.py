@@ -60,11 +60,11 @@ from fluvial.stream_apps.checkpoints.snapshots import Blocks, Immutable, blocks_
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import (
     LISTS,
-    TABLE_PREFIX,
     ListedTable,
     find_table,
     format_version,
     list_tables_of,
+    select_tables,
 )
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
@@ -257,7 +257,7 @@ class CheckpointStore:
             await write_keys(publisher, self.topic, self._at(place), [key], packed)
             chunks = [chunk_key(place, line.writer, number) for number in manifest.chunks()]
             links = [link_key(uploads.owner, number) for number in link_numbers]
-            tables = {**values, "components": _select_tables(components)}
+            tables = {**values, "components": select_tables(components)}
             line.unconfirmed = _SentCheckpoint(key, packed, frozenset({key, *chunks, *links}), tables)
             line.known = writing.known
             failpoints.hit("checkpoint.between-manifest-and-clean-up")
@@ -447,7 +447,7 @@ class CheckpointStore:
                 snapshot = chosen[place].snapshot
                 self.segments.note_loaded(line.uploads, snapshot["components"])
                 # Its writer may have ended before the lists, and an idle partition gets no further checkpoint.
-                tables = {**snapshot, "components": replace_segments(_select_tables(snapshot["components"]), file_of)}
+                tables = {**snapshot, "components": replace_segments(select_tables(snapshot["components"]), file_of)}
                 line.lists.pending = self._list_tables(place, tables, chosen[place].manifest_offset)
         return {place: chosen[place].snapshot if place in chosen else None for place in found}
 
@@ -497,10 +497,6 @@ def _find_end(connect: Callable[[], KafkaAdmin], topic: str, partition: int) -> 
 def _has_segments(snapshot: Mapping[str, Any]) -> bool:
     components = snapshot["components"].values()
     return any(isinstance(part, Immutable) for component in components for part in component["arrays"].values())
-
-
-def _select_tables(components: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: component for name, component in components.items() if name.startswith(TABLE_PREFIX)}
 
 
 def contested_error(place: StateId) -> CheckpointError:

@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from fluvial.errors import LostFileError, StorageError
 from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
+from fluvial.stream_apps.checkpoints.frozen_states import with_frozen_states
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile, arrays_of
 from fluvial.stream_apps.checkpoints.storage import LOST_HINT, FileStorage, locate_partition
 
@@ -217,6 +218,12 @@ def select_listed(storage: FileStorage, paths: Iterable[str]) -> set[str]:
         if table is not None:
             listed_paths |= folder_paths & {file.name for file in table.files.values()}
     return listed_paths
+
+
+def select_tables(components: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the components of a snapshot that are tables, with all that their lists have."""
+    names = (name for name in components if name.startswith(TABLE_PREFIX))
+    return {name: with_frozen_states(components[name], components) for name in names}
 
 
 def list_tables_of(snapshot: Mapping[str, Any], topic: str, partition: int, version: str) -> list[ListedTable]:

@@ -19,6 +19,7 @@ from fluvial.diagnostics import metrics
 from fluvial.errors import FluvialError, ViewMemoryError
 from fluvial.plan.digests import Fingerprint
 from fluvial.storage.log.versions import MAX_OFFSET
+from fluvial.stream_apps.checkpoints.frozen_states import summarize_frozen
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
@@ -33,7 +34,7 @@ from fluvial.stream_apps.views.parts.sharing import SharedBatch
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import CLOCK_MS, FROZEN_AT, FROZEN_STEPS, ViewStep
+from fluvial.stream_apps.views.plan.step import CLOCK_MS, ViewStep
 from fluvial.stream_apps.views.schedule import BatchPart, cut_batch
 from fluvial.stream_apps.views.shuffle import name_recipient
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
@@ -142,6 +143,7 @@ class ViewOperator(Operator):
         super().share(source)
         self._table_operator = source
         source.readers[self._recipient] = self.parts
+        source.rescued_states = {}
         self.fork = None
         for part in self.parts:
             part.dataflow.table = source.table
@@ -400,8 +402,8 @@ class ViewOperator(Operator):
         table = self.fork if self._table_operator is None else self._table_operator.table
         if table is not None and table.history.horizon_ms:
             states = [frozen for part in self.parts for frozen in part.dataflow.frozen.values()]
-            summary[FROZEN_AT] = table.history.horizon_ms
-            summary[FROZEN_STEPS] = {frozen.step.digest: frozen.complete_from for frozen in states}
+            by_digest = {frozen.step.digest: frozen.describe_completeness() for frozen in states}
+            summary |= summarize_frozen(table.history.horizon_ms, by_digest)
         return summary | ({CLOCK_MS: self.progress.finished_epoch} if self.view.has_clock else {})
 
     def _fork_state(self) -> State:

@@ -8,11 +8,10 @@ from itertools import count
 
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.expiry.dataflow import select_frozen_state
+from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_STEPS, select_frozen_state
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.operator import ViewOperator
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
-from fluvial.stream_apps.views.plan.step import FROZEN_STEPS
 from fluvial.stream_apps.views.tables.operator import TableOperator
 from fluvial.testing.memory import MemoryWorker
 from fluvial.testing.view_epochs import PrefixQuery

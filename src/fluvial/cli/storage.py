@@ -67,14 +67,22 @@ def backup(
     Example: fluvial storage backup s3://backups/fluvial
     """
     from fluvial.operations.files.backup import back_up, open_backup
+    from fluvial.stream_apps.checkpoints.frozen_states import UNLISTED_VIEWS
 
+    unlisted_views: set[str] = set()
     for copied in back_up(settings_for({}), open_backup(target)):
         table = copied.table
+        unlisted_views.update(table.component.get(UNLISTED_VIEWS, ()))
         megabytes = sum(file.stored_bytes for file in copied.new_files) / 1e6
         typer.echo(
             f"{table.name}[{table.partition}]: {table.component['rows']:,} rows "
             f"before offset {table.component['next_offset']:,}; "
             f"copied {len(copied.new_files):,} of {len(table.files):,} large files, {megabytes:,.1f} MB"
+        )
+    if unlisted_views:
+        raise StorageError(
+            f"the backup has all tables, but lacks the frozen totals of {', '.join(sorted(unlisted_views))}",
+            hint="these views are behind: let them catch up, or rebuild or drop them, and repeat the backup",
         )
     typer.echo("The backup is complete.")
 

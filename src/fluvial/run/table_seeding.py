@@ -24,7 +24,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing
 from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.operators.protocol import Arrays, StageOutput
+from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.publishing import publish_output
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
@@ -34,10 +34,11 @@ from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.rebuild import rewriting
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
+from fluvial.stream_apps.views.rebuild.frozen_seeds import FrozenSeeds
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
 from fluvial.stream_apps.views.tables.batches import open_table
 from fluvial.stream_apps.views.tables.history import TableHistory
-from fluvial.stream_apps.views.tables.operator import TableOperator
+from fluvial.stream_apps.views.tables.operator import ObserveUpdate, TableOperator
 from fluvial.stream_apps.views.tables.reader import TablePartition
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, RebuildInput, read_deployment
@@ -92,7 +93,6 @@ class TableSeeding:
         self._running_views = _load_scanned_views(inputs, deployment)
         #: As of the seeds, after `store`.
         self.expired = ExpiredEvents(inputs)
-        self._frozen_states: Mapping[int, Mapping[str, Arrays]] = {}
         self._recipe = inputs.recipe
         self._former = inputs.former
         self._step = inputs.recipe.step
@@ -114,6 +114,7 @@ class TableSeeding:
                 settings.kafka, [topic], {self._step.name: deployment.generation(self._step.name)}
             ),
         )
+        self._frozen = FrozenSeeds(inputs, self.expired, self._read_again)
 
     def store(self, number: int) -> dict[str, RebuildInput]:
         """Store the seeds under a number. Return the input of each rebuild that begins with them."""
@@ -123,10 +124,7 @@ class TableSeeding:
         partitions = list(map(self._fill, self._inputs.partitions))
         if recipe.redistributes or recipe.log != "same":
             partitions = self._renumber(partitions)
-        self.expired = ExpiredEvents(
-            self._inputs, {one.table.partition: one.table.history.horizon_ms for one in partitions}
-        )
-        self._frozen_states = self.expired.load_frozen_states(recipe.views)
+        self.expired.horizon_ms = max((one.table.history.horizon_ms for one in partitions), default=0)
         forks = {view.name: self._inputs.choose_forks(view) for view in recipe.views}
         offsets = asyncio.run(self._write(number, partitions, forks))
         self._report(ProgressStep(self._step.name, "ready: the workers can begin with its rows"))
@@ -150,11 +148,18 @@ class TableSeeding:
         end = log.end_offsets[former.number]
         if not self._recipe.redistributes and self._recipe.log == "same":
             end = min(max(read_offset, log.first_offsets[former.number]), end)
-        return asyncio.run(self._read(partition, end, read_offset)) if partition.next_offset < end else partition
+        if partition.next_offset >= end:
+            return partition
+        return asyncio.run(self._read(partition, end, read_offset, self._frozen.observe(former)))
+
+    def _read_again(self, partition: TablePartition, end: int, observe: ObserveUpdate) -> None:
+        asyncio.run(self._read(partition, end, end, observe))
 
     def _keep_rows(self, source: PartitionInput) -> TablePartition:
         former = source.former
         table = self._new_table(former.number, source.history)
+        if former.number >= self._former.partition_count:  # it must refuse the repetitions of expired events too
+            table.history = replace(table.history, horizon_ms=self.expired.horizon_ms)
         if not source.history.periods:
             return TablePartition(table, source.first_offset)
         stored = self._former.open(former)
@@ -180,10 +185,14 @@ class TableSeeding:
                     raise ChangeError(f"cannot rebuild {self._step.name}: {error.message}", hint=hint) from None
                 target.history = target.history.with_missing(run.rows)
 
-    async def _read(self, partition: TablePartition, end: int, read_offset: int) -> TablePartition:
+    async def _read(
+        self, partition: TablePartition, end: int, read_offset: int, observe: ObserveUpdate
+    ) -> TablePartition:
         number = partition.table.partition
         first = partition.next_offset
         stage = self._new_stage(partition, ())
+        [operator] = stage.operators_of(TableOperator)
+        operator.observe = observe
         async with Publisher(self._settings.kafka) as publisher:
             async for records in self._inputs.read(number, first, end):
                 output = await asyncio.to_thread(stage.process, records, end)
@@ -216,6 +225,7 @@ class TableSeeding:
             for table in sources:
                 rewriting.drop_events_after(table, self._recipe.kept_until_ms)
         rewriting.redistribute(sources, targets, choose)
+        self._frozen.move(targets, choose)
         return [TablePartition(table, self._find_next_offset(table.partition, partitions)) for table in targets]
 
     def _find_next_offset(self, number: int, former: Sequence[TablePartition]) -> int:
@@ -263,7 +273,7 @@ class TableSeeding:
                 branch.head.begin_with(self._former.open(fork))
                 branch.next_offset = fork.next_offset
             else:
-                branch.head.begin_with(partition.table, running, self._frozen_states.get(stage.partition))
+                branch.head.begin_with(partition.table, running, self._frozen.select_partition(stage.partition))
                 branch.head.share(table_operator)
         return stage
 

@@ -7,6 +7,7 @@ from functools import cached_property
 import numpy as np
 import pyarrow as pa
 
+from fluvial.stream_apps.checkpoints.frozen_states import FROZEN
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.dataflow import Dataflow
@@ -24,9 +25,6 @@ from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.tables.events import EventTable
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
-
-# In a checkpoint, it is followed by the number of a node and the digest of its step.
-FROZEN = "frozen"
 
 
 class ExpiringDataflow(Dataflow):
@@ -66,6 +64,7 @@ class ExpiringDataflow(Dataflow):
             if step.digest not in states:
                 bounds = Completeness(step.plan, {self._place: horizon_ms}, {}, horizon_ms).bounds[step.node]
                 frozen.complete_from = next(iter((bounds or {}).values()), None)
+                frozen.began_late = frozen.complete_from is None
                 continue
             frozen.restore(states[step.digest])
             self.stateful[number].restore(arrays_of(frozen.runner.state()))
@@ -170,9 +169,3 @@ class ExpiringDataflow(Dataflow):
         for number, step in self._first_steps.items() if part_of(FROZEN, arrays) else ():
             self._open_frozen(number).restore(part_of(f"{FROZEN}.{number}.{step.digest}", arrays))
             self._open_inherited(number).restore(part_of(f"inherited.{number}", arrays))
-
-
-def select_frozen_state(arrays: Arrays, digest: str) -> Arrays:
-    """Return the frozen state of a step from the arrays of a view, whichever of its parts has it."""
-    prefix = next(name.partition(digest)[0] for name in arrays if f".{digest}." in name)
-    return part_of(prefix + digest, arrays)

@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.checkpoints.frozen_states import BEGAN_LATE, COMPLETE_FROM, read_complete_from
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.dataflow import Dataflow
@@ -32,8 +33,6 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
 
-# The name of the array with `FrozenState.complete_from`.
-COMPLETE_FROM = "complete_from"
 _NO_SCOPES = np.zeros(0, np.int64)
 
 
@@ -42,6 +41,7 @@ class FrozenState:
 
     Attributes:
         complete_from: the time before which its output lacks rows or events, if there is one.
+        began_late: whether any of its rows may lack events, which expired before it began.
         stale_scopes: those in which the node needs `correct` after an erasure.
     """
 
@@ -50,6 +50,7 @@ class FrozenState:
         self._workspace = workspace
         self._flow = self._open_flow(table)
         self.complete_from: int | None = None
+        self.began_late = False
         self.stale_scopes: I64 = _NO_SCOPES
 
     @property
@@ -131,17 +132,21 @@ class FrozenState:
 
     # --- checkpoints
 
+    def describe_completeness(self) -> State:
+        """Return the part of its state that says what it lacks."""
+        state: State = {COMPLETE_FROM: np.array([] if self.complete_from is None else [self.complete_from], np.int64)}
+        if self.began_late:
+            state[BEGAN_LATE] = np.ones(1, np.int64)
+        return state
+
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        return {
-            COMPLETE_FROM: np.array([] if self.complete_from is None else [self.complete_from], np.int64),
-            "stale": self.stale_scopes,
-            **with_prefix("nodes", self._flow.state()),
-        }
+        return {**self.describe_completeness(), "stale": self.stale_scopes, **with_prefix("nodes", self._flow.state())}
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned, also for a step of another view with the same digest."""
-        self.complete_from = next(iter(arrays[COMPLETE_FROM].tolist()), None)
+        self.complete_from = read_complete_from(arrays)
+        self.began_late = BEGAN_LATE in arrays
         self.stale_scopes = arrays["stale"].copy()
         self._flow.restore(part_of("nodes", arrays))
 

@@ -1,5 +1,6 @@
 """Decides when a worker writes expiry marks. Only the records have an effect, so this may use clocks and declarations."""
 
+import logging
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -8,6 +9,8 @@ from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER, compute_horizon
 from fluvial.stream_apps.views.tables.history import TableHistory, find_accepted_retention
+
+log = logging.getLogger(__name__)
 
 # The first import has ended when no expired event has come for so long, or for the retention if that is shorter.
 IMPORT_PAUSE_MS = DAY_MS
@@ -20,6 +23,7 @@ class ExpiryPacer:
 
     def __init__(self) -> None:
         self._written_horizons: dict[tuple[str, int], int] = {}
+        self._reported_horizons: dict[tuple[str, int], int] = {}
 
     def list_marks(
         self, stages: Iterable[PartitionStage], partitions: Mapping[str, int], now_ms: int
@@ -50,15 +54,30 @@ class ExpiryPacer:
         if not any(horizons) and (not has_rows or has_unread_records or _is_importing(histories, retention_ms, now_ms)):
             return None
         horizon_ms = compute_horizon(now_ms, retention_ms)
-        numbers: Iterable[int] = range(partitions)
-        if any(horizons):
-            # A rebuild of a paused view can only use its frozen states while the table has the same horizon.
-            behind = (stage for stage, own_ms in zip(stages, horizons, strict=True) if own_ms < horizon_ms)
-            numbers = [stage.partition for stage in behind if not any(branch.pause for branch in stage.branches)]
+        behind = [stage for stage, own_ms in zip(stages, horizons, strict=True) if own_ms < horizon_ms]
+        numbers = [stage.partition for stage in behind if not self._must_wait(stage, horizon_ms)]
+        if not any(horizons):
+            numbers = list(range(partitions)) if len(numbers) == len(stages) else []
         due = [number for number in numbers if self._written_horizons.get((plan.topic, number), 0) < horizon_ms]
         self._written_horizons |= {(plan.topic, number): horizon_ms for number in due}
         marks = [mark_record(plan, number, RETENTION_HEADER, b"%d" % retention_ms) for number in due]
         return EncodedRecords(plan.topic, marks) if marks else None
+
+    def _must_wait(self, stage: PartitionStage, horizon_ms: int) -> bool:
+        """A view that misses a mark can only get the expired events from the log, which Kafka may delete."""
+        from fluvial.stream_apps.views.tables.operator import TableOperator
+
+        if names := stage.list_stopped_views():
+            remedy = f"these views run again, or `fluvial apply` removes them: {', '.join(names)}"
+        elif any(operator.rescued_states for operator in stage.operators_of(TableOperator)):
+            remedy = "`fluvial apply` has rebuilt the table or its views, whose checkpoints are lost"
+        else:
+            return False
+        place = (stage.plan.topic, stage.partition)
+        if self._reported_horizons.get(place, 0) < horizon_ms:
+            self._reported_horizons[place] = horizon_ms
+            log.warning("%s[%d]: no events expire until %s", *place, remedy)
+        return True
 
 
 def _is_importing(histories: Sequence[TableHistory], retention_ms: int, now_ms: int) -> bool:

@@ -28,7 +28,7 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, Stor
 from fluvial.stream_apps.views.workspace import MEMORY_HINT, Workspace, format_rows, select_list
 
 # The id that a row has in the input. It decides ties, and stands for the row's values, which never change.
-_SOURCE = "__source"
+SOURCE_ID = "__source"
 _NUMBER = "__number"
 
 
@@ -38,10 +38,10 @@ class Ranker(Summary):
     def __init__(self, node: Leaders, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         values = node.inputs[0].columns
         self._ranks = {column: node.select[column] for column in node.columns if column not in values}
-        self._types = {**types, _SOURCE: "BIGINT", _NUMBER: "BIGINT"}
-        schema = workspace.schema_of([*KEY_COLUMNS, _SOURCE, *values, *self._ranks], self._types)
+        self._types = {**types, SOURCE_ID: "BIGINT", _NUMBER: "BIGINT"}
+        schema = workspace.schema_of([*KEY_COLUMNS, SOURCE_ID, *values, *self._ranks], self._types)
         output = Store(workspace, schema, is_by_time=False, policy=WIDE_ROWS)
-        super().__init__(node, output, [_SOURCE, *self._ranks])
+        super().__init__(node, output, [SOURCE_ID, *self._ranks])
         self._workspace = workspace
         self._partition = partition
         select = {_NUMBER: _NUMBER, IDENTITY: node.select[IDENTITY], **self._ranks}
@@ -77,7 +77,7 @@ class Ranker(Summary):
         return take_rows(changes, is_due)
 
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
-        parts = [with_columns(previous, {ID: previous[_SOURCE]}), changes]
+        parts = [with_columns(previous, {ID: previous[SOURCE_ID]}), changes]
         rows = pa.concat_tables([part.select(self._input_columns) for part in parts])
         rows = take_rows(rows, self._find_contenders(rows))
         numbered = with_columns(rows.select(self._deciding), {_NUMBER: np.arange(len(rows))})
@@ -88,7 +88,7 @@ class Ranker(Summary):
         ids = mix(mix(scopes, self._partition), numbers_of(ranked, IDENTITY))
         columns = {
             ID: mix(ids, number_repetitions(ids, sources)),
-            _SOURCE: sources,
+            SOURCE_ID: sources,
             IDENTITY: ranked[IDENTITY],
             **{column: ranked[column] for column in self._ranks},
         }
@@ -105,7 +105,7 @@ class Ranker(Summary):
         is_fitting = np.ones(len(rows), np.bool_)
         for scope in np.flatnonzero(np.bincount(scope_of_row, sizes) > self._scope_bytes):
             members = np.flatnonzero(scope_of_row == scope)
-            members = members[np.lexsort((numbers_of(rows, _SOURCE)[members], ranks[members]))]
+            members = members[np.lexsort((numbers_of(rows, SOURCE_ID)[members], ranks[members]))]
             excess = members[np.cumsum(sizes[members]) > self._scope_bytes]
             is_fitting[excess] = False
             [key] = format_rows(self._workspace, take_rows(rows, excess[:1]), self._access.scope, self._types)

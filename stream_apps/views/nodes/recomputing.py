@@ -157,6 +157,11 @@ class Recomputer(StatefulNode):
             self.oversized = NO_REGIONS
         self._memory_mb = memory_mb
 
+    def adopt_failures(self, other: "Recomputer", scopes: I64) -> None:
+        """Note what the same node of another partition has left out of some scopes, whose rows have moved here."""
+        self._failed |= other._failed[np.isin(other._failed.scopes, scopes)]
+        self.oversized |= other.oversized[np.isin(other.oversized.scopes, scopes)]
+
     @property
     def _scope_bytes(self) -> int:
         """The most that a refresh can read if it cannot divide it. Rows are copied while they are sorted."""

@@ -14,9 +14,6 @@ from fluvial.stream_apps.views.plan.table_schemas import list_record_key_columns
 TABLE_PREFIX = "table:"
 # In the component of a view with a clock: its value in the last finished epoch.
 CLOCK_MS = "clock_ms"
-# In that of a view whose table has a horizon: that horizon, and the `FrozenTimes` of its frozen states.
-FROZEN_AT = "frozen_at"
-FROZEN_STEPS = "frozen_steps"
 
 
 def describe_view(view: PlannedView) -> dict[str, str]:

@@ -3,7 +3,7 @@
 Its first steps continue the frozen states of equal steps, of any view. Old rows that do not follow from these stay in Cassandra.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
 
@@ -13,15 +13,20 @@ from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import Change
 from fluvial.operations.rebuild.reach import now_ms
+from fluvial.stream_apps.checkpoints.frozen_states import (
+    FROZEN_AT,
+    FROZEN_STEPS,
+    LATE_STEPS,
+    Component,
+    rank_completeness,
+    select_frozen_state,
+)
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
-from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.expiry.dataflow import select_frozen_state
+from fluvial.stream_apps.shared_state import SOURCE_HISTORY
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness, FrozenTimes, name_old_rows
-from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep, list_first_steps
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.nodes import UNLIMITED
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import FROZEN_AT, FROZEN_STEPS
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.transport.deployment import APPLY_HINT, FrozenRows
 
@@ -33,17 +38,25 @@ EXPIRED_EVENTS = (
 
 
 @dataclass(frozen=True, slots=True)
-class _FrozenSource:
-    """A view whose checkpoint has a frozen state."""
+class FrozenSource:
+    """A view whose checkpoint has a frozen state, or a table whose list has one."""
 
-    view: str
+    name: str
+    horizon_ms: int
+    next_offset: int
     complete_from: int | None
+    began_late: bool
 
 
 class ExpiredEvents:
-    """What is left of those of one table. Blocking. ``horizons`` is by partition, and by default that of the checkpoints."""
+    """What is left of those of one table. Blocking. ``horizons`` is by partition, and by default that of the checkpoints.
+
+    Attributes:
+        horizon_ms: the latest one. Whoever moves the table and its frozen states further updates it.
+    """
 
     def __init__(self, inputs: TableInputs, horizons: Mapping[int, int] | None = None) -> None:
+        self._inputs = inputs
         self._former = inputs.former
         self._recipe = inputs.recipe
         self._load_components = cache(inputs.former.load_components)
@@ -53,69 +66,109 @@ class ExpiredEvents:
         self.table_name = inputs.recipe.step.table.name
         self.horizon_ms = max(self._horizons.values(), default=0)
 
-    @cached_property
-    def _sources(self) -> dict[str, dict[int, _FrozenSource]]:
-        """By the digest of a step, and by partition. Only the steps that all partitions have count."""
-        has_other_rules = any(one["fingerprint"] != self._recipe.step.digest for one in self._former.own_components)
-        if self._recipe.redistributes or has_other_rules or not self._horizons:
-            return {}
-        candidates = [
-            (component["next_offset"], digest, number, _FrozenSource(name, complete_from))
-            for number, name, component in self._former.list_components()
-            if FROZEN_AT in component and component[FROZEN_AT] == self._horizons.get(number)
-            for digest, complete_from in component[FROZEN_STEPS].items()
+    def list_continued_steps(self, view: PlannedView) -> list[FirstStep]:
+        """Return the first steps of a view that get all that they need of the expired events."""
+        if not self._horizons and not self._recipe.step.table.retention_ms:
+            return []
+        return [
+            step
+            for part in view.parts
+            for step in list_first_steps(part)
+            if step.scan.table == self.table_name and (step.can_move or not self._recipe.redistributes)
+            if len(self._sources.get(step.digest, ())) == len(self._horizons)
         ]
-        sources: dict[str, dict[int, _FrozenSource]] = {}
-        # The most complete state is preferred, and then the newest, which has applied the most erasures.
-        for _, digest, number, source in sorted(candidates, key=lambda one: (_rank(one[-1].complete_from), -one[0])):
-            own = sources.setdefault(digest, {})
-            if number not in own and (not self._recipe.accepts_losses or self._load_state(source, number, digest)):
-                own[number] = source
-        return {digest: own for digest, own in sources.items() if len(own) == len(self._horizons)}
 
-    @property
-    def frozen_times(self) -> FrozenTimes:
-        """From when the frozen states are complete in all partitions."""
-        return {
-            digest: max((source.complete_from for source in own.values()), key=_rank)
-            for digest, own in self._sources.items()
-        }
+    def find_frozen_times(self, view: PlannedView) -> FrozenTimes:
+        """Return from when the frozen states of a view are complete in all partitions."""
+        times = {}
+        for step in self.list_continued_steps(view):
+            sources = self._sources.get(step.digest, {}).values()
+            if any(one.began_late for one in sources) and not self._has_begun_late(view, step):
+                continue  # the state of a younger view must not silently replace its totals
+            times[step.digest] = max((one.complete_from for one in sources), key=rank_completeness, default=None)
+        return times
 
-    def load_frozen_states(self, views: Sequence[PlannedView]) -> dict[int, dict[str, Arrays]]:
-        """Return the states that some views can continue, by partition and digest.
+    def _has_begun_late(self, view: PlannedView, step: FirstStep) -> bool:
+        components = (component for _, name, component in self._former.list_components() if name == view.name)
+        return any(step.digest in component.get(LATE_STEPS, ()) for component in components)
+
+    def load_source(self, digest: str, number: int) -> tuple[FrozenSource, Component]:
+        """Return what has the state of a continued step, in a partition with a horizon.
 
         Raises:
-            ChangeError: one cannot be read.
+            ChangeError: it cannot be read.
         """
-        digests = {step.digest for view in views for part in view.parts for step in list_first_steps(part)}
-        states: dict[int, dict[str, Arrays]] = {}
-        for digest in digests:
-            for number, source in self._sources.get(digest, {}).items():
-                if (arrays := self._load_state(source, number, digest)) is None:
-                    raise ChangeError(
-                        f"cannot read what view {source.view} keeps of the expired events of {self.table_name}",
-                        hint="repeat the command; if a file is lost, `fluvial plan --incomplete` shows what is left",
-                    )
-                states.setdefault(number, {})[digest] = arrays
-        return states
+        source = self._sources[digest][number]
+        if (component := self._load_intact(source, number, digest)) is None:
+            raise ChangeError(
+                f"cannot read what {source.name} keeps of the expired events of {self.table_name}",
+                hint="repeat the command. If a file is lost, run `fluvial storage restore BACKUP`; "
+                "without a backup, `fluvial plan --incomplete` shows what is left",
+            )
+        return source, component
 
-    def _load_state(self, source: _FrozenSource, number: int, digest: str) -> Arrays | None:
-        """Return None if its checkpoint or one of its files is lost."""
-        component = self._load_components(source.view).get(number, {})
-        if component.get(FROZEN_AT) != self._horizons[number]:
+    @cached_property
+    def _sources(self) -> dict[str, dict[int, FrozenSource]]:
+        """By the digest of a step, and by partition."""
+        if not self._horizons or not self._keeps_groups():
+            return {}
+        sources: dict[str, dict[int, FrozenSource]] = {}
+        for digest, number, source in sorted(self._list_candidates(), key=lambda one: self._rank(one[-1])):
+            own = sources.setdefault(digest, {})
+            if number not in own and (not self._recipe.accepts_losses or self._load_intact(source, number, digest)):
+                own[number] = source
+        return sources
+
+    def _keeps_groups(self) -> bool:
+        """Return whether the same events count, and no partial results of several partitions would have to be merged."""
+        former = self._former
+        step = self._recipe.step
+        has_same_rules = all(one["fingerprint"] == step.digest for one in former.own_components)
+        has_same_key = former.description.get("record key") in (None, step.describe()["record key"])
+        has_fewer_partitions = 0 < len(former.log.end_offsets) < former.partition_count
+        return has_same_rules and has_same_key and not has_fewer_partitions
+
+    def _list_candidates(self) -> Iterator[tuple[str, int, FrozenSource]]:
+        table = self._recipe.step.name
+        of_table = ((one.number, table, one.component) for one in self._former.partitions)
+        of_views = (one for one in self._former.list_components() if one[1] != table)
+        for number, name, component in (*of_table, *of_views):
+            if FROZEN_AT in component and self._can_reach_horizon(component, number):
+                for digest, complete_from in component[FROZEN_STEPS].items():
+                    began_late = digest in component.get(LATE_STEPS, ())
+                    yield (
+                        digest,
+                        number,
+                        FrozenSource(name, component[FROZEN_AT], component["next_offset"], complete_from, began_late),
+                    )
+
+    def _can_reach_horizon(self, component: Component, number: int) -> bool:
+        """A view that is behind has a fork of the table. With the log, that gives the events which have expired since."""
+        missed_ms: int = self._horizons.get(number, 0) - component[FROZEN_AT]
+        if missed_ms > 0 and SOURCE_HISTORY in component and self._inputs.has_former_log:
+            return bool(self._inputs.available_offsets[number] <= component["next_offset"])
+        return missed_ms == 0
+
+    def _rank(self, source: FrozenSource) -> tuple[float, ...]:
+        """A list precedes views, because these may have lost files then. The newest state has applied the most erasures."""
+        is_of_view = source.name != self._recipe.step.name
+        return source.began_late, is_of_view, rank_completeness(source.complete_from), -source.next_offset
+
+    def _load_intact(self, source: FrozenSource, number: int, digest: str) -> Component | None:
+        """Return None if its checkpoint or one of the state's files is lost."""
+        if source.name == self._recipe.step.name:
+            component = self._former.partitions[number].component
+        else:
+            component = self._load_components(source.name).get(number, {})
+        if component.get(FROZEN_AT) != source.horizon_ms:
             return None
-        arrays = select_frozen_state(component["arrays"], digest)
-        parts: Iterable[object] = arrays.values()
         try:
-            for file in (part for part in parts if isinstance(part, Immutable)):
-                file.read()
+            for part in select_frozen_state(component["arrays"], digest).values():
+                if isinstance(part, Immutable):
+                    part.read()
         except LostFileError:
             return None
-        return arrays
-
-
-def _rank(complete_from: int | None) -> int:
-    return -UNLIMITED if complete_from is None else complete_from
+        return component
 
 
 class ExpiredInput:
@@ -128,7 +181,7 @@ class ExpiredInput:
 
     def __init__(self, view: PlannedView, tables: Sequence[ExpiredEvents]) -> None:
         horizons = {table.table_name: table.horizon_ms for table in tables if table.horizon_ms}
-        frozen = {digest: time for table in tables for digest, time in table.frozen_times.items()}
+        frozen = {digest: time for table in tables for digest, time in table.find_frozen_times(view).items()}
         clock_ms = now_ms()
         completeness = Completeness(view, horizons, frozen, clock_ms)
         self._events = " and ".join(f"{name} before {iso_from_ms(time)}" for name, time in horizons.items())

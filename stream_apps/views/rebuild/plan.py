@@ -17,10 +17,12 @@ from fluvial.operations.rebuild.changes import Change, PlanOptions, table_effect
 from fluvial.operations.rebuild.compare import describe_changes, has_state, view_changes
 from fluvial.operations.rebuild.copies import NewCopy, PlanSources
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner
+from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views, read_copier_gaps
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.rebuild.expiring_rows import describe_expiring_rows
+from fluvial.stream_apps.views.rebuild.removals import list_components
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import AcceptedLoss, Rebuild
 
@@ -97,6 +99,22 @@ class ViewPlanner:
             reasons.append("its table has rows, but the workers have no state of it")
         return reasons
 
+    def choose_version(self, tables: "Sequence[TablePlanner]") -> PlannedView:
+        """Return the newest plan among those that lose the least of the expired events, unless the user accepts the loss."""
+        from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput  # loads DuckDB
+
+        expired = [table.find_expired_events() for table in tables]
+        accepts_losses = self._options.incomplete and self.view.name in self._options.rebuild
+        if self._is_new or accepts_losses or not any(table.horizon_ms for table in expired):
+            return self.view
+
+        def count_losses(version: PlannedView) -> tuple[int, int]:
+            needs = ExpiredInput(version, expired).list_losses(self._table).values()
+            return sum(map(bool, needs)), len(needs)
+
+        earlier = [one for one in self.view.versions[:-1] if any(table.list_continued_steps(one) for table in expired)]
+        return min([self.view, *reversed(earlier)], key=count_losses)
+
     def plan(self, reasons: Sequence[str], damage: Damage, tables: "Sequence[TablePlanner]") -> tuple[Rebuild, Change]:
         """Return its rebuild, and the description of that."""
         from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput  # loads DuckDB
@@ -131,8 +149,15 @@ class ViewPlanner:
             losses += describe_expiring_rows(self.view.layout, self._sources.rows)
         expired = ExpiredInput(self.view, [table.find_expired_events() for table in tables])
         effects += expired.list_effects(None if self._is_new else self._table)
+        if self.view not in self._sources.catalog.newest.views:
+            effects.append(
+                "keep its earlier plan, because the newest would lose results of expired events; "
+                f"`fluvial apply --rebuild {name} --incomplete` accepts that"
+            )
         expiry_losses = {} if self._is_new else expired.list_losses(self._table)
         losses += expiry_losses
+        if expired.frozen_rows and self._has_stopped():
+            losses.append("any changes of its frozen rows that it has missed while it did not run")
         needs |= dict.fromkeys(filter(None, expiry_losses.values()))
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
         if keeps_table:
@@ -154,6 +179,13 @@ class ViewPlanner:
             input_losses = self._find_former_losses()
         is_held = self._options.waits and not (self._is_new or self._table.is_missing)
         return replace(rebuild, is_held=is_held, losses=tuple(input_losses), frozen_rows=expired.frozen_rows), change
+
+    def _has_stopped(self) -> bool:
+        """Return whether it is paused, left out or removed."""
+        last = self._deployed.deployment.rebuilds.get(self.view.name)
+        components = list_components(self.view.name, self._deployed)
+        is_removed = last is not None and last.status == "removed" and not self._is_new
+        return is_removed or any(PAUSED in component or component.get(IS_LEFT_OUT) for component in components)
 
     def _choose_generation(self, damage: Damage) -> int:
         """Return one above all of its rows and states. Workers may have begun a new view without a checkpoint."""

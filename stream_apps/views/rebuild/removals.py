@@ -3,7 +3,8 @@
 They are in stored tables, and in the forks and copies of some views. Workers pass a state on as long as its generation stays.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import Any
 
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.deployed import Deployed
@@ -11,6 +12,7 @@ from fluvial.plan.digests import SELECT_OF
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_STEPS
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
@@ -45,6 +47,20 @@ def refuse_to_discard_rows(settings: Settings, deployed: Deployed, ignored: Coll
             "which Kafka's records cannot restore",
             hint="run `fluvial apply` with this setting and with declarations that include them; or with --drop-removed",
         )
+
+
+def list_components(name: str, deployed: Deployed) -> list[Mapping[str, Any]]:
+    """Return the plain values of a view's state in each checkpoint."""
+    topics = {state.topic for state in deployed.stored(name)}
+    manifests = (manifest for topic in topics for manifest in deployed.checkpoints_of(topic).values())
+    return [manifest.values["components"][name] for manifest in manifests if name in manifest.values["components"]]
+
+
+def list_frozen_losses(name: str, deployed: Deployed) -> list[str]:
+    """Return what the removal of a view loses because events have expired."""
+    if any(component.get(FROZEN_STEPS) for component in list_components(name, deployed)):
+        return ["what only it keeps of expired events: if you declare it again, its totals lack them"]
+    return []
 
 
 def list_undeclared_tables(catalog: Catalog, deployed: Deployed) -> list[str]:

@@ -122,7 +122,11 @@ def redistribute(sources: Sequence[StoredTable], targets: Sequence[StoredTable],
 def combine_histories(histories: Sequence[TableHistory], partitions: int) -> list[TableHistory]:
     """Return the histories of partitions each of which may have rows of all former ones."""
     types = {name: sql_type for history in histories for name, sql_type in history.types.items()}
-    combined = TableHistory(types, horizon_ms=max((history.horizon_ms for history in histories), default=0))
+    combined = TableHistory(
+        types,
+        horizon_ms=max((history.horizon_ms for history in histories), default=0),
+        imported_ms=max((history.imported_ms for history in histories), default=0),
+    )
     for period in sorted(
         dict.fromkeys(period for history in histories for period in history.periods), key=lambda one: one.first_ms or 0
     ):

@@ -1,6 +1,7 @@
 """The operator of a table: stores the rows of one partition, and hands their changes to the views that are at its offset."""
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
 from typing import Any, Self
@@ -8,7 +9,8 @@ from typing import Any, Self
 from fluvial.diagnostics import metrics
 from fluvial.formats.avro.change_fields import describe_doubt
 from fluvial.plan.digests import Fingerprint
-from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
+from fluvial.stream_apps.checkpoints.frozen_states import FROZEN, summarize_frozen
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext
 from fluvial.stream_apps.views.lost_files import naming_lost_files
 from fluvial.stream_apps.views.parts.part import ViewPart
@@ -25,6 +27,9 @@ log = logging.getLogger(__name__)
 
 # From so many changes on, all views keep the same segment until their refreshes. They collect fewer ones themselves.
 SHARED_ROWS = 1_000
+
+# Takes an update, and the offset of its last record.
+ObserveUpdate = Callable[[TableUpdate, int], None]
 
 
 class TableOperator(Operator):
@@ -44,6 +49,9 @@ class TableOperator(Operator):
         self.table = open_table(step.table, workspace, context.partition)
         self.readers: dict[str, list[ViewPart]] = {}
         self._logged_doubts: set[str] = set()
+        self.observe: ObserveUpdate | None = None
+        #: The frozen states of its list, after a loss of the checkpoints. It passes them on until it has views again.
+        self.rescued_states: Arrays = {}
 
     def process(self, flow: Flow) -> None:
         """Store a batch, and leave a `TableUpdate` for each of its parts in ``flow.shared``.
@@ -58,6 +66,10 @@ class TableOperator(Operator):
                 for update in apply_parts(self.table, flow, cut_batch(flow, schedules)):
                     updates.append(self._share_changes(update))
                     reject_expired(flow, update, self.name)
+                    if self.observe is not None:
+                        self.observe(update, int(flow.records.offset[update.part.last_record]))
+                    if update.before_expiry is not None:
+                        self.rescued_states = {}
                     self.erasures += update.erased is not None
                     flow.report_progress()
         except ViewResourceError as error:
@@ -89,14 +101,20 @@ class TableOperator(Operator):
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return the state. Its files never change, so they are not copied."""
-        return self.table.state()
+        return self.table.state() | with_prefix(FROZEN, self.rescued_states)
 
     def summarize(self) -> dict[str, Any]:
-        doubts = {"doubts": self.table.doubts} if self.table.doubts else {}
-        return {"history": self.table.history.to_json(), "rows": self.table.store.count_rows(), **doubts}
+        summary: dict[str, Any] = {"history": self.table.history.to_json(), "rows": self.table.store.count_rows()}
+        if self.table.doubts:
+            summary["doubts"] = self.table.doubts
+        if digests := sorted({name.partition(".")[0] for name in self.rescued_states}):
+            states = {digest: part_of(digest, self.rescued_states) for digest in digests}
+            summary |= summarize_frozen(self.table.history.horizon_ms, states)
+        return summary
 
     def restore(self, arrays: Arrays) -> None:
         self.table.restore(arrays)
+        self.rescued_states = part_of(FROZEN, arrays)
 
     def gauges(self) -> dict[metrics.MetricSpec, float]:
         return {metrics.TABLE_BYTES: sum(store.size_bytes for store in self.table.stores.values())}

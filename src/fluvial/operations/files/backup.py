@@ -1,6 +1,6 @@
 """Backups of tables. One has the layout of a deployment's folder, so other tools read it alike. All functions block.
 
-Views are not copied: they follow from the tables.
+Views are not copied: they follow from the tables, and from the frozen states that the lists of these have.
 """
 
 from collections.abc import Collection, Iterator

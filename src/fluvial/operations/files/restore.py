@@ -30,6 +30,7 @@ from fluvial.stream_apps.checkpoints.table_lists import (
     list_tables_of,
     read_list,
     rewrite_list,
+    select_tables,
 )
 from fluvial.stream_apps.shared_state import attach_sources
 from fluvial.transport.admin import KafkaAdmin
@@ -129,7 +130,8 @@ class Restore:
                 continue
             place = StateId(declared.topic, partition, self._settings.worker.generation)
             snapshot = self._store.load([place]).get(place, {"components": {}})
-            for table in list_tables_of(snapshot, declared.topic, partition, version):
+            tables = {**snapshot, "components": select_tables(snapshot["components"])}
+            for table in list_tables_of(tables, declared.topic, partition, version):
                 if table.name == name:
                     arrays = table.component["arrays"]
                     files = {key: file_of(part) for key, part in arrays.items() if isinstance(part, Immutable)}
@@ -163,7 +165,7 @@ class Restore:
     def _list_present_files(self, table: ListedTable) -> list[StoredFile] | None:
         """Return the files that a partition needs now. None if it has no state that continues that of the backup."""
         snapshot = self._load(table)
-        component = snapshot.get("components", {}).get(TABLE_PREFIX + table.name)
+        component = select_tables(snapshot.get("components", {})).get(TABLE_PREFIX + table.name)
         if component is not None:
             return list_files(component) if snapshot["topic_id"] == table.topic_id else None
         with suppress(LostFileError):

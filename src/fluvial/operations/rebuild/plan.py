@@ -42,6 +42,7 @@ from fluvial.stream_apps.views.rebuild.plan_versions import list_fault_notes
 from fluvial.stream_apps.views.rebuild.removals import (
     find_abandoned_topics,
     find_irreplaceable_states,
+    list_frozen_losses,
     list_undeclared_tables,
     refuse_to_discard_rows,
 )
@@ -114,6 +115,8 @@ class _ChangePlanner:
         self._find_changed_declarations()
         damage = Damage(self._emptied, self._widened, self._lost_generations, self._new_copies)
         tables = self._compare_stored_tables(damage)
+        if (catalog := self._choose_versions(tables)) is not self._catalog:
+            return _ChangePlanner(self._settings, catalog, self._options, self._sources.registry, self._rows).plan()
         changes += filter(None, (table.plan_retention() for table in tables.values()))
         retentions = {name: table.step.table.retention_ms for name, table in tables.items()}
         reasons = self._extend_reasons()
@@ -153,7 +156,8 @@ class _ChangePlanner:
         for name in dict.fromkeys([*removed, *dropped, *discarded]):
             before = self._deployment.rebuilds.get(name, Rebuild("", 0))
             rebuilds[name] = replace(before.as_removed(), raised_by=before.raised_by + (name not in irreplaceable))
-            changes.append(self._describe_removal(name, [*dropped, *discarded]))
+            removal = self._describe_removal(name, [*dropped, *discarded])
+            changes.append(replace(removal, losses=(*removal.losses, *list_frozen_losses(name, self._deployed))))
         changed = {change.name for change in changes}
         abandoned_topics = find_abandoned_topics(self._catalog, self._deployed, changed)
         if not self._options.drop_removed:
@@ -209,6 +213,14 @@ class _ChangePlanner:
                 self._add_reason(view.name, f"table {table.step.table.name} is rebuilt")
             self._restart_interrupted_rebuilds()
         return tables
+
+    def _choose_versions(self, tables: "dict[str, TablePlanner]") -> Catalog:
+        """Return the catalog with the plans that rebuilt views get."""
+        versions = {view.name: view for view in self._catalog.views}
+        for name, planner in self._views.items():
+            if name in self._reasons:
+                versions[name] = planner.choose_version([tables[one] for one in planner.view.tables])
+        return self._catalog.with_versions({name: view.digest for name, view in versions.items()})
 
     def _list_beginning_views(self, table: "TablePlanner") -> list[PlannedView]:
         views = self._plans[table.step.table.topic].views

@@ -7,7 +7,17 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from fluvial.stream_apps.views.plan.digests import digest_plan
-from fluvial.stream_apps.views.plan.nodes import Accumulate, ClockFilter, Leaders, Map, Node, Recompute, Reduce, Scan
+from fluvial.stream_apps.views.plan.nodes import (
+    Accumulate,
+    ClockFilter,
+    Leaders,
+    Map,
+    Node,
+    Recompute,
+    Reduce,
+    RunningWindow,
+    Scan,
+)
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.traversal import list_nodes
 
@@ -30,6 +40,17 @@ class FirstStep:
         """Equal for steps that can continue each other's states, in any view and with any version of planner or DuckDB."""
         nodes = [*self.plan.nodes[:-1], replace(self.node, columns=(), merges_rarely=False)]
         return digest_plan(nodes, self.part.types)
+
+    @property
+    def key_column(self) -> str | None:
+        """The column with the record key, if the node relies on having all rows of each key."""
+        partitioning = self.node.inputs[0].traits.partitioning or ()
+        return next((column for column in partitioning if column in self.node.accesses[0].scope), None)
+
+    @property
+    def can_move(self) -> bool:
+        """Whether its frozen rows say in which partition they belong. A running total keeps only its last output."""
+        return not isinstance(self.node, RunningWindow) or self.key_column in self.node.select
 
     def list_erasable_columns(self, field: str) -> list[str]:
         """Return the columns with a field of the table, if the frozen rows of one value can go without changing others."""

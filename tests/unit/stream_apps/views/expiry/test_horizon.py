@@ -10,6 +10,7 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.isolation.frozen import Pause
 from fluvial.stream_apps.views.plan.expiry.bounds import find_least_value, find_next_value
 from support.dataflows import INSTANT
 from support.expiring import START_MS, ExpiringCluster
@@ -49,6 +50,24 @@ def test_wrong_clock_does_not_prolong_the_import_for_ever():
     for day in range(9):
         result = pay(cluster, day * 1.001, {day: -9_000})
     assert [letter.event["id"] for letter in result.dead_letters] == [8]
+
+
+@pytest.mark.parametrize(("paused_on", "moved_partitions"), [(0, 0), (2, 1)])
+def test_horizon_waits_for_a_paused_view(paused_on, moved_partitions, caplog):
+    cluster = ExpiringCluster(Declaration.from_sql(SQL))
+    pay(cluster, 0, {1: 0})
+    pay(cluster, paused_on, {})
+    tables = cluster.list_tables("payments")[:2]
+    horizon_ms = tables[0].history.horizon_ms
+    view = cluster._stages["payments", 0].branches[-1]
+    view.pause = Pause("a file is lost", 1_000, 1)
+    pay(cluster, 40, {})
+    assert sum(table.history.horizon_ms > horizon_ms for table in tables) == moved_partitions
+    assert "payments[0]: no events expire until" in caplog.text
+
+    view.pause = None
+    assert pay(cluster, 41, {}).rows == [{"payments": 1}]
+    assert count_rows(cluster, "rows") == 0
 
 
 def test_events_of_a_test_are_a_first_import():

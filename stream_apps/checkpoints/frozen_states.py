@@ -1,0 +1,67 @@
+"""Finds the frozen states of views in a snapshot. Nothing can compute them again, so the list of their table has them too."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from fluvial.stream_apps.checkpoints.snapshots import part_of, with_prefix
+
+# In a component with frozen states: their horizon, and from when each is complete, by the digest of its step.
+FROZEN_AT = "frozen_at"
+FROZEN_STEPS = "frozen_steps"
+# The digests of those that began after events had expired, and in which no time tells the complete rows from the others.
+LATE_STEPS = "late_steps"
+# The arrays of a state from which these values follow. The second only exists in a late one.
+COMPLETE_FROM = "complete_from"
+BEGAN_LATE = "began_late"
+# Part of the names of their arrays, before the digest.
+FROZEN = "frozen"
+# In a list: the views whose frozen states it lacks, because they are at another horizon.
+UNLISTED_VIEWS = "unlisted_views"
+
+Component = Mapping[str, Any]
+
+
+def select_frozen_state(arrays: Mapping[str, Any], digest: str) -> dict[str, Any]:
+    """Return the frozen state of a step from the arrays of a component, whichever of its parts has it."""
+    prefix = next(name.partition(digest)[0] for name in arrays if f".{digest}." in name)
+    return part_of(prefix + digest, arrays)
+
+
+def rank_completeness(complete_from: int | None) -> float:
+    """Return a sort key by which the most complete state is the first."""
+    return float("-inf") if complete_from is None else complete_from
+
+
+def read_complete_from(state: Mapping[str, Any]) -> int | None:
+    """Return the time before which a frozen state lacks rows or events, if there is one."""
+    return next(map(int, state[COMPLETE_FROM]), None)
+
+
+def summarize_frozen(horizon_ms: int, states: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the plain values of a component with some frozen states, which are by digest."""
+    return {
+        FROZEN_AT: horizon_ms,
+        FROZEN_STEPS: {digest: read_complete_from(state) for digest, state in states.items()},
+        LATE_STEPS: [digest for digest, state in states.items() if BEGAN_LATE in state],
+    }
+
+
+def with_frozen_states(table: Component, components: Mapping[str, Component]) -> Component:
+    """Return the component of a table with one frozen state for each first step in its snapshot. No array is copied."""
+    holders = {name: component for name, component in components.items() if component.get(FROZEN_STEPS)}
+    if not holders:
+        return table
+    horizon_ms = table["history"].get("horizon_ms", 0)
+    current = [holder for holder in holders.values() if holder[FROZEN_AT] == horizon_ms]
+    # The newest has applied the most erasures.
+    current.sort(key=lambda holder: -holder["next_offset"])
+    arrays = {name: part for name, part in table["arrays"].items() if not name.startswith(f"{FROZEN}.")}
+    states = {}
+    for digest in sorted({digest for holder in current for digest in holder[FROZEN_STEPS]}):
+        copies = [select_frozen_state(holder["arrays"], digest) for holder in current if digest in holder[FROZEN_STEPS]]
+        states[digest] = min(
+            copies, key=lambda state: (BEGAN_LATE in state, rank_completeness(read_complete_from(state)))
+        )
+        arrays |= with_prefix(f"{FROZEN}.{digest}", states[digest])
+    unlisted_views = sorted(name for name, holder in holders.items() if holder[FROZEN_STEPS].keys() - states.keys())
+    return {**table, "arrays": arrays, **summarize_frozen(horizon_ms, states), UNLISTED_VIEWS: unlisted_views}

@@ -1,0 +1,126 @@
+"""Totals keep their expired events through what can happen to a deployment, after Kafka has deleted these too."""
+
+import asyncio
+import shutil
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pyarrow.parquet as pq
+import pytest
+
+from fluvial.declare.durations import DAY_MS
+from fluvial.operations.rebuild.deployed import delete_checkpoints
+from fluvial.stream_apps.checkpoints.opening import remove_unused_files
+from fluvial.stream_apps.views.deployed import record_digests
+from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER
+from fluvial.stream_apps.views.marks import mark_record
+from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
+from fluvial.transport.publisher import Publisher
+from support.deployment import configured
+from support.view_deployments import deployed_views
+
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+NOW = datetime.now(UTC)
+TABLE = """
+CREATE TABLE readings (device VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, power DOUBLE)
+WITH (key = 'device', time = 't', identity = 'device, t', retention = '1000 days');
+"""
+TOTALS = (
+    "CREATE MATERIALIZED VIEW totals AS SELECT device, arg_max(t, power) AS t, count(*) AS n FROM readings GROUP BY 1;"
+)
+OTHERS = """
+CREATE MATERIALIZED VIEW levels AS SELECT count(DISTINCT power) AS levels FROM readings;
+CREATE MATERIALIZED VIEW best AS SELECT DISTINCT ON (device) * FROM readings ORDER BY device, power DESC;
+CREATE MATERIALIZED VIEW steps AS
+SELECT t, power - lag(power) OVER (PARTITION BY device ORDER BY t) AS step FROM readings WHERE power % 1 = 0;
+"""
+
+
+def publish(views, ages, per_device=1):
+    rows = [
+        {"device": device, "t": NOW - timedelta(days=age, seconds=second), "power": age * ord(device) + second / 4096}
+        for age in ages
+        for device in "abcdefg"
+        for second in range(per_device)
+    ]
+    views.publish("readings", rows)
+
+
+def move_horizons(views, *days_by_partition):
+    plan = views.catalog.plans()[views.catalog.tables["readings"].topic]
+    marks = [
+        mark_record(plan, partition, RETENTION_HEADER, b"%d" % (days * DAY_MS))
+        for partition, days in enumerate(days_by_partition)
+    ]
+
+    async def write():
+        async with Publisher(views.settings.kafka) as publisher:
+            await (await publisher.publish_records(plan.topic, marks))
+
+    asyncio.run(write())
+
+
+def test_totals_survive_more_partitions_and_lost_stores(cluster_settings, tmp_path):
+    cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
+    with deployed_views(cluster, tmp_path, TABLE + TOTALS + OTHERS) as views:
+        run = views.commands.run
+        topics = [views.catalog.tables["readings"].topic]
+        publish(views, [90], per_device=1_000)
+        publish(views, [70, 50, 30, 10])
+        views.catch_up()
+        folder = Path(run("storage", "path").out.strip()) / "tables"
+        old_files = list(folder.glob("*/*/*.parquet"))
+        assert sum(pq.read_metadata(file).num_rows for file in old_files) >= 7_000
+        move_horizons(views, 80, 80)
+        views.catch_up()
+        views.expire(topics)
+
+        move_horizons(views, 60, 40)  # no worker reads these
+        views.add_partition(topics)
+        publish(views, [20, 90])
+        run("apply", "--yes")
+        assert views.differences() == {}
+        assert "rows=21" in run("sql", "SELECT 'rows=' || count(*) FROM readings").out
+        asyncio.run(remove_unused_files(views.settings))
+        assert not any(file.exists() for file in old_files)
+
+        run("storage", "backup", "backup")
+        assert list(tmp_path.glob("backup/tables/*/*/*.parquet")), "no frozen state is large enough for a file"
+        views.expire(topics)
+        delete_checkpoints(views.settings, list(views.catalog.plans()))
+        shutil.rmtree(tmp_path / "storage")
+        run("storage", "restore", "backup", "--yes")
+        publish(views, [35])
+        run("apply", "--yes")
+        assert views.differences() == {}
+
+
+def test_totals_survive_a_newer_planner_and_a_missed_horizon(cluster_settings, tmp_path):
+    cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
+    with deployed_views(cluster, tmp_path, TABLE + TOTALS) as views:
+        run = views.commands.run
+        declare = (tmp_path / "views.sql").write_text
+        [view] = views.catalog.views
+        assert list_first_steps(view)[0].digest != list_first_steps(view.original)[0].digest
+        record_digests(views.settings, [view.original])
+        publish(views, [90, 70, 10])
+        move_horizons(views, 80, 80)
+        views.catch_up()
+        views.expire([views.catalog.tables["readings"].topic])
+
+        declare(TABLE)
+        assert "what only it keeps of expired events" in run("plan", code=None).out
+        publish(views, [75])
+        move_horizons(views, 60, 60)
+        views.catch_up()
+        assert "lacks the frozen totals of totals" in run("storage", "backup", "backup", code=1).err
+
+        declare(TABLE + TOTALS + TOTALS.replace("totals", "younger"))
+        assert "keep its earlier plan" in run("apply", "--yes", "--rebuild", "totals").out
+        assert views.differences() == {}
+        # The younger view has a frozen state for the newest plan, but without the oldest events.
+        planned = run("plan", "--rebuild", "totals,younger", code=None).out
+        assert "keep its earlier plan" in planned
+        assert "the share of the expired events" not in planned
+        assert "the share of the expired events" in run("plan", "--rebuild", "totals", "--incomplete", code=None).out
