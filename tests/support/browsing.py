@@ -75,8 +75,9 @@ def _visit_views(page: Page, url: str, tables: list[str], expiring: list[str]) -
     expect(page.locator(".node")).to_have_count(len(httpx.get(f"{url}/v1/declaration").json()["graph"]))
     for table in tables:
         page.locator(".node").get_by_role("link", name=table, exact=True).first.click()
-        page.locator(f"{SHOWN}, .state.failed, .state.empty").first.wait_for()
         # The rows of fixed data expire one day. The audit checks whether that day has come.
+        shown = ".answer th" if table in expiring else SHOWN
+        page.locator(f"{shown}, .state.failed, .state.empty").first.wait_for()
         unexpected = ".state.failed" if table in expiring else ".state.failed, .state.empty"
         assert page.locator(unexpected).all_text_contents() == [], table
         assert overflow_px(page) == 0, table
