@@ -10,6 +10,9 @@ from fluvial.compiling import brief_kernel, kernel, load_word, non_negative, sto
 SHARED_PARTITIONS = 10
 SHARED_BYTES = 5_000
 
+# In the native protocol, the length of a value that leaves its cell unchanged.
+UNSET = -2
+
 
 @brief_kernel
 def add_lengths(size, length, rows):

@@ -16,12 +16,10 @@ from fluvial.declare.durations import NEVER_MS
 from fluvial.errors import SinkError
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
-from fluvial.sinks.row_kernels import add_lengths, cut_batches, group_spans, put_cells, put_lists
+from fluvial.sinks.row_kernels import UNSET, add_lengths, cut_batches, group_spans, put_cells, put_lists
 from fluvial.sinks.text_cells import parse_cells
 from fluvial.storage.log.versions import version_of
 
-# In the native protocol, the length of a value that leaves its cell unchanged.
-UNSET = -2
 CACHED_ROWS = 1024
 
 

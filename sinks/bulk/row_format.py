@@ -16,7 +16,8 @@ from fluvial.compiling import copy_bytes, inlined, kernel, non_negative
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64, Spans
 from fluvial.sinks.bulk.schema import TableSchema
-from fluvial.sinks.rows import UNSET, RowBatches
+from fluvial.sinks.row_kernels import UNSET
+from fluvial.sinks.rows import RowBatches
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def,no-untyped-call"
 

@@ -48,7 +48,7 @@ def modules_compiled_into(source: str) -> set[str]:
 
 def test_digest_covers_kernels_in_the_package_and_in_its_linked_folders() -> None:
     names = {file.name for file in kernel_sources()}
-    assert {"__init__.py", "fold.py", "layout.py", "record_batches.py", "rows.py"} <= names
+    assert {"__init__.py", "fold.py", "layout.py", "record_batches.py", "row_kernels.py"} <= names
 
 
 def test_constant_from_another_module_is_noticed() -> None:
