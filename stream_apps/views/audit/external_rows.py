@@ -9,14 +9,15 @@ from fluvial.stream_apps.views.declare.definitions import SqlTable
 ARRIVAL = "__arrival"
 PARTITION = "__partition"
 
-_IS_OLDER = """CASE
-    WHEN __new.is_snapshot AND __new.ms = 0 THEN false
+_IS_UNDATED_SOURCE = "(__new.ms = 0 AND __old.ms = 0 AND NOT (__new.is_snapshot AND __old.is_snapshot))"
+_IS_OLDER = f"""CASE
+    WHEN __new.is_snapshot AND __new.ms = 0 AND {_IS_UNDATED_SOURCE} IS NOT TRUE THEN false
     WHEN NOT __new.is_snapshot AND NOT __new.truncates AND __new.ms <= __old.streamed.ms
         AND (__new.place <= __old.streamed.place OR __new.place < __old.place) THEN true
     WHEN __new.place IS NULL OR __old.place IS NULL THEN (__new.truncates OR __old.truncates) AND __new.ms < __old.ms
     WHEN __new.place >= __old.place OR __new.ms > __old.ms THEN false
     WHEN __old.is_snapshot AND NOT __new.is_snapshot AND NOT __new.truncates AND NOT contains(__new.place, ':') THEN false
-    ELSE __new.ms < __old.ms OR __new.truncates OR __old.truncates
+    ELSE __new.ms < __old.ms OR {_IS_UNDATED_SOURCE} OR __new.truncates OR __old.truncates
         OR __new.source <> __old.source OR __new.source_key <> __old.source_key
         OR (split_part(__new.sequence, '/', 1) = split_part(__old.sequence, '/', 1) AND __new.sequence < __old.sequence)
 END"""

@@ -66,7 +66,11 @@ def advance(state: KeyState | None, record: KeyState) -> KeyState:
 
 
 def _is_older(record: Origin, stored: Origin) -> bool:
-    if record.time_ms is None or stored.time_ms is None or (record.is_snapshot and record.time_ms == 0):
+    if record.time_ms is None or stored.time_ms is None:
+        return False
+    # If even changes have no times, positions are all that is known.
+    is_undated_source = record.time_ms == stored.time_ms == 0 and not (record.is_snapshot and stored.is_snapshot)
+    if record.is_snapshot and record.time_ms == 0 and not is_undated_source:
         return False
     has_truncation = bool(record.is_truncation or stored.is_truncation)
     if record.position is None or stored.position is None:
@@ -74,7 +78,7 @@ def _is_older(record: Origin, stored: Origin) -> bool:
     if not _seems_older(record, stored) or _may_have_been_open(record, stored):
         return False
     # Records with different keys come through different partitions of the source, so their order in the topic says little.
-    if record.time_ms < stored.time_ms or has_truncation or _is_other_row(record, stored):
+    if record.time_ms < stored.time_ms or is_undated_source or has_truncation or _is_other_row(record, stored):
         return True
     return _is_committed_before(record, stored)
 

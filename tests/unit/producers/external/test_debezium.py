@@ -116,6 +116,8 @@ HISTORIES = {
     "replica with the same file": ([mysql(1, "bin.1", 9, gtid="0-1-9"), mysql(2, "bin.1", 4, gtid="0-1-10")], [2]),
     "repeated GTID": ([mysql(1, "bin.2", 4, gtid="a-b:10"), mysql(2, "bin.1", 9, gtid="a-b:9")], [1]),
     "undated snapshot after a failover": ([mysql(1, "bin.412", 4), mysql(2, "bin.3", 4, "r", ts_ms=0)], [2]),
+    "no times, late snapshot": ([mysql(2, "bin.1", 9, ts_ms=0), mysql(1, "bin.1", 4, "r", ts_ms=0)], [2]),
+    "no times, late change": ([mysql(2, "bin.1", 9, ts_ms=0), mysql(1, "bin.1", 4, ts_ms=0)], [2]),
     "undated snapshot is repeated": ([mysql(1, "bin.1", 4, "r", ts_ms=0), mysql(2, "bin.1", 9)] * 2, [2]),
     "MySQL before a snapshot": ([mysql(1, "bin.1", 9, "r"), mysql(2, "bin.1", 4, ts_ms=9)], [1]),
     "SQL Server": (
