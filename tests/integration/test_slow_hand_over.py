@@ -53,7 +53,7 @@ class SlowWorker:
 
         def process_slowly(operator, flow):
             process(operator, flow)
-            if threading.current_thread() not in self.worker._pool._threads:
+            if threading.current_thread() not in self.worker._pool._threads | self.worker._turns.own_thread._threads:
                 return
             self.waiting_partitions.add(flow.records.partition)
             try:
