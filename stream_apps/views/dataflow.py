@@ -128,6 +128,7 @@ class Dataflow:
         #: The limit that decides which groups are too large. Only marks change it, so it follows from the log.
         self.memory_mb = INITIAL_MEMORY_MB
         self._recomputers = [runner for runner in self.stateful.values() if isinstance(runner, Recomputer)]
+        self.isolators = [runner.isolator for runner in self._recomputers]
         self.clock_filters = [runner for runner in self.stateful.values() if isinstance(runner, ClockFilterRunner)]
         # The oversized rows of nodes that do not notice when such a row is removed.
         self._untracked_oversized = 0

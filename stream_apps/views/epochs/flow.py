@@ -295,6 +295,8 @@ class EpochFlow:
 
     def _run_nodes(self, *, is_backlog: bool) -> Refreshed:
         self.has_purged |= bool(self._dataflow.purges.pending)
+        for isolator in self._dataflow.isolators:
+            isolator.halves_subqueries = not self.has_epochs
         return self._dataflow.refresh(is_backlog=is_backlog)
 
     def _advance_table(self, *, is_backlog: bool) -> None:

@@ -42,6 +42,8 @@ class FailureIsolator:
         self._workspace = workspace
         self._select = f"SELECT {select_list(node.select, types)}"
         self._without_windows = replace_windows(node, types)
+        #: Halving leaves other work to the next refresh, so a view needs it while it repeats the output of 0.3.
+        self.halves_subqueries = False
 
     def run(self, inputs: Sequence[pa.Table], failures: list[Failure], limits: Limits) -> pa.Table:
         """Return the result of the node's statement, and add what is left out to ``failures``.
@@ -56,7 +58,8 @@ class FailureIsolator:
             with suppress(ExpressionError):  # the first error is the one that users can understand
                 if isinstance(self._node, Join) and isinstance(error, ExpressionError):
                     return self._join_valid_pairs(self._node, inputs, str(error), failures, limits)
-                if self._node.kind == "subquery" and "More than one row returned" in str(error):
+                has_several_rows = self._node.kind == "subquery" and "More than one row returned" in str(error)
+                if has_several_rows and not self.halves_subqueries:
                     return self._run_on_single_matches(inputs, str(error), failures, limits)
                 if self._node.kind.startswith("whole"):
                     return self._run_on_valid_rows(inputs, failures, limits)

@@ -66,7 +66,7 @@ class Joiner(StatefulNode):
         numbers = {f"{IDENTITY}{side}": f"__input{side}.{ID}" for side in (0, 1)}
         compared = columns_in(node.clauses)
         inputs = [replace(one, columns=tuple(name for name in one.columns if name in compared)) for one in node.inputs]
-        self._isolator = FailureIsolator(replace(node, inputs=tuple(inputs), select=numbers), types, workspace)
+        self.isolator = FailureIsolator(replace(node, inputs=tuple(inputs), select=numbers), types, workspace)
         self._compared = [[*KEY_COLUMNS, *one.columns] for one in inputs]
         self._empty = workspace.schema_of([ID, SIGN, *node.columns], types).empty_table()
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
@@ -208,12 +208,12 @@ class Joiner(StatefulNode):
         """Return the ids of matching rows as int64[2, pairs]. A failure costs only its own pair, whatever the batch is."""
         left, right = inputs
         try:
-            pairs = self._isolator.run(inputs, failures, Limits(result_rows=most_rows))
+            pairs = self.isolator.run(inputs, failures, Limits(result_rows=most_rows))
         except (ExpressionError, LimitExceededError) as error:  # TRY does not cover everything
             if isinstance(error, LimitExceededError) and most_rows is not None:
                 raise  # the caller continues with fewer changes
             if len(left) == len(right) == 1:
-                failures.append(self._isolator.describe(Regions.of_sorted(keys_of(left)), inputs, error))
+                failures.append(self.isolator.describe(Regions.of_sorted(keys_of(left)), inputs, error))
                 return np.zeros((2, 0), np.int64)
         else:
             return np.stack([numbers_of(pairs, name) for name in pairs.schema.names])

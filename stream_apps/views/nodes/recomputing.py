@@ -87,7 +87,7 @@ class Recomputer(StatefulNode):
         self._identity = [column for column in node.select if column.startswith(IDENTITY)]
         self._values = [column for column in node.select if column in types and column not in KEY_COLUMNS]
         self._query = f"SELECT {select_list(node.select, types)} {node.clauses}"
-        self._isolator = FailureIsolator(node, types, workspace)
+        self.isolator = FailureIsolator(node, types, workspace)
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
         policy = WIDE_ROWS if node.merges_rarely else MergePolicy()
         self.stores = [
@@ -255,7 +255,7 @@ class Recomputer(StatefulNode):
             return self._compute(region, needed, most_rows, failures)
         error = LimitExceededError(f"its step '{self._node.description}' reads {rows:,} rows at once ({MEMORY_HINT})")
         examples = [store.read_page(region, (), 1)[0] for store in self.stores[:-1]]
-        failures.append(self._isolator.describe(region, examples, error))
+        failures.append(self.isolator.describe(region, examples, error))
         return self._leave_out(region)
 
     def _leave_out(self, region: Regions) -> pa.Table:
@@ -282,7 +282,7 @@ class Recomputer(StatefulNode):
             try:
                 total = self._workspace.run(self._query, [rows, previous], self._types)
             except ExpressionError as error:
-                failures.append(self._isolator.describe(group, [rows], error))
+                failures.append(self.isolator.describe(group, [rows], error))
                 self._failed |= group
                 results = []
                 break
@@ -317,17 +317,17 @@ class Recomputer(StatefulNode):
             limits = self._choose_limits(regions, inputs, most_rows)
             earlier_failures = len(failures)
             try:
-                rows = self._isolator.run([*inputs, *previous], failures, limits)
+                rows = self.isolator.run([*inputs, *previous], failures, limits)
                 result_bytes += measure_rows(rows) if pending else 0
                 # Rows at the edges were only read for their neighbours, and lack their own.
                 results.append(take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))))
             except (ExpressionError, LimitExceededError) as error:
                 halves_are_smaller = len(regions) > 1 or bool(self._divisible) or isinstance(self._node, Join)
                 can_halving_help = halves_are_smaller or isinstance(error, ExpressionError)
-                if can_halving_help and (halves := self._isolator.halve(regions, inputs)):
+                if can_halving_help and (halves := self.isolator.halve(regions, inputs)):
                     pending += [(half, self._find_needed(half)) for half in halves]
                     continue
-                failures.append(self._isolator.describe(regions, inputs, error))
+                failures.append(self.isolator.describe(regions, inputs, error))
                 if isinstance(self._node, Total):
                     self._failed |= regions
             if any(failure.is_oversized for failure in failures[earlier_failures:]):
@@ -353,7 +353,7 @@ class Recomputer(StatefulNode):
             return max(MAX_RESULT_ROWS, self._scope_bytes // (8 * len(self._output.schema)))
         if not isinstance(self._node, Join):
             return None
-        if self._isolator.halve(regions, inputs):
+        if self.isolator.halve(regions, inputs):
             return max(most_rows, sum(map(len, inputs)))
         return self._fitting_rows
 
