@@ -96,9 +96,11 @@ class ViewTasks(WorkerExtension):
             records = batch.keep_columns()
         except CorruptRecordBatchError:  # processing reports it
             return 0.0
-        if not len(records) or (records.value.length < 0).any():
+        may_have_mark = (records.value.length < 0).any()
+        if not len(records) or may_have_mark:
             return 0.0
-        if not plan.views or len(plan.steps) > len(plan.views) + len(plan.tables):
+        has_pipelines = len(plan.steps) > len(plan.views) + len(plan.tables)
+        if not plan.views or has_pipelines:
             return BATCH_DELAY_SECONDS
         if not all(progress.is_dirty for progress in list_progress([stage])):  # it may get no mark
             return 0.0

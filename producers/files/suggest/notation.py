@@ -78,8 +78,8 @@ def choose_nulls(columns: Sequence[FileColumn], types: Mapping[str, str]) -> lis
     in_texts: set[str] = set()
     in_others: set[str] = set()
     for column in columns:
-        found = in_texts if types[column.path] == "VARCHAR" else in_others
-        found |= column.find_texts(DEFAULT_NULLS) - {""}
+        null_texts = in_texts if types[column.path] == "VARCHAR" else in_others
+        null_texts |= column.find_texts(DEFAULT_NULLS) - {""}
     markers = in_texts.intersection(NULL_MARKERS)
     # A file has one marker, and the option replaces the usual texts.
     if len(markers) != 1 or (in_texts & in_others) - markers:
