@@ -8,7 +8,16 @@ from typing import Any, Literal
 from fluvial.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import SCHEMA_DIR, has_schema, load_schema
-from fluvial.formats.avro.sql_types import MICROS, RECORD_TIME, SQL_TABLE, SQL_TYPE, TIMESTAMPS, SqlType, parse_sql_type
+from fluvial.formats.avro.sql_types import (
+    IGNORES_UNKNOWN_FIELDS,
+    MICROS,
+    RECORD_TIME,
+    SQL_TABLE,
+    SQL_TYPE,
+    TIMESTAMPS,
+    SqlType,
+    parse_sql_type,
+)
 from fluvial.formats.avro.tables import TableRules
 from fluvial.plan.graph import Catalog
 from fluvial.producers.files.source_files import ImportFileError
@@ -28,6 +37,7 @@ class EventField:
 
     ``per_second`` is the resolution of a time (1,000: epoch ms). ``low`` and ``high`` bound an integer, ``symbols`` are
     the symbols of an enum. ``default`` is the Avro default (None if it is null, or if there is none).
+    If it ``ignores_unknown_members``, its structs may have undeclared members, which are dropped.
     """
 
     name: str
@@ -40,6 +50,7 @@ class EventField:
     high: int = _RANGES["long"][1]
     symbols: tuple[str, ...] = ()
     sql_type: SqlType | None = None
+    ignores_unknown_members: bool = False
 
     @property
     def is_boolean(self) -> bool:
@@ -63,7 +74,15 @@ def event_fields(schema: Mapping[str, Any]) -> tuple[EventField, ...]:
 
     The time of a SQL table is one field in microseconds here; `TableRules.split_time` makes two of it.
     """
-    return tuple(_field(f) for f in schema["fields"] if f["name"] != MICROS or SQL_TABLE not in schema)
+    fields = tuple(_field(f) for f in schema["fields"] if f["name"] != MICROS or SQL_TABLE not in schema)
+    if ignores_unknown_fields(schema):
+        return tuple(replace(field, ignores_unknown_members=True) for field in fields)
+    return fields
+
+
+def ignores_unknown_fields(schema: Mapping[str, Any]) -> bool:
+    """Return whether this is the schema of a table with ``unknown_fields = 'ignore'``."""
+    return bool(schema.get(IGNORES_UNKNOWN_FIELDS))
 
 
 def sql_field(name: str, sql_type: SqlType) -> EventField:

@@ -23,6 +23,7 @@ from fluvial.producers.convert.list_texts import parse_postgresql_array
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, parse_decimal, store_scalar
 from fluvial.producers.convert.time_formats import AUTO, parse_formatted
 from fluvial.producers.convert.times import TimeRules
+from fluvial.producers.convert.unknown_fields import UNKNOWN_FIELD, describe_unknown_table_fields
 from fluvial.producers.convert.values import (
     DEFAULT_NULLS,
     MIXED,
@@ -57,7 +58,8 @@ def convert_field(
     if field.sql_type is None:
         return convert_column(cells, field, rules, nulls, invalid, name)
     where = field.name if name == field.name else f"{field.name} (column {name})"
-    return fill_nulls(_Conversion(field.sql_type, rules, nulls, invalid, where).convert(cells), field, invalid, where)
+    conversion = _Conversion(field.sql_type, rules, nulls, invalid, where, field.ignores_unknown_members)
+    return fill_nulls(conversion.convert(cells), field, invalid, where)
 
 
 def select_nulls(nulls: Sequence[str], field: EventField, table: TableRules | None) -> Sequence[str]:
@@ -74,6 +76,7 @@ class _Conversion:
     nulls: Sequence[str]
     invalid: InvalidRows
     where: str
+    ignores_unknown_members: bool
 
     def convert(self, cells: pa.Array | list[Any]) -> Column:
         """Return the column. Values that do not fit are null in it."""
@@ -157,12 +160,14 @@ class _Conversion:
 
     def _store_nested(self, values: Sequence[Any]) -> list[Any]:
         containers = self._apply(_copy_container, values)
+        if self.sql_type.carrier == "record":
+            self._drop_unknown_members(containers)
         for name, member_type in self.sql_type.members:
             items, offsets = member_values(containers, self.sql_type, name)
             # The series are those of rows, not of items.
             rules = replace(self.rules, series=None)
             where = f"{self.where}.{name}" if name else f"{self.where}[]"
-            member = _Conversion(member_type, rules, self.nulls, InvalidRows(len(items)), where)
+            member = replace(self, sql_type=member_type, rules=rules, invalid=InvalidRows(len(items)), where=where)
             stored = stored_values(member.convert(items), member_type)
             mark_lists(offsets, member.invalid, self.invalid)
             for container, (begin, end) in zip(containers, pairwise(offsets.tolist()), strict=True):
@@ -171,6 +176,17 @@ class _Conversion:
                 elif container is not None:
                     container.update(zip([name] if name else list(container), stored[begin:end], strict=True))
         return containers
+
+    def _drop_unknown_members(self, structs: list[Any]) -> None:
+        """Remove them, and mark their rows unless the table ignores them."""
+        names = dict(self.sql_type.members).keys()
+        for row, struct in enumerate(structs):
+            if struct is None or struct.keys() <= names:
+                continue
+            structs[row] = {name: struct.get(name) for name in names}
+            if not self.ignores_unknown_members:
+                reason = describe_unknown_table_fields(struct.keys() - names, self.where)
+                self.invalid.mark_row(row, reason, kind=f"{UNKNOWN_FIELD} in {self.where}")
 
     def _convert_numbers(self, cells: pa.Array) -> Doubles:
         """Unlike the numbers of pipelines, these may be NaN or infinite."""
@@ -237,7 +253,6 @@ def _copy_container(value: Any, sql_type: SqlType) -> list[Any] | dict[str, Any]
         return list(value)
     if sql_type.carrier == "array" or not isinstance(value, Mapping):
         raise TypeError(type(value))
-    if sql_type.carrier == "record" and not value.keys() <= dict(sql_type.members).keys():
-        raise ValueError("an unknown member")
-    "".join(value).encode()  # keys are texts in Unicode
+    if sql_type.carrier == "map":
+        "".join(value).encode()  # keys are texts in Unicode
     return dict(value)

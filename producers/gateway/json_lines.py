@@ -51,11 +51,11 @@ class _UnusualValueError(Exception):
 
 
 class JsonLinesReader:
-    """Reads bodies of events with these fields. Thread-safe."""
+    """Reads bodies of events with these fields, and with any others unless it ``is_closed``. Thread-safe."""
 
-    def __init__(self, fields: Sequence[EventField]) -> None:
+    def __init__(self, fields: Sequence[EventField], *, is_closed: bool = True) -> None:
         self._fields = fields
-        self._tree = build_tree([(field.name,) for field in fields])._replace(is_closed=True)
+        self._tree = build_tree([(field.name,) for field in fields])._replace(is_closed=is_closed)
         self._refused_types = ~np.array([NULL | _accepted_types(field) for field in fields], np.int64)
         self._has_lists = any(_accepted_types(field) & ARRAY for field in fields)
 

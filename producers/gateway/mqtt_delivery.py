@@ -17,6 +17,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, TypeVar
 
+from fluvial.producers.convert.unknown_fields import UNKNOWN_FIELD
 from fluvial.producers.gateway.ingest import BatchRejectedError, IngestResult, IngestService, log_error
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
@@ -149,7 +150,7 @@ class MqttDelivery:
             None if hidden else m.payload,
             len(m.payload),
             # The name of an unknown field is the sender's data as well.
-            "unknown field" if hidden and reasons[0].startswith("unknown field") else reasons[0],
+            UNKNOWN_FIELD if hidden and reasons[0].startswith(UNKNOWN_FIELD) else reasons[0],
             len(reasons),
         )
 

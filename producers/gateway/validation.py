@@ -8,10 +8,9 @@ import asyncio
 import json
 import re
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from heapq import nsmallest
 from threading import Lock
 from typing import Any
 from uuid import UUID
@@ -49,7 +48,8 @@ from fluvial.producers.convert.privacy import (
 )
 from fluvial.producers.convert.sql_columns import NOT_FINITE, convert_field
 from fluvial.producers.convert.times import NO_ZONE, TimeRules
-from fluvial.producers.event_topics import EventField, EventTopic, event_fields, event_topic
+from fluvial.producers.convert.unknown_fields import describe_unknown_fields, describe_unknown_table_fields
+from fluvial.producers.event_topics import EventField, EventTopic, event_fields, event_topic, ignores_unknown_fields
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.json_lines import JsonLinesReader
 from fluvial.settings import Settings
@@ -114,7 +114,6 @@ def _on_loop() -> bool:
 # A record contains its key twice and has at most 1 MiB. Two keys together may have 64 KiB in a table.
 MAX_EVENT_BYTES = 900_000
 MAX_KEY_BYTES = 30_000
-MAX_SHOWN_NAMES, MAX_NAME_LENGTH = 5, 64
 TIME_AS_TEXT = "1970-01-01T00:00:00Z"
 SAMPLE_MS = 1_000_000_000_000
 # A clock that is not set counts from the start of 1970, in some time zone. Other old times may be real.
@@ -177,6 +176,7 @@ class EventValidator:
         privacy: PrivacyRules = NO_PRIVACY_RULES,
     ) -> None:
         self.topic = topic
+        self.schema = schema
         self._privacy = privacy
         self.table = TableRules.of(schema)
         self.schema_id = encoder.schema_id
@@ -189,7 +189,9 @@ class EventValidator:
         self._decoder = decoder
         self._max_ahead_ms = max_ahead_ms
         self._names = frozenset(f.name for f in self.fields)
-        self._json_lines = JsonLinesReader(self.fields)
+        self._ignores_unknown_fields = ignores_unknown_fields(schema)
+        self._describe_unknown = describe_unknown_fields if self.table is None else describe_unknown_table_fields
+        self._json_lines = JsonLinesReader(self.fields, is_closed=not self._ignores_unknown_fields)
         canonical = to_parsing_canonical_form(dict(schema))
         self.fingerprint = bytes.fromhex(fingerprint(canonical, "CRC-64-AVRO"))
 
@@ -225,8 +227,8 @@ class EventValidator:
         events: list[Mapping[str, Any]] = []
         for i, value in enumerate(objects):
             if isinstance(value, dict):
-                if not value.keys() <= self._names:
-                    invalid.mark_row(i, f"unknown field {_printable_names(value.keys() - self._names)}")
+                if not value.keys() <= self._names and not self._ignores_unknown_fields:
+                    invalid.mark_row(i, self._describe_unknown(value.keys() - self._names))
                 events.append(value)
             else:
                 reason = value.reason if isinstance(value, UnparsedEvent) else "not a JSON object"
@@ -351,14 +353,6 @@ def frame_events(schema_id: int, events: Sequence[bytes]) -> Spans:
     data = events[:]  # protobuf slices faster than it iterates
     length = np.fromiter(map(len, data), np.int64, len(data)) + len(head)
     return Spans(np.frombuffer(head.join([b"", *data]), np.uint8), length.cumsum() - length, length)
-
-
-def _printable_names(names: Collection[Any]) -> str:
-    """Return field names of a request in a form for responses: few, short, and valid UTF-8 (JSON allows others)."""
-    few = [
-        str(n)[:MAX_NAME_LENGTH].encode(errors="replace").decode() for n in nsmallest(MAX_SHOWN_NAMES, names, key=str)
-    ]
-    return ", ".join(few) + (f" and {len(names) - MAX_SHOWN_NAMES:,} more" if len(names) > MAX_SHOWN_NAMES else "")
 
 
 def _starts_with(keys: Spans, prefix: bytes) -> Mask:

@@ -66,3 +66,12 @@ def test_gateway_accepts_a_column_only_when_the_workers_store_it(cluster_setting
         assert gateway.ready()
         printed = views.commands.run("sql", "SELECT id, note FROM payments ORDER BY id", "--format", "csv")
         assert printed.out.split()[1:] == ["1,", "3,", '4,"kept"']
+
+        assert not is_accepted("payments", {"id": 5, "vendor": "new"})
+        lenient = WITH_NOTE.replace(";", " WITH (unknown_fields = 'ignore');")
+        (tmp_path / "views.sql").write_text(lenient + REFUNDS)
+        plan = views.commands.run("plan").out
+        assert "unknown_fields changes from 'reject' to 'ignore'" in plan
+        assert "rebuild" not in plan.lower()
+        views.commands.run("apply", "--yes")
+        until(lambda: is_accepted("payments", {"id": 5, "vendor": "new"}), 120)

@@ -10,13 +10,18 @@ import pyarrow as pa
 
 from fluvial.errors import FluvialError
 from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.sql_types import RECORD_TIME
+from fluvial.formats.avro.sql_types import RECORD_TIME, SQL_TABLE
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.columns import values_of
 from fluvial.formats.columnar.records import I64, Column, Spans
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules
-from fluvial.producers.event_topics import EventField, event_fields
+from fluvial.producers.convert.unknown_fields import (
+    TABLE_ADVICE,
+    describe_unknown_fields,
+    describe_unknown_table_fields,
+)
+from fluvial.producers.event_topics import EventField, event_fields, ignores_unknown_fields
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.validation import (
     EventValidator,
@@ -72,7 +77,7 @@ def encode_events(events: EventData, validator: EventValidator, now_ms: int) -> 
     Raises:
         InvalidEventsError: one of them is invalid.
     """
-    columns, invalid = _read_events(events, validator.topic, validator.event, validator.fields)
+    columns, invalid = _read_events(events, validator.topic, validator.event, validator.schema, validator.fields)
     columns = columns if validator.table is None else validator.table.split_time(columns)
     batch = validator.from_columns(columns, now_ms, invalid)
     _refuse_invalid(batch.rejected, len(invalid.good), validator.topic)
@@ -89,7 +94,7 @@ def encode_table_rows(rows: EventData, schema: Mapping[str, Any], schema_id: int
     """
     table = TableRules.of(schema)
     assert table is not None
-    columns, invalid = _read_events(rows, schema["name"], schema["name"], event_fields(schema))
+    columns, invalid = _read_events(rows, schema["name"], schema["name"], schema, event_fields(schema))
     columns = table.split_time(columns)
     check_table_rows(table, columns, invalid)
     _refuse_invalid(rejected_events(invalid), len(invalid.good), schema["name"])
@@ -99,16 +104,16 @@ def encode_table_rows(rows: EventData, schema: Mapping[str, Any], schema_id: int
 
 
 def _read_events(
-    events: EventData, topic: str, event: str, fields: Sequence[EventField]
+    events: EventData, topic: str, event: str, schema: Mapping[str, Any], fields: Sequence[EventField]
 ) -> tuple[dict[str, Column], InvalidRows]:
     if isinstance(events, ArrowData):
-        return read_table(pa.table(events), event, fields)
+        return read_table(pa.table(events), event, schema, fields)
     if isinstance(events, Mapping | str | bytes) or not isinstance(events, Iterable):
         raise InvalidEventsError(
             f"the events for {topic} are a {type(events).__name__}",
             hint="give a list of dicts, such as [event], or a table",
         )
-    return _read_objects(list(events), fields)
+    return _read_objects(list(events), schema, fields)
 
 
 def _refuse_invalid(rejected: Sequence[RejectedEvent], total: int, topic: str) -> None:
@@ -121,17 +126,21 @@ def _refuse_invalid(rejected: Sequence[RejectedEvent], total: int, topic: str) -
         )
 
 
-def read_table(table: pa.Table, event: str, fields: Sequence[EventField]) -> tuple[dict[str, Column], InvalidRows]:
-    """Return a table as the columns of the event with this name and these fields, and its invalid rows.
+def read_table(
+    table: pa.Table, event: str, schema: Mapping[str, Any], fields: Sequence[EventField]
+) -> tuple[dict[str, Column], InvalidRows]:
+    """Return a table as the columns of the event with this name, schema and fields, and its invalid rows.
 
     Raises:
         InvalidEventsError: a column is no field of the event.
     """
     names = [field.name for field in fields]
     # pandas adds its index as a column, unless that is a plain range.
-    if unknown := [name for name in table.column_names if name not in names and not name.startswith("__index_level_")]:
+    unknown = [name for name in table.column_names if name not in names and not name.startswith("__index_level_")]
+    if unknown and not ignores_unknown_fields(schema):
+        advice = f"{TABLE_ADVICE}; " if SQL_TABLE in schema else ""
         raise InvalidEventsError(
-            f"{event} has no field {', '.join(unknown)}", hint=f"its fields are {', '.join(names)}"
+            f"{event} has no field {', '.join(unknown)}", hint=f"{advice}its fields are {', '.join(names)}"
         )
     invalid, columns = InvalidRows(len(table)), {}
     for field in fields:
@@ -140,14 +149,17 @@ def read_table(table: pa.Table, event: str, fields: Sequence[EventField]) -> tup
     return columns, invalid
 
 
-def _read_objects(events: list[Any], fields: Sequence[EventField]) -> tuple[dict[str, Column], InvalidRows]:
+def _read_objects(
+    events: list[Any], schema: Mapping[str, Any], fields: Sequence[EventField]
+) -> tuple[dict[str, Column], InvalidRows]:
     invalid, names = InvalidRows(len(events)), {field.name for field in fields}
+    describe_unknown = describe_unknown_table_fields if SQL_TABLE in schema else describe_unknown_fields
     for index, event in enumerate(events):
         if not isinstance(event, Mapping):
             invalid.mark_row(index, f"a {type(event).__name__}, not a dict")
             events[index] = {}
-        elif not event.keys() <= names:
-            invalid.mark_row(index, f"unknown field {', '.join(sorted(map(str, event.keys() - names)))}")
+        elif not event.keys() <= names and not ignores_unknown_fields(schema):
+            invalid.mark_row(index, describe_unknown(event.keys() - names))
     columns = {
         field.name: column_from_json(_as_json([event.get(field.name) for event in events], field), field, invalid)
         for field in fields

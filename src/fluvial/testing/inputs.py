@@ -117,7 +117,7 @@ def list_events(given: TopicInput, topic: str, schema: Mapping[str, Any]) -> lis
     from fluvial.producers.event_topics import event_fields
 
     try:
-        columns, invalid = read_table(pa.table(given), topic, event_fields(schema))
+        columns, invalid = read_table(pa.table(given), topic, schema, event_fields(schema))
     except InvalidEventsError as error:
         raise SchemaError(error.message, hint=error.hint) from None
     if rows := invalid.bad_rows().tolist():

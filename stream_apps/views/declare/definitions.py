@@ -69,6 +69,7 @@ class SqlTable:
         deleted: a boolean column that says that the primary key has no row.
         source: a topic of another system, whose records are copied into this one.
         retention_ms: events expire so long after their time; 0 keeps them.
+        ignores_unknown_fields: whether producers drop undeclared fields, at any depth, instead of rejecting the row.
     """
 
     name: str
@@ -83,6 +84,7 @@ class SqlTable:
     source: External | None = None
     location: Location = field(default=Location(), compare=False)
     retention_ms: int = 0
+    ignores_unknown_fields: bool = False
 
     @property
     def has_change_data(self) -> bool:

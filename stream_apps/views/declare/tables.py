@@ -32,7 +32,7 @@ def read_table(cursor: Cursor, name: Token) -> SqlTable:
     """Read what follows the name of a table."""
     refuse_habit(cursor, CLAUSE_HABITS)
     columns, primary_key = read_columns(cursor)
-    options = read_options(cursor, (*_COLUMN_OPTIONS, "retention", "external", *_SOURCE_OPTIONS))
+    options = read_options(cursor, (*_COLUMN_OPTIONS, "retention", "unknown_fields", "external", *_SOURCE_OPTIONS))
     refuse_habit(cursor, CLAUSE_HABITS)
     cursor.expect(";", "options follow as WITH (…), and a semicolon ends the statement")
     table = SqlTable(name.name, name.name, columns, primary_key=primary_key, location=name.location)
@@ -45,6 +45,7 @@ def read_table(cursor: Cursor, name: Token) -> SqlTable:
         deleted=_resolve_column(table, options.get("deleted")),
         source=_read_source(table, options),
         retention_ms=options["retention"].read_duration() if "retention" in options else 0,
+        ignores_unknown_fields=_ignores_unknown_fields(options.get("unknown_fields")),
     )
     if primary_key:
         _check_changing_table(table, options)
@@ -76,6 +77,15 @@ def _resolve_column(table: SqlTable, option: Option | None) -> str | None:
     if len(names) != 1:
         option.location.refuse(f"{option.name} names {len(names)} columns", "name one")
     return names[0]
+
+
+def _ignores_unknown_fields(option: Option | None) -> bool:
+    if option is None:
+        return False
+    choice = str(option.value).lower()
+    if choice not in ("ignore", "reject"):
+        option.location.refuse(f"unknown_fields is {option.value!r}", "use 'ignore', or the default 'reject'")
+    return choice == "ignore"
 
 
 def _check_event_table(table: SqlTable, options: Mapping[str, Option]) -> None:

@@ -8,6 +8,7 @@ from fluvial.errors import SchemaError
 from fluvial.formats.avro.change_fields import CHANGE_TYPES
 from fluvial.formats.avro.schema import ColumnSpec, column_layout, parse_type
 from fluvial.formats.avro.sql_types import (
+    IGNORES_UNKNOWN_FIELDS,
     MICROS,
     ORIGIN_TYPES,
     RECORD_TIME,
@@ -57,7 +58,8 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
         "version": list(table.version),
         "deleted": table.deleted,
     }
-    return {"type": "record", "name": table.name, "namespace": NAMESPACE, "fields": fields, SQL_TABLE: rules}
+    schema = {"type": "record", "name": table.name, "namespace": NAMESPACE, "fields": fields, SQL_TABLE: rules}
+    return {**schema, IGNORES_UNKNOWN_FIELDS: True} if table.ignores_unknown_fields else schema
 
 
 def origin_columns(table: SqlTable) -> tuple[SqlColumn, ...]:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from fluvial.formats.avro.sql_types import SQL_TABLE, SQL_TYPE
+from fluvial.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE
 from fluvial.operations.provision.alterations import compare_table
 from fluvial.operations.provision.retention import find_short_retentions
 from fluvial.operations.provision.topics import required_retentions
@@ -267,7 +267,10 @@ def plan_retentions(sources: PlanSources) -> Iterator[Change]:
 def _describe_table(schema: Mapping[str, Any]) -> dict[str, str]:
     rules = schema.get(SQL_TABLE, {})
     not_null = rules.get("not_null", ())
-    return {"record key": f"({', '.join(rules.get('record_key', ()))})"} | {
+    return {
+        "record key": f"({', '.join(rules.get('record_key', ()))})",
+        "unknown_fields": "'ignore'" if schema.get(IGNORES_UNKNOWN_FIELDS) else "'reject'",
+    } | {
         f"column {field['name']}": field[SQL_TYPE] + (" NOT NULL" if field["name"] in not_null else "")
         for field in schema["fields"]
         if SQL_TYPE in field

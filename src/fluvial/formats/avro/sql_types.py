@@ -12,6 +12,8 @@ from fluvial.errors import SchemaError
 SQL_TYPE = "sqlType"
 # The attribute of a table's Avro schema that has its keys and constraints.
 SQL_TABLE = "sqlTable"
+# An attribute that only the schemas of tables with unknown_fields = 'ignore' have, so that all others keep their ids.
+IGNORES_UNKNOWN_FIELDS = "ignoresUnknownFields"
 # Pipelines need the time of an event in milliseconds, so this further field has the rest.
 MICROS = "__micros"
 # A further field of a changing table. It deletes a primary key, like a Kafka tombstone, but can have a version.

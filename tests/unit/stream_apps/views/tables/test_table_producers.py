@@ -132,7 +132,7 @@ def test_archived_rows_can_be_published_again(table, tmp_path):
 )
 def test_a_misfit_rejects_its_own_row(sql_type, value):
     schema = table_schema(table_of(EVENT_TIME, SqlColumn("v", sql_type), time="moment"))
-    with pytest.raises(InvalidEventsError, match=r"1 of 2 .*event 1: v"):
+    with pytest.raises(InvalidEventsError, match=r"1 of 2 .*event 1: (unknown field )?v"):
         encode_table_rows([{"moment": MOMENT}, {"moment": MOMENT, "v": value}], schema, 1)
 
 
