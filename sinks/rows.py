@@ -313,6 +313,8 @@ def writable_rows(columns: Mapping[str, Column], plan: InsertPlan) -> Mask:
             good &= column.valid
             if types.get(name) == "timestamp":
                 good &= (column.values >= -MAX_TIME_MS) & (column.values <= MAX_TIME_MS)
+        elif isinstance(column, Doubles):
+            good &= column.valid
         else:
             raise SinkError(f"{plan.name}: column {name} cannot be a key", hint="make keys of text, numbers and times")
     return good & (together + _FRAME_BYTES * len(plan.partition_key) <= MAX_KEY_BYTES)

@@ -21,8 +21,8 @@ import numpy as np
 
 from fluvial.declare.durations import HOUR_MS
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import I64, Column, Longs, Mask, Spans
-from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans
+from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.serving.query import QueryError, QueryTable, describe_table, describe_tables
 from fluvial.serving.query.key_ranges import KeyRange
 from fluvial.serving.query.plan import key_text
@@ -300,10 +300,17 @@ def _texts(keys: Sequence[tuple[Column, str]], rows: I64) -> list[str]:
 
 
 def _part(column: Column, cql_type: str, rows: I64) -> list[Any]:
+    """Return some cells of a key as the Python values that readers get from Arrow."""
+    if isinstance(column, Doubles):
+        return list(column.values[rows].tolist())
+    if isinstance(column, Longs) and cql_type == "timestamp":
+        return [datetime_from_ms(time_ms) for time_ms in column.values[rows].tolist()]
     if isinstance(column, Longs):
         dtype = {"date": "datetime64[D]", "boolean": "bool"}.get(cql_type, "int64")
         return list(column.values[rows].astype(dtype).tolist())
     assert isinstance(column, Spans)
+    if cql_type == "blob":
+        return list(column.take(rows).tolist())
     return [(column.bytes_at(i) or b"").decode(errors="replace") for i in rows.tolist()]
 
 

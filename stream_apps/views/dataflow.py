@@ -43,6 +43,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     ViewScan,
 )
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.layout import PLACE
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
     chain_changes,
@@ -405,8 +406,9 @@ class Dataflow:
 
 
 def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:
-    """Return changes of the last node with the columns of the view."""
-    return _rename(last_changes, list(view.outputs), [column.name for column in view.columns])
+    """Return changes of the last node with the columns of the view, and with `PLACE` if its table has that."""
+    names = [*(column.name for column in view.columns), *(PLACE for _ in view.place_columns)]
+    return _rename(last_changes, [*view.outputs, *view.place_columns], names)
 
 
 def serialize_for_scan(scan: ViewScan, last_changes: pa.Table) -> pa.Buffer:

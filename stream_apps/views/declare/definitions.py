@@ -1,7 +1,7 @@
 """Declarations in SQL: tables that producers write, and materialized views over them."""
 
 from dataclasses import dataclass, field
-from typing import NoReturn
+from typing import Literal, NoReturn
 
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
@@ -129,6 +129,8 @@ class View:
         location: where ``select`` begins.
         time: the column by which its rows are ordered and expire; None derives it.
         retention_ms: rows leave its table so long after their time; 0 keeps them.
+        order: the columns by which each partition of its table is sorted, with their directions.
+        bucket: the span of time that a partition covers; None derives it.
     """
 
     name: str
@@ -141,3 +143,12 @@ class View:
     time_location: Location = field(default=Location(), compare=False, repr=False)
     retention_ms: int = 0
     retention_location: Location = field(default=Location(), compare=False, repr=False)
+    order: tuple[tuple[str, Literal["asc", "desc"]], ...] = ()
+    order_location: Location = field(default=Location(), compare=False, repr=False)
+    bucket: Literal["none", "day", "month", "year"] | None = None
+    bucket_location: Location = field(default=Location(), compare=False, repr=False)
+
+    @property
+    def has_layout_options(self) -> bool:
+        """Whether it has one of the options without which its table has the layout of 0.3."""
+        return bool(self.order or self.time or self.bucket)

@@ -69,6 +69,7 @@ OPTION_HABITS = {
     r"watermark|lateness|grace": _NO_WATERMARK,
     r"retention.+|ttl": "write retention = '90 days'; how long Kafka keeps records is a setting",
     r"partitions|replicas": "remove it: that is a setting",
+    r"(order|sort|cluster)(ed|ing)?_?(by|order|key)|sort|clustering": "give a view order = 'a DESC, b'",
     r"primary_key": "write PRIMARY KEY (…) after the columns",
 }
 QUERY_HABITS = {

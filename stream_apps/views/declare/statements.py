@@ -7,13 +7,14 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.stream_apps.views.declare.definitions import Location, SqlTable, View, ViewAlert, check_name
 from fluvial.stream_apps.views.declare.grammar import check_syntax
 from fluvial.stream_apps.views.declare.habits import STATEMENT_HABITS, refuse_habit
+from fluvial.stream_apps.views.declare.layout_options import read_bucket, read_order
 from fluvial.stream_apps.views.declare.options import Option, read_options, suggest_name
 from fluvial.stream_apps.views.declare.tables import read_table
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
 _HINT = "write CREATE TABLE name (…) or CREATE MATERIALIZED VIEW name AS SELECT …"
 _ALERT_OPTIONS = ("severity", "value", "bound")
-_VIEW_OPTIONS = ("key", "time", "retention", "alert", *_ALERT_OPTIONS)
+_VIEW_OPTIONS = ("key", "order", "time", "bucket", "retention", "alert", *_ALERT_OPTIONS)
 _SEVERITIES = ("info", "warning", "critical")
 # Cassandra's greatest time to live.
 _MAX_RETENTION_DAYS = 20 * 365
@@ -73,6 +74,10 @@ def _read_view(cursor: Cursor, name: Token) -> View:
         if len(names := time.split_names()) != 1:
             time.location.refuse(f"time is {time.value!r}", "give one column of the view")
         view = replace(view, time=names[0], time_location=time.location)
+    if order := options.get("order"):
+        view = replace(view, order=read_order(order), order_location=order.location)
+    if bucket := options.get("bucket"):
+        view = replace(view, bucket=read_bucket(bucket), bucket_location=bucket.location)
     if retention := options.get("retention"):
         view = replace(view, retention_ms=_read_retention(retention, view), retention_location=retention.location)
     return view

@@ -109,7 +109,7 @@ def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
         return [Cost("a change reads one partial result per partition")]
     if node.kind == "merge panes":
         return [Cost("a change reads the partial results of its window")]
-    if isinstance(node, Leaders):
+    if isinstance(node, Leaders) or node.reads_top_rows:
         return [Cost(f"a change reads the rows{_describe_scope(view, node.accesses[0])} that qualify so far")]
     if isinstance(node, RunningWindow):
         return [_running_cost(view, node.accesses[0])]

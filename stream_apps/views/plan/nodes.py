@@ -207,6 +207,7 @@ class Recompute(Node):
         grouping_sets: the columns of each, if it is an aggregate.
         merges_rarely: whether its stores put off large merges, because most reads end in the newest run.
         rank_limit: the greatest rank that it keeps, if it is a top N by rank.
+        reads_top_rows: whether its input has only the rows of a top N.
     """
 
     kind: Kind
@@ -218,6 +219,7 @@ class Recompute(Node):
     fallback: Fallback | None = field(default=None, repr=False)
     grouping_sets: Sequence[Sequence[str]] = field(default=(), repr=False)
     rank_limit: int = field(default=0, repr=False)
+    reads_top_rows: bool = field(default=False, repr=False)
 
     @property
     def description(self) -> str:

@@ -1,7 +1,7 @@
 """A planned view, and the layout of its table. Importing this loads neither DuckDB nor Arrow."""
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal
@@ -84,6 +84,8 @@ class PlannedView:
         alert_columns: of an alert, those of the last node with its key as a text, its time in ms, its value and its bound.
         earlier_plans: its ``nodes`` in each earlier version of the planner.
         faults: those of its plans before version 4. Without any, it has no fourth plan.
+        declared_layout: the one that its options ask for, if it has any of these.
+        place_columns: that of the last node with the `PLACE` of a row, if its table has one.
     """
 
     declared: View
@@ -101,6 +103,8 @@ class PlannedView:
     alert_columns: tuple[str, ...] = ()
     earlier_plans: tuple[tuple[Node, ...], ...] = ()
     faults: frozenset[Fault] = frozenset()
+    declared_layout: ViewLayout | None = None
+    place_columns: tuple[str, ...] = ()
 
     @property
     def name(self) -> str:
@@ -224,8 +228,10 @@ class PlannedView:
 
     @cached_property
     def digest(self) -> str:
-        """The `plan_digest`, which is all that its readers depend on, with its retention and DuckDB's version."""
+        """The `plan_digest`, which is all that its readers depend on, with its table's options and DuckDB's version."""
         digest = self.plan_digest
+        if layout := self.declared_layout:
+            digest = digest_plan([digest, layout.partition_key, layout.clustering_order, layout.order], {})
         if self.declared.retention_ms:  # only a rebuild gives stored rows another time to live
             digest = digest_plan([digest, self.declared.retention_ms], {})
         return add_duckdb_version(digest)
@@ -252,7 +258,7 @@ class PlannedView:
 
 
 def derive_layout(view: PlannedView) -> ViewLayout:
-    """Return the layout of a view.
+    """Return the layout of a view. Without the options of `plan.declared_layout`, it is this:
 
         SELECT meter, date_trunc('hour', event_time) AS hour, … GROUP BY ALL     → ((meter, month), hour, …)
         SELECT country, count(*) FROM orders GROUP BY ALL                        → ((country), …)
@@ -270,6 +276,8 @@ def derive_layout(view: PlannedView) -> ViewLayout:
                 f"{RESERVED_PREFIX} are reserved",
                 hint="give it another name with AS",
             )
+    if view.declared_layout:
+        return view.declared_layout
     columns = tuple((column.name, column.type) for column in view.columns)
     key = view.key[:MAX_KEY_COLUMNS]
     if view.time is None:
@@ -277,13 +285,13 @@ def derive_layout(view: PlannedView) -> ViewLayout:
     outputs = dict(zip(dict(columns), view.outputs, strict=True))
     traits = view.nodes[-1].traits
     has_one_row_per_time = traits.is_unique and set(traits.key) <= {outputs[name] for name in (*key, view.time)}
-    is_monthly = has_one_row_per_time and _is_coarse(view, outputs[view.time])
+    is_monthly = has_one_row_per_time and is_coarse(view.nodes, view.types, outputs[view.time])
     bucket: Literal["day", "month"] = "month" if is_monthly else "day"
     shards = 0 if key or has_one_row_per_time else SHARDS_PER_BUCKET
     return ViewLayout(view.name, columns, key, view.time, bucket, shards, view.declared.retention_ms)
 
 
-def _is_coarse(view: PlannedView, column: str) -> bool:
+def is_coarse(nodes: Sequence[Node], types: Mapping[str, str], column: str) -> bool:
     """Return whether the times in a column of the nodes are known to be at least an hour apart."""
-    expressions = (node.computed.get(column, "") for node in view.nodes if isinstance(node, Map))
-    return view.types[column] == "DATE" or any(map(_HOURS_OR_LONGER.match, expressions))
+    expressions = (node.computed.get(column, "") for node in nodes if isinstance(node, Map))
+    return types[column] == "DATE" or any(map(_HOURS_OR_LONGER.match, expressions))

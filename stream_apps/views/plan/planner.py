@@ -9,6 +9,7 @@ from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, V
 from fluvial.stream_apps.views.plan.alerts import plan_alert
 from fluvial.stream_apps.views.plan.builder import Builder, exchange
 from fluvial.stream_apps.views.plan.clock_checks import check_clock_is_planned
+from fluvial.stream_apps.views.plan.declared_layout import LayoutChooser, resolve_order
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.from_clause import tables_in
 from fluvial.stream_apps.views.plan.lossy_types import inline_lossy_columns, is_lossy, loses_values
@@ -27,7 +28,8 @@ from fluvial.stream_apps.views.plan.syntax import (
     print_query,
     walk,
 )
-from fluvial.stream_apps.views.plan.time_column import choose_time
+from fluvial.stream_apps.views.plan.time_column import choose_time, list_time_candidates
+from fluvial.stream_apps.views.plan.top_rows import add_places
 from fluvial.stream_apps.views.plan.traversal import count_tree_nodes, list_nodes, rewrite_nodes
 from fluvial.stream_apps.views.plan.versions import apply_newest_rules, apply_rules
 from fluvial.stream_apps.views.plan.view_scans import is_worth_scanning, keeps_types, rename_outputs, scan_view
@@ -127,20 +129,30 @@ def _plan_first_versions(
     names = {one.column: one.name for one in reversed(result.fields)}
     visible_key = [column for column in dict.fromkeys(traits.key) if column in names]
     times = [names[column] for column in visible_key if is_time(builder.types[column])]
-    key = tuple(names[column] for column in visible_key if names[column] not in times) if view.key is None else view.key
+    types = {one.name: builder.types[one.column] for one in result.fields}
+    order = resolve_order(view, types)
+    key = view.key
+    if key is None:
+        key = tuple(names[column] for column in visible_key if names[column] not in (*times, *dict(order)))
     by_name = {table.name: table for table in tables}
-    time = choose_time(view, {one.name: builder.types[one.column] for one in result.fields}, key, times)
+    time = choose_time(view, types, key, list_time_candidates(order, types, times))
+    columns = _list_columns(builder, result)
+    layout = None
+    if view.has_layout_options:
+        layout = LayoutChooser(view, result, builder.types).choose(columns, key, time, order)
+    result, place_columns = add_places(builder, result, layout)
     last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
     if count_tree_nodes(last) > MAX_STEPS:
         raise PlanTooLargeError(f"its plan has more than {MAX_STEPS:,} steps")
     check_clock_is_planned(view, upstream, list_nodes(last))
-    nodes, *later_plans = map(list_nodes, apply_rules(builder, last, {*result.columns, *alert_columns}, by_name))
+    needed_columns = {*result.columns, *alert_columns, *place_columns}
+    nodes, *later_plans = map(list_nodes, apply_rules(builder, last, needed_columns, by_name))
     planned = PlannedView(
         declared=view,
         upstream=upstream,
         tables={node.table: by_name[node.table] for node in nodes if isinstance(node, Scan)},
         result_topic=result_topic,
-        columns=_list_columns(builder, result),
+        columns=columns,
         key=key,
         time=time,
         nodes=nodes,
@@ -148,6 +160,8 @@ def _plan_first_versions(
         types=builder.types,
         labels=builder.labels,
         alert_columns=tuple(alert_columns),
+        declared_layout=layout,
+        place_columns=place_columns,
     )
     return replace(planned, nodes=later_plans[-1], earlier_plans=(nodes, *later_plans[:-1]))
 
@@ -175,10 +189,12 @@ def _replan(planner: QueryPlanner, view: PlannedView, scanned: Mapping[str, Plan
     result = _divide(planner, view.declared, view.upstream, scanned)
     if [column.type for column in _list_columns(builder, result)] != [column.type for column in view.columns]:
         return None
+    result, place_columns = add_places(builder, result, view.declared_layout)
     alert = view.declared.alert
     last, alert_columns = plan_alert(builder, result, alert, view.key, view.time) if alert else (result.node, [])
     check_clock_is_planned(view.declared, view.upstream, list_nodes(last))
-    sources = dict(zip((*view.outputs, *view.alert_columns), (*result.columns, *alert_columns), strict=True))
+    former_columns = (*view.outputs, *view.alert_columns, *view.place_columns)
+    sources = dict(zip(former_columns, (*result.columns, *alert_columns, *place_columns), strict=True))
     last = apply_newest_rules(builder, last, set(sources.values()), view.tables)
     if not scanned and SHUFFLE in view.topics and last.traits.place != SHUFFLE:
         last = exchange(last, (ID,))  # the newest plan decides whether the shuffle topic exists for the others

@@ -31,13 +31,13 @@ class ViewResult(ResultTable):
         self.table = Table(view.name, layout.partition_key, None, layout.clustering, retention_days)
         self.key = view.key
         self.series_key = layout.key
-        self.time = layout.time or ""
+        self.time = layout.time if layout.time in layout.identifying_columns else ""
         self.source_topics = list(dict.fromkeys(view.route))
 
     @property
     def spec(self) -> TableSpec:
         layout = self._layout
-        order = tuple((name, "desc" if name == layout.time else "asc") for name in layout.clustering)
+        order = layout.clustering_order
         return TableSpec(self.name, layout.cql_types, layout.partition_key, order, layout.comment, owns_comment=True)
 
     def read_version(self, selected: Sequence[int | None]) -> tuple[int, int]:

@@ -25,6 +25,9 @@ def describe_view(view: PlannedView) -> dict[str, str]:
     parts |= {f"column {column.name}": column.type for column in view.columns}
     if view.declared.time:
         parts["time"] = str(view.time)
+    if layout := view.declared_layout:
+        parts["order"] = ", ".join(f"{name} {direction.upper()}" for name, direction in layout.order) or "none"
+        parts["bucket"] = layout.bucket or "none"
     if view.declared.retention_ms:
         parts["retention"] = format_duration(view.declared.retention_ms)
     if alert := view.declared.alert:

@@ -5,21 +5,28 @@ from collections.abc import Mapping, Sequence
 from fluvial.stream_apps.views.declare.definitions import View
 from fluvial.stream_apps.views.declare.options import find_column
 from fluvial.stream_apps.views.plan.nodes import is_time
+from fluvial.stream_apps.views.results.layout import Order
 
 
-def choose_time(
-    view: View, types: Mapping[str, str], key: Sequence[str], identifying_times: Sequence[str]
-) -> str | None:
-    """Return the declared column, or else the first time that tells rows apart. ``types`` are those of all columns.
+def list_time_candidates(order: Order, types: Mapping[str, str], identifying_times: Sequence[str]) -> list[str]:
+    """Return the times in a view's ``order``, and then those that tell its rows apart."""
+    return [*(name for name, _ in order if is_time(types[name])), *identifying_times]
+
+
+def choose_time(view: View, types: Mapping[str, str], key: Sequence[str], candidates: Sequence[str]) -> str | None:
+    """Return the declared column, or else the first candidate outside of the key. ``types`` are those of all columns.
 
     Raises:
-        PipelineError: the declared column cannot be the time, or a view with a retention has none.
+        PipelineError: the declared column cannot be the time, or a view with a retention or a bucket has none.
     """
     if view.time is None:
-        time = next((name for name in identifying_times if name not in key), None)
+        time = next((name for name in candidates if name not in key), None)
         if time is None and view.retention_ms:
             problem = f"view {view.name} has no time from which its retention could count"
             view.retention_location.refuse(problem, _suggest_time(types, key))
+        if time is None and view.bucket not in (None, "none"):
+            problem = f"view {view.name} has no time whose {view.bucket} could be its bucket"
+            view.bucket_location.refuse(problem, _suggest_time(types, key))
         return time
     time = find_column(view.time, list(types), view.time_location)
     if not is_time(types[time]):

@@ -187,6 +187,14 @@ def plan_limit(builder: Builder, node: Node, orders: Sequence[Tree], limit: int,
     return replace(top, select=select, traits=replace(top.traits, key=(), is_unique=False))
 
 
+def plan_places(builder: Builder, node: Node, call: Tree) -> Recompute:
+    """Return the rows of a top N with a ``row_number()`` over plain columns, which also identifies them."""
+    ranking = _plan_window(builder, node, [call])
+    access = builder.choose_access(filter(None, map(column_of, call["partitions"])))
+    select = {**ranking.select, IDENTITY: ranking.select[ranking.columns[-1]]}
+    return replace(ranking, select=select, accesses=(access,), reads_top_rows=True)
+
+
 def plan_sessions(builder: Builder, node: Node, key: Sequence[Tree], time: Tree, gap: Tree) -> Node:
     """Return a node that also has the start and the end of each row's session."""
     node, (time_column, *key_columns) = builder.compute(node, [time, *key])

@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow import arrow_type
+from fluvial.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.formats.columnar.columns import longs, values_of
 from fluvial.formats.columnar.keys import record_keys
 from fluvial.formats.columnar.records import I64, Mask, Spans, take_columns
@@ -96,7 +97,7 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
     is_removal = rows[SIGN].to_numpy() < 0
     if is_removal.any():
         additions = pa.array(np.arange(len(rows)), mask=is_removal)
-        primary_key = (ID, *layout.key, layout.time)
+        primary_key = (ID, *layout.identifying_columns)
         rows = pa.table(
             {name: rows[name] if name in primary_key else rows[name].take(additions) for name in rows.schema.names}
         )
@@ -113,8 +114,13 @@ def cells_to_records(view: PlannedView, cells: pa.Table, generation: int | I64, 
     fields = cells_to_fields(layout, cells)
     fields["generation"] = longs(np.full(len(cells), generation))
     fields["source_offset"] = longs(np.full(len(cells), offset))
-    keys = record_keys(fields, [SHARD] if layout.shards else [layout.fields[name] for name in layout.key])
-    return TopicColumns(view.result_topic, keys, fields)
+    key = [SHARD] if layout.shards else [layout.fields[name] for name in layout.key]
+    printed = {
+        layout.fields[name]: spans_from_arrow(cells[name].cast(pa.string()))
+        for name in layout.key
+        if pa.types.is_floating(cells[name].type)
+    }
+    return TopicColumns(view.result_topic, record_keys(fields | printed, key), fields)
 
 
 def _drop_replaced(layout: ViewLayout, rows: pa.Table) -> pa.Table:
@@ -124,10 +130,13 @@ def _drop_replaced(layout: ViewLayout, rows: pa.Table) -> pa.Table:
     """
     is_addition = numbers_of(rows, SIGN) == ADDED
     # All NaN have one hash, but their texts differ in the sign.
-    has_float_key = any(name in layout.key and ("FLOAT" in kind or "DOUBLE" in kind) for name, kind in layout.columns)
+    has_float_key = any(
+        name in layout.key and layout.cql_types[name] == "text" and ("FLOAT" in kind or "DOUBLE" in kind)
+        for name, kind in layout.columns
+    )
     if has_float_key or is_addition.all():
         return rows
-    groups = group_versions(rows, list(filter(None, (*layout.key, layout.time)))).numbers
+    groups = group_versions(rows, list(layout.identifying_columns)).numbers
     return take_rows(rows, is_addition | (np.bincount(groups)[groups] == 1))
 
 
@@ -141,8 +150,13 @@ def _find_overwritten(layout: ViewLayout, cells: pa.Table, is_removal: Mask) -> 
     new = np.flatnonzero(~is_removal)[among_additions]
     is_overwritten = np.zeros(len(ids), np.bool_)
     is_overwritten[old] = True
-    for name in filter(None, (*layout.key, layout.time) if len(old) else ()):
-        is_overwritten[old] &= pc.equal(cells[name].take(old), cells[name].take(new)).to_numpy()
+    for name in layout.identifying_columns if len(old) else ():
+        old_cells = cells[name].take(old)
+        new_cells = cells[name].take(new)
+        is_equal = pc.equal(old_cells, new_cells)
+        if pa.types.is_floating(old_cells.type):
+            is_equal = pc.or_(is_equal, pc.and_(pc.is_nan(old_cells), pc.is_nan(new_cells)))
+        is_overwritten[old] &= is_equal.to_numpy()
     return is_overwritten
 
 

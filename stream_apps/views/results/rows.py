@@ -26,31 +26,21 @@ from fluvial.formats.columnar.records import I64, Column, DoubleLists, Mask, Spa
 from fluvial.formats.quoting import quote_text
 from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.results.expiry import write_expired_condition
+from fluvial.stream_apps.views.results.key_cells import MAX_KEY_BYTES, write_key_cell
 from fluvial.stream_apps.views.results.layout import (
     ALL_EXACT,
+    BUCKET_DTYPES,
     EXACT,
     FIRST_MS,
     LAST_MS,
     PARTITION,
+    PLACE,
     ROW_ID,
     SHARD,
     ViewLayout,
     carrier_type,
 )
 
-# A longer key is stored as its beginning and a digest: Cassandra allows 64 KiB for all parts together.
-MAX_KEY_BYTES = 1024
-# What stands for null in the primary key. It may equal a real value, because the id tells the rows apart.
-_NULL_KEYS = {
-    "text": "'(null)'",
-    "boolean": "false",
-    "date": "DATE '0001-01-01'",
-    "timestamp": str(FIRST_MS),
-    **{
-        name: f"({-(1 << bits)})::BIGINT"
-        for name, bits in (("tinyint", 7), ("smallint", 15), ("int", 31), ("bigint", 63))
-    },
-}
 _PLAIN_TYPES = ("BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "FLOAT", "DOUBLE")
 _ALL_EXACT = pa.scalar(ALL_EXACT)
 _DAY_MS = 86_400_000
@@ -85,17 +75,12 @@ def _find_conversion(layout: ViewLayout, name: str) -> _Conversion:
         to_cell = _limit_years(floor_ms, str(FIRST_MS), str(LAST_MS))
         from_cell = "epoch_ms({0})" if plain_type == "TIMESTAMP" else "make_timestamptz({0} * 1000)"
     elif cql_type == "date":
-        to_cell = _limit_years("{0}", "DATE '0001-01-01'", "DATE '9999-12-31'")
+        to_cell = _limit_years("{0}::DATE", "DATE '0001-01-01'", "DATE '9999-12-31'")
+        from_cell = f"{{0}}::{plain_type}"
     elif cql_type.startswith("frozen<list"):
         to_cell = "coalesce(list_filter({0}, lambda item: item IS NOT NULL), [])"
-    elif cql_type == "text" and name in layout.key:
-        # Cassandra accepts an empty text only as one of several parts.
-        empty = "WHEN {0} = '' THEN '(empty)'" if len(layout.partition_key) == 1 else ""
-        to_cell = (
-            f"CASE {empty} WHEN strlen({{0}}) > {MAX_KEY_BYTES} THEN left({{0}}, 200) || md5({{0}}) ELSE {{0}} END"
-        )
-    if name in (*layout.key, layout.time):
-        to_cell = f"coalesce({to_cell}, {_NULL_KEYS[cql_type]})"
+    if name in layout.identifying_columns:
+        to_cell = write_key_cell(layout, name, to_cell)
     return _Conversion(plain_type, to_cell, from_cell)
 
 
@@ -104,14 +89,12 @@ def _limit_years(cell: str, first: str, last: str) -> str:
 
 
 def store_rows(layout: ViewLayout, values: pa.Table, ids: I64, partition: int) -> pa.Table:
-    """Return all cells of rows that a Kafka partition has computed."""
+    """Return all cells of rows that a Kafka partition has computed. ``values`` include `PLACE` if the table has it."""
     cells = _store_columns(layout, values.select([name for name, _ in layout.columns]))
-    if layout.time and layout.bucket_column:
-        starts = (
-            cells[layout.time]
-            .to_numpy(zero_copy_only=False)
-            .astype("datetime64[D]" if layout.bucket == "day" else "datetime64[M]")
-        )
+    if layout.placed_columns:
+        cells[PLACE] = values[PLACE]
+    if layout.time and layout.bucket and layout.bucket_column and not layout.has_own_bucket:
+        starts = cells[layout.time].to_numpy(zero_copy_only=False).astype(BUCKET_DTYPES[layout.bucket])
         cells[layout.bucket_column] = pa.array(starts.astype("datetime64[D]"))
     if layout.shards:
         # Fibonacci hashing, because the ids of events are not random.
@@ -152,10 +135,11 @@ def _store_plain_values(layout: ViewLayout, name: str, values: pa.ChunkedArray) 
     """Return the cells of a column if each has exactly its value, as most do; None if DuckDB must convert them."""
     sql_type = dict(layout.columns)[name]
     cql_type = layout.cql_types[name]
-    if values.null_count and name in (*layout.key, layout.time):
+    is_in_key = name in layout.identifying_columns
+    if is_in_key and (values.null_count or _has_ambiguous_floats(values)):
         return None
     if sql_type == "VARCHAR" and values.type == pa.large_string():
-        fits = name not in layout.key or _are_between(spans_from_arrow(values).length, 1, MAX_KEY_BYTES)
+        fits = not is_in_key or _are_between(spans_from_arrow(values).length, 1, MAX_KEY_BYTES)
         return values if fits else None
     if _are_ordinary_times(layout, name, values):
         return None if np.count_nonzero(_list_numbers(values) % 1000) else values
@@ -169,11 +153,19 @@ def _store_plain_values(layout: ViewLayout, name: str, values: pa.ChunkedArray) 
     return values if sql_type in _PLAIN_TYPES and cql_type != "text" else None
 
 
+def _has_ambiguous_floats(values: pa.ChunkedArray) -> bool:
+    """Return whether there is a NaN or a -0.0, which equal values with other bits."""
+    if not pa.types.is_floating(values.type):
+        return False
+    numbers = values.to_numpy()
+    return bool(np.any(np.isnan(numbers) | ((numbers == 0) & np.signbit(numbers))))
+
+
 def _are_ordinary_times(layout: ViewLayout, name: str, values: pa.ChunkedArray) -> bool:
     """Return whether values are timestamps whose cells lack at most the microseconds."""
     if layout.cql_types[name] != "timestamp" or not pa.types.is_timestamp(values.type) or values.type.unit != "us":
         return False
-    lacks_key = name == layout.time and values.null_count
+    lacks_key = name in layout.identifying_columns and values.null_count
     return not lacks_key and _are_between(_list_numbers(values), 1000 * FIRST_MS, 1000 * LAST_MS)
 
 
@@ -220,7 +212,10 @@ def _write_store_query(layout: ViewLayout, names: tuple[str, ...]) -> str:
         if not conversion.is_exact:
             member = f"{quote_text(json.dumps(name) + ':')} || coalesce(to_json({value}::VARCHAR)::VARCHAR, 'null')"
             approximation = conversion.from_cell.format(f"cell{number}")
-            members.append(f"CASE WHEN {approximation} IS DISTINCT FROM {value} THEN {member} END")
+            differs = f"{approximation} IS DISTINCT FROM {value}"
+            if conversion.plain_type in ("FLOAT", "DOUBLE"):
+                differs += f" OR signbit({approximation}) <> signbit({value})"
+            members.append(f"CASE WHEN {differs} THEN {member} END")
     exact = f"'{{' || concat_ws(',', {', '.join(members)}) || '}}'"
     return f"FROM (FROM input SELECT {', '.join(values)}) SELECT {', '.join(cells)}, {exact}"
 

@@ -1,0 +1,131 @@
+"""The tables that the options ``order``, ``time`` and ``bucket`` ask for."""
+
+import pytest
+
+from fluvial import Declaration
+from fluvial.errors import PipelineError
+from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.views.results.layout import ViewLayout
+from fluvial.stream_apps.views.results.read_statement import format_read_statement
+
+EVENTS = "FROM posts"
+TOTALS = "SELECT author, count(*) AS uses FROM posts GROUP BY ALL"
+TOP = f"{TOTALS} ORDER BY uses DESC, author LIMIT 10"
+LATEST = "FROM posts QUALIFY row_number() OVER (PARTITION BY author ORDER BY t DESC) <= 20"
+DAYS = "SELECT author, t::DATE AS day, count(*) AS uses FROM posts GROUP BY ALL"
+DAILY_TOP = f"FROM ({DAYS}) SELECT *, row_number() OVER (PARTITION BY day ORDER BY uses DESC) AS r QUALIFY r <= 3"
+
+
+def plan(options, select):
+    sql = f"""
+        CREATE TABLE posts (author VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, score DOUBLE) WITH (key = 'author', time = 't');
+        CREATE MATERIALIZED VIEW v WITH ({options}) AS {select};
+        CREATE MATERIALIZED VIEW reader AS SELECT count(*) AS n FROM v;"""
+    return Catalog([Declaration.from_sql(sql)])
+
+
+def format_primary_key(layout):
+    order = [name + " DESC" * (direction == "desc") for name, direction in layout.clustering_order[:-2]]
+    return ", ".join([f"({', '.join(layout.partition_key)})", *order])
+
+
+@pytest.mark.parametrize(
+    ("options", "select", "primary_key"),
+    [
+        ("order = 'T desc'", EVENTS, "(author), t DESC"),
+        ("order = ['score DESC NULLS LAST', '\"t\" ASC']", EVENTS, "(author), score DESC, t"),
+        ("order = 'score'", EVENTS, "(author), score, t DESC"),
+        ("bucket = 'none'", EVENTS, "(author), t DESC"),
+        ("bucket = 'YEAR'", EVENTS, "(author, year), t DESC"),
+        ("time = 't'", EVENTS, "(author, day), t DESC"),
+        ("bucket = 'day'", "SELECT t, score FROM posts", "(day), t DESC"),
+        ("order = 'author'", TOTALS, "(fluvial_shard), author"),
+        ("time = 'day'", DAYS, "(author), day DESC"),
+        ("time = 'h'", "SELECT date_trunc('hour', t) AS h, count(*) FROM posts GROUP BY h", "(month), h DESC"),
+        ("bucket = 'day'", DAYS, "(author, day)"),
+        ("bucket = 'day', order = 'day, uses DESC', key = ''", DAYS, "(day), uses DESC"),
+        ("bucket = 'day'", "SELECT *, t::DATE AS Day FROM posts", "(author, Day), t DESC"),
+        ("bucket = 'month'", "SELECT *, date_trunc('month', t)::DATE AS month FROM posts", "(author, month), t DESC"),
+        (
+            "bucket = 'day', time = 'hour'",
+            "SELECT time_bucket('1 day', t) AS day, time_bucket(INTERVAL 2 HOUR, t) AS hour, count(*) FROM posts GROUP BY ALL",
+            "(day), hour DESC",
+        ),
+        ("time = 't'", "SELECT *, day(t) AS day FROM posts", "(author, fluvial_day), t DESC"),
+        ("order = 'uses DESC, author'", TOP, "(fluvial_shard), fluvial_place"),
+        ("order = 'uses'", f"SELECT upper(author), uses FROM ({TOP}) WHERE uses > 1", "(fluvial_shard), fluvial_place"),
+        ("bucket = 'none'", TOP, "(fluvial_shard)"),
+        ("time = 't'", LATEST, "(author), fluvial_place"),
+        ("order = 't DESC', retention = '1 day'", LATEST, "(author), t DESC"),
+        ("order = 'uses DESC', bucket = 'day'", DAILY_TOP, "(day), fluvial_place"),
+        ("order = 'day DESC, uses DESC'", DAILY_TOP, "(fluvial_shard), day DESC, fluvial_place"),
+        ("order = 'r', bucket = 'day'", DAILY_TOP, "(day), r"),
+    ],
+)
+def test_the_primary_key_follows_from_the_options(options, select, primary_key):
+    layout = plan(options, select).views[0].layout
+
+    assert format_primary_key(layout) == primary_key
+    assert ViewLayout.from_comment(layout.comment) == layout
+
+
+@pytest.mark.parametrize(
+    ("options", "select", "problem", "hint"),
+    [
+        ("order = 'scor'", EVENTS, "no column scor", "did you mean score?"),
+        ("order = 'score DOWN'", EVENTS, "order is", "score DESC, name"),
+        ("order = 'abs(score)'", EVENTS, "order is", "compute expressions"),
+        ("order = 'score,'", EVENTS, "order is", "give columns"),
+        ("order = ''", EVENTS, "order is", "give columns"),
+        ("order = 1", EVENTS, "order is", "give columns"),
+        ("order = 'score, SCORE DESC'", EVENTS, "twice", "remove one"),
+        ("order = 'score NULLS FIRST'", EVENTS, "nulls always come last", "score IS NULL"),
+        ("order = 'author', key = 'AUTHOR'", EVENTS, "both in the order and in the key", "remove it"),
+        ("order = 'age'", "SELECT t - t AS age FROM posts", "is INTERVAL", "epoch"),
+        ("order_by = 'score'", EVENTS, "unknown option", "order = "),
+        ("bucket = 'week'", EVENTS, "bucket is 'week'", "'none', 'day', 'month' or 'year'"),
+        ("bucket = 'day'", "SELECT max(t) AS seen FROM posts", "has no time", "set time = 'seen'"),
+        ("bucket = 'day', key = 'day', time = 't'", "SELECT t, t::DATE AS day FROM posts", "both the bucket", "remove"),
+        (
+            "bucket = 'day'",
+            "SELECT *, (t AT TIME ZONE 'Asia/Tokyo')::DATE AS day FROM posts",
+            "not known to be the UTC day of t",
+            "key = 'author, day'",
+        ),
+        ("bucket = 'month'", "SELECT *, t::DATE AS month FROM posts", "not known to be the UTC month", "rename"),
+    ],
+)
+def test_invalid_options_are_refused(options, select, problem, hint):
+    with pytest.raises(PipelineError, match=f"<sql>:3:.*{problem}") as refusal:
+        plan(options, select)
+
+    assert hint in refusal.value.hint
+
+
+@pytest.mark.parametrize(
+    ("options", "select", "statement"),
+    [
+        ("order = 't DESC'", EVENTS, "author, t, score FROM shop.v WHERE author = ? LIMIT 20"),
+        ("bucket = 'day'", DAYS, "author, day, uses FROM shop.v WHERE author = ? AND day = ?"),
+        ("order = 'uses DESC'", TOP, "author, uses FROM shop.v"),
+        ("", 'SELECT score AS "a ""b" FROM posts', '"a ""b" FROM shop.v'),
+        ("", "SELECT t FROM posts", f"t FROM shop.v WHERE day = ? AND fluvial_shard IN {tuple(range(16))}"),
+    ],
+)
+def test_the_example_statement_names_a_whole_partition(options, select, statement):
+    assert format_read_statement(plan(options, select).views[0].layout, "shop") == f"SELECT {statement}"
+
+
+def test_each_other_table_needs_a_rebuild_of_only_that_view():
+    options = ["", "time = 't'", "order = 't DESC'", "order = 't'", "bucket = 'year'", "order = 'score'"]
+    views, readers = zip(*(plan(one, EVENTS).views for one in options), strict=True)
+
+    assert len({view.digest for view in views}) == len(options)
+    assert len({reader.digest for reader in readers}) == 1
+
+
+def test_the_comment_of_a_view_without_options_is_that_of_0_3():
+    assert plan("", TOTALS).views[0].layout.comment == (
+        'Rows of a view: {"name": "v", "columns": [["author", "VARCHAR"], ["uses", "BIGINT"]], "key": ["author"], '
+        '"time": null, "bucket": null, "shards": 0}'
+    )
