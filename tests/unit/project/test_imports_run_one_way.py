@@ -46,7 +46,7 @@ MEMBERS = {
     "stream_apps": (f"{VIEWS}.erase.state", f"{VIEWS}.results.records"),
     "plan": (f"{VIEWS}.plan", f"{PIPELINES}.plan", "stream_apps.bridge"),
     "declare": (f"{VIEWS}.declare", f"{PIPELINES}.declare"),
-    "serving.query": (f"{VIEWS}.read",),
+    "serving.query": (f"{VIEWS}.read", f"{VIEWS}.results.read_statement"),
     "formats": (
         f"{VIEWS}.results",
         "declare.durations",
