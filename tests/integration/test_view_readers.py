@@ -160,6 +160,7 @@ def texts(relation):
         ("FROM typed WHERE id IN (md5('1')::UUID, md5('6')::UUID) AND day = '2024-02-28'", 2),
         ("SELECT shop, paid, count(*) FROM timed JOIN daily ON n = final GROUP BY ALL", 606),
         ("WITH a AS (FROM timed WHERE n >= 0) FROM hop(a, seen, INTERVAL 2 DAY, INTERVAL 1 DAY)", 606),
+        ("FROM tumble(timed, seen, INTERVAL 1 DAY) WHERE shop = ''", 60),
         ("FROM session('timed', shop, seen, INTERVAL 1 HOUR) WHERE shop = ''", 60),
     ],
 )

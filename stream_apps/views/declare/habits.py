@@ -11,7 +11,7 @@ from fluvial.stream_apps.views.declare.definitions import Location
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
 _LONGEST_PATTERN_TOKENS = 6
-_TUMBLE = "group by time_bucket(INTERVAL 1 HOUR, event_time)"
+_TUMBLE = "group by time_bucket(INTERVAL 1 HOUR, event_time), or by window_start of tumble(events, event_time, INTERVAL 1 HOUR)"
 _HOP = "write FROM hop(events, event_time, INTERVAL 1 HOUR, INTERVAL 5 MINUTE), size first, and group by window_start"
 _SESSION = "write FROM session(events, key, event_time, INTERVAL 30 MINUTE), and group by the key and window_start"
 _EXTERNAL = "read another system's topic with external = 'topic', format = 'json'; the brokers are a setting"
@@ -74,7 +74,7 @@ OPTION_HABITS = {
 }
 QUERY_HABITS = {
     r"EMIT (CHANGES|FINAL|ON)|WITH (NO )?DATA(?= ;)": "remove it: rows are updated whenever their input changes",
-    r"WINDOW TUMBLING|TUMBLE(_START|_END)?(?= \()": _TUMBLE,
+    r"WINDOW TUMBLING|TUMBLE_(START|END)(?= \()|TUMBLE(?= \( (TABLE|\S+ , INTERVAL))": _TUMBLE,
     r"WINDOW HOPPING|HOP_(START|END)(?= \()|HOP(?= \( (TABLE|\S+ , INTERVAL))": _HOP,
     r"WINDOW SESSION|SESSION_(START|END)(?= \()|SESSION(?= \( (TABLE|\S+ , INTERVAL))": _SESSION,
     r"CUMULATE(?= \()": f"{_TUMBLE}, and add up with sum(…) OVER (PARTITION BY day ORDER BY hour)",

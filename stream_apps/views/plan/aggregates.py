@@ -10,8 +10,37 @@ from dataclasses import replace
 from fluvial.stream_apps.views.plan.builder import Builder, columns_of, gather, is_gathered
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Map, Node, Recompute
-from fluvial.stream_apps.views.plan.syntax import Tree, find, print_expression, rewrite_children, signature, substitute
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    column_of,
+    find,
+    print_expression,
+    reference,
+    rewrite_children,
+    signature,
+    substitute,
+)
 from fluvial.stream_apps.views.plan.totals import TotalPlanner, is_total
+
+
+def plan_group_by(
+    builder: Builder, node: Node, groups: Sequence[Tree], calls: Sequence[Tree], grouping_sets: Sequence[Sequence[int]]
+) -> tuple[Node, dict[str, str]]:
+    """Like `plan_aggregation`, but the end of a tumbling window is computed afterwards if its start is a group too.
+
+    The groups are then those of a time bucket, with its key and its compiled strategy.
+    """
+    columns = [column for group in groups if (column := column_of(group))]
+    if len(grouping_sets) > 1 or any(call["type"] == "GROUPING_FUNCTION" for call in calls):
+        for column in columns:  # a set can have one bound of a window without the other
+            builder.window_ends.pop(column, None)
+    formulas = {column: builder.window_ends[column] for column in columns if column in builder.window_ends}
+    ends = {column: formula for column, formula in formulas.items() if columns_of(formula) <= set(columns)}
+    if not ends:
+        return plan_aggregation(builder, node, groups, calls, grouping_sets)
+    node, results = plan_aggregation(builder, node, [group for group in groups if column_of(group) not in ends], calls)
+    node, end_columns = builder.compute(node, list(ends.values()))
+    return node, results | {signature(reference(end)): column for end, column in zip(ends, end_columns, strict=True)}
 
 
 def plan_aggregation(

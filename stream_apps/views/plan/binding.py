@@ -104,7 +104,7 @@ def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) ->
     hint = advice[0] if advice else "correct the query, whose dialect is DuckDB's"
     rest = next((tokens[index:] for index, token in enumerate(tokens) if token.location == location), tokens)
     missing = re.search(r'(?:Referenced column|column named) "([^"]+)"', problem)
-    is_unknown = missing or error.get("error_subtype") == "MISSING_ENTRY"
+    is_unknown = missing or error.get("error_subtype") == "MISSING_ENTRY" or "is a table function" in problem
     if missing and missing[1].lower() in missing_hints:
         hint = missing_hints[missing[1].lower()]
     elif is_unknown and (habit := match_habit(rest, QUERY_HABITS | NAME_HABITS)):

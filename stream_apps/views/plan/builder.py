@@ -64,6 +64,7 @@ class Builder:
     Attributes:
         types: the SQL type of each.
         labels: what people would call each: a name, or an expression of other columns.
+        window_ends: for the end of each tumbling window, the expression that computes it from the start.
         planned_queries: how often a query or subquery was planned.
         faults: those that the view has in the versions before 4.
         is_correcting: whether it now builds the plan of version 4.
@@ -72,6 +73,7 @@ class Builder:
     def __init__(self) -> None:
         self.types = {ID: "BIGINT", SCOPE: "BIGINT", POSITION: "BIGINT", SIGN: "TINYINT"}
         self.labels: dict[str, str] = {}
+        self.window_ends: dict[str, Tree] = {}
         self.planned_queries = 0
         self.faults: set[Fault] = set()
         self.is_correcting = False

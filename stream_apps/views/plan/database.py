@@ -5,8 +5,13 @@ from typing import Any
 from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.plan.memory_meter import install_meter
 
-# These definitions are the meaning of hopping and session windows.
+# These definitions are the meaning of windows. `tumble` replaces the bounds of earlier ones, so that it can roll them up.
 WINDOW_MACROS = """
+CREATE MACRO tumble(events, time_column, size) AS TABLE
+SELECT COLUMNS(lambda name: lower(name) NOT IN ('window_start', 'window_end')),
+       time_bucket(size, time_column) AS window_start, time_bucket(size, time_column) + size AS window_end
+FROM query_table(events);
+
 CREATE MACRO hop(events, time_column, size, step) AS TABLE
 SELECT *, window_start + size AS window_end
 FROM query_table(events),
@@ -25,6 +30,7 @@ FROM (
 );
 """
 MACRO_PARAMETERS = {
+    "tumble": ("events", "time_column", "size"),
     "hop": ("events", "time_column", "size", "step"),
     "session": ("events", "session_key", "time_column", "gap"),
 }

@@ -31,6 +31,8 @@ from fluvial.stream_apps.views.plan.syntax import (
 )
 from fluvial.stream_apps.views.plan.windows import plan_sessions
 
+WINDOW_BOUNDS = ("window_start", "window_end")
+
 
 @dataclass(frozen=True, slots=True)
 class Correlated:
@@ -72,7 +74,7 @@ class Environment(Protocol):
 
 
 def macro_arguments(call: Tree) -> dict[str, Tree]:
-    """Return the arguments of ``hop`` or ``session`` by parameter; none for another function."""
+    """Return the arguments of ``tumble``, ``hop`` or ``session`` by parameter; none for another function."""
     parameters = MACRO_PARAMETERS.get(function_of(call), ())
     pairs = zip(parameters, call.get("arguments", ()), strict=False)
     return {(argument.get("name") or parameter).lower(): argument["expression"] for parameter, argument in pairs}
@@ -110,6 +112,8 @@ def plan_from(environment: Environment, table: Tree, where: list[Tree]) -> Relat
     if table["type"] != "TABLE_FUNCTION":
         raise NotDivisibleError(Obstacle.TABLE_TYPE, table["type"])
     alias = table["alias"] or function_of(table["function"])
+    if function_of(table["function"]) == "tumble":
+        return _plan_tumble(environment, table["function"], alias, [] if names else where).with_alias(alias, names)
     if macro_arguments(table["function"]):
         return _plan_macro(environment, table["function"]).with_alias(alias, names)
     if tables_in(table):
@@ -119,6 +123,22 @@ def plan_from(environment: Environment, table: Tree, where: list[Tree]) -> Relat
 
 def _select_all(table: Tree) -> Tree:
     return parse_query("SELECT * FROM t") | {"from_table": table}
+
+
+def _plan_tumble(environment: Environment, call: Tree, alias: str, where: list[Tree]) -> Relation:
+    """Return the nodes that ``time_bucket`` would give: the conditions of ``where`` come first, as far as they can."""
+    builder = environment.builder
+    events = environment.plan_table(tables_in(call)[0])
+    namespace = Namespace(events.fields)
+    time, size = (namespace.resolve(macro_arguments(call)[name]) for name in ("time_column", "size"))
+    fields = [replace(one, table=alias.lower()) for one in events.fields if one.name.lower() not in WINDOW_BOUNDS]
+    node = plan_filter(builder, events.node, take_conditions(builder, fields, where))
+    bucket = f"time_bucket({print_expression(size)}, {print_expression(time)})"
+    bounds = [parse_expression(bucket), parse_expression(f"{bucket} + {print_expression(size)}")]
+    node, (start, end) = builder.compute(node, bounds)
+    if not columns_of(size):
+        builder.window_ends[end] = parse_expression(f"{start} + {print_expression(size)}")
+    return Relation(node, (*fields, *map(Field, WINDOW_BOUNDS, (start, end))))
 
 
 def _plan_macro(environment: Environment, call: Tree) -> Relation:

@@ -108,7 +108,7 @@ def _check_source(part: Tree) -> Iterator[_Refusal]:
         arguments = macro_arguments(part["function"])
         events = arguments.get("events", {})
         is_name = "column_names" in events or events.get("literal", {}).get("kind") == "STRING"
-        if not is_name or set(arguments) != set(parameters):
+        if not is_name or set(arguments) != set(parameters) or len(arguments_of(part["function"])) > len(parameters):
             hint = f"write {function}({', '.join(parameters)}), with the name of a table, view or WITH query"
             yield part, f"{function}() has the wrong arguments", hint
 

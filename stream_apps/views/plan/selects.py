@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import duckdb
 
-from fluvial.stream_apps.views.plan.aggregates import plan_aggregation
+from fluvial.stream_apps.views.plan.aggregates import plan_aggregation, plan_group_by
 from fluvial.stream_apps.views.plan.builder import columns_of
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.from_clause import Environment
@@ -85,9 +85,7 @@ class SelectPlanner:
         if is_grouped:
             node, columns = self._subqueries.lift(node, [groups, find(clauses, is_aggregate)])
             groups, clauses = substitute([groups, clauses], columns)
-            node, columns = plan_aggregation(
-                self._builder, node, groups, find(clauses, is_aggregate), query["group_sets"]
-            )
+            node, columns = plan_group_by(self._builder, node, groups, find(clauses, is_aggregate), query["group_sets"])
             clauses = substitute(clauses, columns)
             node = self._subqueries.filter(node, clauses.pop("having"))
         # Several unnest calls advance side by side, so one node must run them all.

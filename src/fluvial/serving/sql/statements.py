@@ -12,7 +12,7 @@ from fluvial.serving.sql.errors import NotUnderstoodError, StatementError
 
 MAX_LENGTH = 200_000
 FILL_GAPS = "fill_gaps"
-WINDOW_FUNCTIONS = frozenset({"hop", "session"})
+WINDOW_FUNCTIONS = frozenset({"tumble", "hop", "session"})
 TABLE_FUNCTIONS = frozenset({"range", "generate_series", "unnest", "json_each", "json_tree", "pg_timezone_names"})
 _REFUSED_FUNCTIONS = frozenset(
     {"current_setting", "getvariable", "write_log", "sleep_ms", "pg_sleep", "json_serialize_plan", "get_block_size"}

@@ -33,6 +33,7 @@ VIEWS = [
     ("SELECT window_end, median(n) AS n FROM hop(readings, t, INTERVAL 30 MINUTE, INTERVAL 10 MINUTE) GROUP BY 1", 0),
     ("SELECT time_bucket(INTERVAL 15 MINUTE, t) AS q, count(DISTINCT n) AS c FROM readings GROUP BY ALL", 0),
     ("SELECT * FROM hours QUALIFY row_number() OVER (PARTITION BY h ORDER BY c, meter) <= 2", 16),
+    ("SELECT window_start, window_end, median(n) AS n FROM tumble(readings, t, INTERVAL 30 MINUTE) GROUP BY ALL", 0),
 ]
 
 
