@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
@@ -32,6 +33,10 @@ CREATE MATERIALIZED VIEW rare AS SELECT item, sum(price) AS generation FROM sale
 
 CREATE MATERIALIZED VIEW undated AS
 SELECT shop, if(item = 'tea', event_time::DATE, NULL) AS day, count(*) FROM sales GROUP BY ALL;
+
+CREATE TABLE stock (id INTEGER PRIMARY KEY, shop VARCHAR, counted TIMESTAMPTZ, amount INTEGER);
+CREATE MATERIALIZED VIEW in_stock WITH (key = 'shop') AS
+SELECT shop, date_trunc('hour', counted) AS hour, id, sum(amount) AS amount FROM stock WHERE amount > 0 GROUP BY ALL;
 """
 
 
@@ -148,5 +153,54 @@ def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
         expect(page.locator(".bars")).to_contain_text("<b>jam")
         expect(page.locator(".live")).to_have_text("Live")
         page.locator("nav a", has_text="Pipeline").click()
-        expect(page.locator(".node.view")).to_have_count(3)
+        expect(page.locator(".node.view")).to_have_count(4)
     assert errors == []
+
+
+def read_events(lines):
+    for line in lines:
+        if line.startswith("event: "):
+            yield line.removeprefix("event: "), json.loads(next(lines).removeprefix("data: "))
+
+
+def test_snapshot_and_changes_have_what_the_sink_has_not_written(views, api):
+    stock = {}
+
+    def count_stock(amounts):
+        rows = [
+            {"id": id_, "shop": "ab"[id_ % 2], "counted": NOON + timedelta(days=id_), "amount": amount}
+            for id_, amount in amounts.items()
+        ]
+        views.publish("stock", rows)
+        stock.update(amounts)
+
+    def follow_stock(keys, shops, changes):
+        def is_current():
+            expected = [(id_, amount) for id_, amount in stock.items() if amount and "ab"[id_ % 2] in shops]
+            return sorted(rows.values()) == sorted(expected)
+
+        rows = {}
+        deadline = time.monotonic() + 180
+        is_ready = False
+        with api.stream("GET", f"/v1/live?table=in_stock&snapshot=true{keys}") as response:
+            for kind, row in read_events(response.iter_lines()):
+                assert kind in ("snapshot", "row", "ready", "delete", "ping"), row
+                assert time.monotonic() < deadline, rows
+                if kind == "row":
+                    rows[row["fluvial_row"]] = row["id"], row["amount"]
+                elif kind == "delete":
+                    del rows[row["fluvial_row"]]
+                elif kind == "ready":
+                    assert is_current()
+                    is_ready = True
+                    count_stock(changes)
+                if is_ready and is_current():
+                    break
+
+    count_stock(dict.fromkeys(range(8), 1))
+    views.catch_up()
+    with views.commands.started("worker"):
+        follow_stock("", "ab", {0: 0, 1: 0, 2: 5, 3: 5, 8: 2, 9: 2})
+        follow_stock("&key=b", "b", {1: 7, 5: 0, 7: 3})
+        follow_stock("", "ab", {4: 0})
+    assert views.read("in_stock")["amount"].to_pylist() == [1] * 8

@@ -32,8 +32,9 @@ from fluvial.serving.api.formats import json_rows
 from fluvial.serving.api.freshness import FreshnessService
 from fluvial.serving.api.live import LiveHub, ResultTopics
 from fluvial.serving.api.parameters import CursorSigner, Limits
-from fluvial.serving.api.reader import CassandraReader, reading_settings
+from fluvial.serving.api.reader import CassandraReader, SelectSession, reading_settings
 from fluvial.serving.api.statements import StatementRunner
+from fluvial.serving.api.stored_views import StoredViews
 from fluvial.serving.freshness import FreshnessObserver
 from fluvial.serving.query.cells import load
 from fluvial.serving.sql import Database
@@ -84,14 +85,14 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
                 api_settings, reader, pool, live=live, pipeline=pipeline_view, rules=tuple,
             )  # fmt: skip
             api.sql = statements
-            _declare(api, reader, settings, catalog)
+            _declare(api, reader, session, settings, catalog)
 
             async def switch(current: Catalog, edited: Catalog) -> None:
                 await asyncio.to_thread(require_registered, settings, edited)
                 # The text of a view decides which API keys may read it, so it must not count before the table has its rows.
                 await asyncio.to_thread(require_rebuilt, settings, current, edited)
-                _declare(api, reader, settings, edited)
-                live.source = ResultTopics(settings.kafka, edited, registry)
+                _declare(api, reader, session, settings, edited)
+                await live.replace_source(ResultTopics(settings.kafka, edited, registry))
                 statements.replace_database(Database(session, settings, edited))
                 await asyncio.to_thread(pipeline_view.replace_observer, PipelineObserver(settings, edited))
 
@@ -120,13 +121,14 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
         close(session)
 
 
-def _declare(api: Api, reader: CassandraReader, settings: Settings, catalog: Catalog) -> None:
+def _declare(api: Api, reader: CassandraReader, session: Any, settings: Settings, catalog: Catalog) -> None:
     """Set what the next requests know of the declarations."""
     api.access_control.by_id = series_by_id(catalog, settings.gateway.pseudonyms)
     api.rules = partial(reader.alert_rules, catalog)
     api.windows = {pipeline.table.name: pipeline.window for pipeline in catalog.pipelines}
     api.declaration = describe_declaration(settings, catalog)
     api.freshness = FreshnessService(FreshnessObserver(settings, catalog, catalog.views), catalog)
+    api.stored_views = StoredViews(settings, catalog, SelectSession(session))
 
 
 def _mysql_server(api: Api, statements: StatementRunner, api_settings: ApiSettings) -> AbstractAsyncContextManager[Any]:

@@ -27,6 +27,7 @@ from fluvial.serving.api.parameters import CursorSigner, Limits
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
 from fluvial.serving.api.statements import StatementRunner
+from fluvial.serving.api.stored_views import StoredViews
 from fluvial.stream_apps.pipelines.declare.windows import Window
 
 T = TypeVar("T")
@@ -85,6 +86,7 @@ class Api:
     # The windows of the declared tables.
     windows: Mapping[str, Window] = field(default_factory=dict)
     freshness: FreshnessService | None = None
+    stored_views: StoredViews | None = None
     in_flight: int = field(default=0, init=False)
 
     async def in_thread(self, work: Callable[..., T], *arguments: Any) -> T:

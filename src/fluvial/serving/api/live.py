@@ -12,7 +12,7 @@ import time
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -24,7 +24,7 @@ import pyarrow as pa
 from fluvial.errors import TransportError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.columnar.records import I64, EventColumns, Longs, RecordColumns, take
+from fluvial.formats.columnar.records import I64, EventColumns, Longs, Mask, RecordColumns, take
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
 from fluvial.serving.api.formats import dumps, json_rows
@@ -34,6 +34,7 @@ from fluvial.serving.query.plan import limited
 from fluvial.settings import KafkaSettings
 from fluvial.storage.archive.erased_values import redact_values
 from fluvial.storage.archive.events import field_array, field_type
+from fluvial.storage.log.versions import MAX_OFFSET, version_of
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.results.expiry import compute_expiries
 from fluvial.stream_apps.views.results.layout import GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
@@ -45,6 +46,7 @@ from fluvial.transport.offsets import PartitionId
 from fluvial.transport.reading import LogReader
 
 MAX_CATCHING_UP = 4
+MAX_LOADING_SNAPSHOTS = 4
 # After this time, a stream starts without a position: Kafka may hang for minutes.
 START_SECONDS = 3.0
 
@@ -52,16 +54,22 @@ Positions = Mapping[int, int]
 _ID = re.compile(r"\d{1,5}:\d{1,19}(,\d{1,5}:\d{1,19}){0,4095}", re.ASCII)
 GAP = '{"reason":"rows after your last event are no longer in the log"}'
 ERASED_GAP = '{"reason":"an erasure has removed deletions after your last event"}'
+CHANGED_GAP = '{"reason":"the view has changed"}'
 
 
 @dataclass(frozen=True, slots=True)
 class LiveRow:
-    """A row: the key of its series as text (`key_text`), the offset after it, its JSON, and the kind of its event."""
+    """A row: the key of its series as text (`key_text`), the offset after it, its JSON, and the kind of its event.
+
+    That of a view also has its ``identity`` (`ROW`) and ``version``.
+    """
 
     key: str
     next_offset: int
     json: str
     kind: Literal["row", "delete", "gap"] = "row"
+    identity: str = ""
+    version: int = 0
 
 
 @dataclass(frozen=True)
@@ -136,6 +144,10 @@ class LiveSource(Protocol):
         """Return the tables with result topics, and the names of the parts of their keys."""
         ...
 
+    def identify(self, table: str) -> object:
+        """Return a value that differs in another source if the table's rows have another meaning or form there."""
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class PendingRows:
@@ -174,7 +186,7 @@ class Subscriber:
         self.arrived.set()
 
     def end(self, why: str) -> None:
-        """End the stream after the queued rows; ``why`` is dropped, failed or closing."""
+        """End the stream after the queued rows; ``why`` is dropped, failed, changed or closing."""
         self.ended = self.ended or why
         self.arrived.set()
 
@@ -199,11 +211,13 @@ class _TableFeed:
 
 @dataclass(frozen=True, slots=True)
 class LiveEvent:
-    """A server-sent event."""
+    """A server-sent event. Some are made of a ``row``, and the last one has the reason of the ``end``, as in `Subscriber`."""
 
     kind: str
     data: str
     id: str = ""
+    row: LiveRow | None = None
+    end: str = ""
 
     @property
     def text(self) -> str:
@@ -222,6 +236,7 @@ class LiveHub:
         self._tables: dict[str, _TableFeed] = {}
         self._subscribers = 0
         self._catching_up = asyncio.Semaphore(MAX_CATCHING_UP)
+        self.snapshot_slots = asyncio.Semaphore(MAX_LOADING_SNAPSHOTS)
         self.closing = False
 
     @property
@@ -242,6 +257,17 @@ class LiveHub:
         Raises:
             ApiError: there are too many clients, or Kafka does not respond.
         """
+        with self.admit():
+            async with self.follow(table, keys, after, prefix) as events:
+                yield events
+
+    @contextlib.contextmanager
+    def admit(self) -> Iterator[None]:
+        """Count a client during a block.
+
+        Raises:
+            ApiError: there are too many.
+        """
         if self.closing or self._subscribers >= self._max:
             raise ApiError(
                 "busy",
@@ -250,6 +276,16 @@ class LiveHub:
                 hint="poll /v1/query, or retry later",
             )
         self._subscribers += 1
+        try:
+            yield
+        finally:
+            self._subscribers -= 1
+
+    @contextlib.asynccontextmanager
+    async def follow(
+        self, table: str, keys: Iterable[str], after: Positions | None, prefix: str
+    ) -> AsyncIterator[AsyncIterator[LiveEvent]]:
+        """Like `subscribe`, for a client that is admitted."""
         feed = self._feed(table)
         feed.users += 1
         subscriber = Subscriber(frozenset(keys), self._queue_rows, {}, prefix=prefix)
@@ -269,10 +305,21 @@ class LiveHub:
             async with contextlib.aclosing(self._events(table, feed, subscriber, after)) as events:
                 yield events
         finally:
-            self._subscribers -= 1
             feed.users -= 1
             feed.subscribers.discard(subscriber)
             await self._leave(table, feed)
+
+    async def replace_source(self, source: LiveSource) -> None:
+        """Continue with other declarations. The streams of changed views end, because their readers know the former columns."""
+        former_source = self.source
+        self.source = source
+        changed = [table for table in self._tables if source.identify(table) != former_source.identify(table)]
+        for feed in [self._tables.pop(table) for table in changed]:
+            feed.error = TransportError("the view has changed")
+            for subscriber in feed.subscribers:
+                subscriber.end("changed")
+            await _cancelled(feed.task)
+            feed.started.set()
 
     async def close(self) -> None:
         """End all streams and readers."""
@@ -343,7 +390,8 @@ class LiveHub:
                         yield event
                     has_sent_gap |= event.kind == "gap"
             if any(sent[p] < at for p, at in subscriber.positions.items()):
-                yield end_event(subscriber.ended, sent)
+                for event in _list_last_events(subscriber.ended, sent):
+                    yield event
                 return
         yield heartbeat()
         while True:
@@ -359,11 +407,13 @@ class LiveHub:
                 portion = subscriber.waiting.popleft()
                 for row in portion.rows:
                     subscriber.rows -= 1
-                    sent[portion.partition] = row.next_offset
-                    yield LiveEvent(row.kind, row.json, event_id(sent))
-                sent |= portion.reached
+                    if row.next_offset > sent[portion.partition]:
+                        sent[portion.partition] = row.next_offset
+                        yield LiveEvent(row.kind, row.json, event_id(sent), row)
+                sent |= {partition: max(offset, sent[partition]) for partition, offset in portion.reached.items()}
             if subscriber.ended:
-                yield end_event(subscriber.ended, sent)
+                for event in _list_last_events(subscriber.ended, sent):
+                    yield event
                 return
 
     async def _read_missed(
@@ -376,8 +426,11 @@ class LiveHub:
             # Partitions that the last event did not include have been added since.
             start = {p: after.get(p, 0) for p in goal if after.get(p, 0) < goal[p]}
             gone = {p: bounds[p][0] for p, at in start.items() if at < bounds[p][0]}
-            if gone or any(p not in goal or at > goal[p] for p, at in after.items()):
+            is_of_another_log = any(p not in goal or at > bounds[p][1] for p, at in after.items())
+            if gone or is_of_another_log:
                 yield LiveEvent("gap", GAP)
+            if not is_of_another_log:  # the client may be ahead of the shared reader
+                sent.update(after)
             start |= gone
             sent.update(start)
             left = {p for p, at in start.items() if at < goal[p]}
@@ -387,7 +440,7 @@ class LiveHub:
                 for row in batch.select(subscriber.keys, subscriber.prefix):
                     if row.next_offset <= goal[batch.partition]:
                         sent[batch.partition] = row.next_offset
-                        yield LiveEvent(row.kind, row.json, event_id(sent))
+                        yield LiveEvent(row.kind, row.json, event_id(sent), row)
                 sent[batch.partition] = min(batch.next_offset, goal[batch.partition])
                 if batch.next_offset >= goal[batch.partition]:
                     left.discard(batch.partition)
@@ -431,9 +484,15 @@ def end_event(why: str, sent: Positions) -> LiveEvent:
     data = {
         "dropped": "too slow: too many rows were queued; reconnect with Last-Event-ID",
         "failed": "the log cannot be read now; reconnect with Last-Event-ID",
+        "changed": "the view has changed; reconnect with Last-Event-ID",
         "closing": "the API is shutting down; reconnect with Last-Event-ID",
     }[why]
-    return LiveEvent("dropped", f'{{"reason":"{data}"}}', event_id(sent))
+    return LiveEvent("dropped", f'{{"reason":"{data}"}}', event_id(sent), end=why)
+
+
+def _list_last_events(why: str, sent: Positions) -> list[LiveEvent]:
+    gaps = [LiveEvent("gap", CHANGED_GAP)] if why == "changed" else []
+    return [*gaps, end_event(why, sent)]
 
 
 def revoked_event(reason: str) -> LiveEvent:
@@ -464,6 +523,11 @@ class ResultTopics:
         keys = {name: pipeline.table.partition_key for name, pipeline in self._pipelines.items()}
         keys |= {name: view.layout.key for name, view in self._views.items()}
         return dict(sorted(keys.items()))
+
+    def identify(self, table: str) -> object:
+        """Only views change while the API runs."""
+        view = self._views.get(table)
+        return None if view is None else (view.digest, view.layout)
 
     def topic_of(self, table: str) -> str:
         """Return a table's result topic."""
@@ -554,7 +618,6 @@ class LiveViewEncoder(_Encoder):
     ) -> LiveBatch:
         """Return the rows of decoded results."""
         from fluvial.stream_apps.views.results.rows import fields_to_cells  # loads DuckDB
-        from fluvial.stream_apps.views.results.values import read_values
 
         layout = self._layout
         good = np.flatnonzero(events.ok)
@@ -562,12 +625,38 @@ class LiveViewEncoder(_Encoder):
             is_current = compute_expiries(layout, events.columns) > 1000 * time.time()
             good = np.flatnonzero(events.ok & (is_current | is_deletion(records)))
         cells = fields_to_cells(layout, {name: take(column, good) for name, column in events.columns.items()})
-        batch = read_values(layout, cells, [*dict(layout.columns), ROW])
-        for name, version_field in zip((GENERATION, OFFSET), VERSION_FIELDS, strict=True):
-            batch = batch.append_column(name, pa.array(events.longs(version_field).values[good]))
+        versions = version_of(*(events.longs(version_field).values[good] for version_field in VERSION_FIELDS))
+        batch = _read_view_values(layout, cells, versions)
+        rows = _list_view_rows(layout, cells, batch, records.offset[good] + 1, versions)
         blank = [name for name, _ in layout.columns if name not in (*layout.key, layout.time)]
-        rows = _encode_rows(records, good, batch, [cells[name] for name in layout.key], blank)
-        return LiveBatch(records.partition, rows, next_offset)
+        return LiveBatch(
+            records.partition, _mark_deletions(rows, is_deletion(records)[good], batch, blank), next_offset
+        )
+
+
+def encode_stored_rows(layout: ViewLayout, cells: pa.Table, versions: I64) -> list[LiveRow]:
+    """Return rows of a view's table like those of its topic, but without offsets. Blocking."""
+    batch = _read_view_values(layout, cells, versions)
+    return _list_view_rows(layout, cells, batch, np.zeros(len(cells), np.int64), versions)
+
+
+def _read_view_values(layout: ViewLayout, cells: pa.Table, versions: I64) -> pa.RecordBatch:
+    from fluvial.stream_apps.views.results.values import read_values  # loads DuckDB
+
+    batch = read_values(layout, cells, [*dict(layout.columns), ROW])
+    generations, offsets = np.divmod(versions, MAX_OFFSET + 1)
+    return batch.append_column(GENERATION, pa.array(generations)).append_column(OFFSET, pa.array(offsets))
+
+
+def _list_view_rows(
+    layout: ViewLayout, cells: pa.Table, batch: pa.RecordBatch, next_offsets: I64, versions: I64
+) -> list[LiveRow]:
+    keys = _list_key_texts([cells[name] for name in layout.key], len(cells))
+    columns = (next_offsets.tolist(), json_rows(batch).to_pylist(), batch[ROW].to_pylist(), versions.tolist())
+    return [
+        LiveRow(key, next_offset, json, "row", identity, version)
+        for key, next_offset, json, identity, version in zip(keys, *columns, strict=True)
+    ]
 
 
 class LiveRowEncoder(_Encoder):
@@ -590,21 +679,22 @@ class LiveRowEncoder(_Encoder):
             columns[name] = field_array(column, field_type(avro, column))
         columns = limited(redact_values(columns, erased), self._aggregates)
         batch = pa.RecordBatch.from_arrays(list(columns.values()), list(columns))
-        rows = _encode_rows(records, good, batch, [columns[name] for name in self._key], blank_fields(self._fields))
-        return LiveBatch(records.partition, rows, next_offset, _watermark(events, good))
+        keys = _list_key_texts([columns[name] for name in self._key], len(good))
+        rows = list(map(LiveRow, keys, (records.offset[good] + 1).tolist(), json_rows(batch).to_pylist()))
+        changes = _mark_deletions(rows, is_deletion(records)[good], batch, blank_fields(self._fields))
+        return LiveBatch(records.partition, changes, next_offset, _watermark(events, good))
 
 
-def _encode_rows(
-    records: RecordColumns, good: I64, batch: pa.RecordBatch, key_columns: list[Any], blank: list[str]
+def _list_key_texts(key_columns: list[Any], row_count: int) -> list[str]:
+    keys = zip(*(column.to_pylist() for column in key_columns), strict=True) if key_columns else [()] * row_count
+    return list(map(key_text, keys))
+
+
+def _mark_deletions(
+    rows: list[LiveRow], is_deleted: Mask, batch: pa.RecordBatch, blank: list[str]
 ) -> tuple[LiveRow, ...]:
-    """Return the rows of the ``good`` records. Deletions lack the ``blank`` columns."""
-    keys = zip(*(column.to_pylist() for column in key_columns), strict=True) if key_columns else [()] * len(good)
-    offsets = (records.offset[good] + 1).tolist()
-    rows = [
-        LiveRow(key_text(key), offset, text)
-        for key, offset, text in zip(keys, offsets, json_rows(batch).to_pylist(), strict=True)
-    ]
-    if len(deletions := np.flatnonzero(is_deletion(records)[good])):
+    """Turn some rows into deletions, which lack the ``blank`` columns."""
+    if len(deletions := np.flatnonzero(is_deleted)):
         texts = json_rows(batch.take(deletions).drop_columns(blank)).to_pylist()
         for row, text in zip(deletions.tolist(), texts, strict=True):
             rows[row] = replace(rows[row], json=text, kind="delete")

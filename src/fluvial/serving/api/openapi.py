@@ -123,7 +123,7 @@ ROWS: dict[int | str, dict[str, Any]] = {
 }
 LIVE: dict[int | str, dict[str, Any]] = {
     200: {
-        "description": "Server-sent events: row, delete, ping, gap, dropped, revoked",
+        "description": "Server-sent events: row, delete, snapshot, ready, ping, gap, dropped, refused, revoked",
         "content": {"text/event-stream": {"schema": {"type": "string"}}},
     }
 }

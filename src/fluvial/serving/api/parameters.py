@@ -189,6 +189,7 @@ class LiveParameters(Parameters):
 
     table: str = _TABLE
     key: list[Key] = Field([], description="only these keys; default: all")
+    snapshot: bool = Field(default=False, description="begin with the current rows of a view, also after a reconnect")
 
 
 class AlertsParameters(Parameters):

@@ -36,6 +36,7 @@ from fluvial.serving.api.formats import (
     negotiate,
 )
 from fluvial.serving.api.live import LiveEvent, parse_last_event_id, revoked_event
+from fluvial.serving.api.live_snapshots import SnapshotStream
 from fluvial.serving.api.openapi import LIVE, PROBLEMS, ROWS, AlertsAnswer, RowsAnswer, SeriesAnswer, TablesAnswer
 from fluvial.serving.api.parameters import (
     AlertsParameters,
@@ -242,9 +243,12 @@ RETRY_MS = 2_000
 async def live(
     parameters: Annotated[LiveParameters, Query()], request: Request, api: CurrentApi, access: Caller
 ) -> Response:
-    """Server-sent events: `row` (one row as JSON), `ping` (with the latest watermark), `gap`, `dropped`, `revoked`.
+    """Server-sent events: `row` (one row as JSON), `delete`, `ping` (with the latest watermark), `gap`, `dropped`, `revoked`.
 
     The id of an event contains the position in each partition of the result topic. To resume there, send it as Last-Event-ID.
+
+    With `snapshot=true`, each connection gets the event `snapshot`, the current rows, `ready`, and then only newer changes.
+    Last-Event-ID is ignored then, and a snapshot that is too large ends with `refused`.
     """
     access.check_table(parameters.table)
     if api.live is None:
@@ -266,12 +270,22 @@ async def live(
     if parts and any(view.name == parameters.table for view in api.declaration.views):
         table = queries.find_table(await api.in_thread(queries.tables, api.reader), parameters.table, access)
         key_texts = [key_text(key) for key in await api.in_thread(queries.stored_keys, table, parts)]
-    named = request.headers.get("last-event-id")
+    if not parameters.snapshot:
+        named = request.headers.get("last-event-id")
+        after = parse_last_event_id(named) if named else None
+        subscription = api.live.subscribe(parameters.table, key_texts, after, prefix=access.begin)
+    elif api.stored_views is not None and parameters.table in api.stored_views.views:
+        stored = api.stored_views.open(parameters.table, parts if tables[parameters.table] else [])
+        subscription = SnapshotStream(api.live, parameters.table, stored, key_texts, access.begin).subscribe()
+    else:
+        raise ApiError(
+            "bad-parameter",
+            f"{parameters.table} is a pipeline, and only views have snapshots",
+            where="snapshot",
+            hint="subscribe without it, and then read a time range from /v1/query",
+        )
     stack = AsyncExitStack()
-    after = parse_last_event_id(named) if named else None
-    events = await stack.enter_async_context(
-        api.live.subscribe(parameters.table, key_texts, after, prefix=access.begin)
-    )
+    events = await stack.enter_async_context(subscription)
     return _Live(api, parameters.table, events, KeyCheck(access), stack)
 
 

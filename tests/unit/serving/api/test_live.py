@@ -41,6 +41,9 @@ class FakeLog:
     def tables(self) -> Mapping[str, tuple[str, ...]]:
         return {"sensor_minute": ("sensor_id",)}
 
+    def identify(self, table: str) -> object:
+        return None
+
     @asynccontextmanager
     async def reading(self, table: str) -> AsyncIterator[LiveReader]:
         await self.answers.wait()
@@ -130,6 +133,30 @@ async def test_stream_ends_if_the_api_stops_before_kafka_answers(monkeypatch: py
         await anext(events)
         await live.close()
         assert "shutting down" in (await next_events(events, 1))[0].data
+
+
+async def test_client_that_is_ahead_of_the_shared_reader_has_no_gap_and_no_repetition() -> None:
+    log = FakeLog()
+    live = hub(log)
+    async with live.subscribe("sensor_minute", (), None):
+        log.records[0] += ["s1/1", "s1/2"]  # the shared reader does not notice yet
+        async with live.subscribe("sensor_minute", (), {0: 2, 1: 0}) as events:
+            assert (await anext(events)).id == "0:2,1:0"
+            log.add(0, "s1/3")
+            assert rows(await next_events(events, 1)) == ["s1/3"]
+
+
+async def test_streams_of_a_changed_view_end_with_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    log, changed_log = FakeLog(), FakeLog()
+    monkeypatch.setattr(changed_log, "identify", lambda table: "changed" if table == "a" else None)
+    live = hub(log)
+    async with live.subscribe("a", (), None) as changed, live.subscribe("b", (), None) as unchanged:
+        await live.replace_source(changed_log)
+        assert [event.kind async for event in changed] == ["ping", "gap", "dropped"]
+        log.add(0, "s1/1")
+        assert rows(await next_events(unchanged, 1)) == ["s1/1"]
+        async with live.subscribe("a", (), None):
+            assert changed_log.open == 1
 
 
 async def test_only_subscribed_keys_are_sent() -> None:
