@@ -7,6 +7,7 @@ import logging
 import sys
 import traceback
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
@@ -22,17 +23,18 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.shipped_need import ListSubjects, needs_shipped
 from fluvial.stream_apps.views.declare.definitions import Location
+from fluvial.stream_apps.views.declare.functions import list_functions
 
 log = logging.getLogger(__name__)
 
-_HINT = "`fluvial up FILE` or worker.declarations lists SQL files, and Python files or importable modules with a DECLARATION"
+_HINT = "`fluvial up FILE` or worker.declarations lists SQL files, and Python files or modules with functions or a DECLARATION"
 
 
 def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catalog:
     """Return the graph of the shipped pipelines, the ``given`` ones, and those of the modules in ``worker.declarations``.
 
-    Each of these is a SQL file, or defines a `Declaration` named ``DECLARATION``. The registry is only contacted in the
-    cases that `fluvial.stream_apps.pipelines.plan.record_keys` and `needs_shipped` describe.
+    Each of these is a SQL file, or defines functions or a `Declaration` named ``DECLARATION``. The registry is only
+    contacted in the cases that `fluvial.stream_apps.pipelines.plan.record_keys` and `needs_shipped` describe.
 
     Raises:
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.
@@ -101,7 +103,7 @@ def _build_catalog(
         if not _is_given(loaded, name, given):
             declarations.append(loaded)
     has_shipped = bool(settings.worker.shipped)
-    if settings.worker.shipped == "auto" and names and not given and all(map(_is_sql_file, names)):
+    if settings.worker.shipped == "auto" and names and not given and all(map(_is_for_sql, names, declarations)):
         has_shipped = needs_shipped(settings, declarations, list_subjects)
     catalog = Catalog(
         [DECLARATION, *declarations] if has_shipped else declarations,
@@ -189,6 +191,11 @@ def _is_sql_file(name: str) -> bool:
     return name.lower().endswith(".sql") and (Path(name).exists() or not _is_module(name))
 
 
+def _is_for_sql(name: str, declaration: Declaration) -> bool:
+    """Return whether a file has SQL, or nothing but functions for it."""
+    return _is_sql_file(name) or (bool(declaration.functions) and replace(declaration, functions=()) == Declaration())
+
+
 def _load_declaration(name: str) -> Declaration:
     if _is_sql_file(name):
         return Declaration.from_sql(_read_sql_file(name), name)
@@ -197,18 +204,24 @@ def _load_declaration(name: str) -> Declaration:
     except ModuleNotFoundError as e:
         raise SettingsError(f"declarations module {name}: {e}", hint=_HINT) from None
     except PipelineError as e:
-        raise PipelineError(f"{_place_of(e, name)}: {e.message}", hint=e.hint) from None
+        place = _place_of(e, name)
+        raise PipelineError(
+            e.message if e.message.startswith(f"{place}:") else f"{place}: {e.message}", hint=e.hint
+        ) from None
     except (AttributeError, ImportError, NameError, SyntaxError, TypeError, ValueError) as e:
         raise PipelineError(f"{_place_of(e, name)}: {type(e).__name__}: {e}", hint="correct the declaration") from e
     declaration = getattr(module, "DECLARATION", None)
+    functions = list_functions(vars(module))
+    if declaration is None and functions:
+        return Declaration(functions=functions)
     if not isinstance(declaration, Declaration):
-        raise SettingsError(f"{name} has no DECLARATION", hint=_HINT)
+        raise SettingsError(f"{name} has no DECLARATION and no @fluvial.function", hint=_HINT)
     if not declaration.schema_dir.is_dir():
         raise SettingsError(
             f"{name}: schema_dir {declaration.schema_dir} is not a local directory",
             hint="set it to the directory of the Avro and CQL files, e.g. schema_dir=Path(__file__).parent",
         )
-    return declaration
+    return replace(declaration, functions=(*declaration.functions, *functions)) if functions else declaration
 
 
 def _is_module(name: str) -> bool:

@@ -51,6 +51,7 @@ _EXPORTS = {
     "fluvial.stream_apps.pipelines.declare.lookups": ("Lookup",),
     "fluvial.declare.declaration": ("Declaration",),
     "fluvial.stream_apps.pipelines.declare.pipelines": ("Pipeline", "Rekey"),
+    "fluvial.stream_apps.views.declare.functions": ("function",),
     "fluvial.declare.tables": ("Table",),
     "fluvial.declare.topics": ("Topic",),
     "fluvial.stream_apps.pipelines.declare.windows": ("Calendar", "Hopping", "Latest", "Session", "Tumbling"),
@@ -101,6 +102,7 @@ __all__ = [
     "Tumbling",
     "ZScore",
     "__version__",
+    "function",
 ]
 
 if TYPE_CHECKING:
@@ -139,6 +141,7 @@ if TYPE_CHECKING:
     from fluvial.stream_apps.pipelines.declare.lookups import Lookup
     from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline, Rekey
     from fluvial.stream_apps.pipelines.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
+    from fluvial.stream_apps.views.declare.functions import function
 
 
 def __getattr__(name: str) -> Any:

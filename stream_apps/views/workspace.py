@@ -15,6 +15,7 @@ import pyarrow as pa
 from fluvial.errors import ViewMemoryError
 from fluvial.stream_apps.views.plan.carriers import print_carried
 from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.function_registry import describe_error, install_functions, watch_memory
 from fluvial.stream_apps.views.plan.memory_meter import NO_LIMITS, LimitExceededError, Limits
 from fluvial.stream_apps.views.results.layout import carrier_type
 from fluvial.stream_apps.views.sessions import Session
@@ -69,13 +70,14 @@ class Workspace:
         """
         started = time.thread_time()
         try:
-            return self._run_within_memory(query, inputs, types, limits)
+            with watch_memory():
+                return self._run_within_memory(query, inputs, types, limits)
         except duckdb.OutOfMemoryException as error:
             raise ViewMemoryError(str(error).splitlines()[0], hint=MEMORY_HINT) from None
         except (LimitExceededError, *_SYSTEM_ERRORS):
             raise
         except duckdb.Error as error:
-            raise ExpressionError(str(error).splitlines()[0]) from None
+            raise ExpressionError(describe_error(error)) from None
         finally:
             self._threads.cpu_seconds = self.cpu_seconds + time.thread_time() - started
 
@@ -108,6 +110,7 @@ class Workspace:
         if database_bytes not in sessions:
             with self._opening_lock:
                 sessions[database_bytes] = Session(self._open_database(database_bytes).cursor(), database_bytes)
+        install_functions(self._open_database(database_bytes))
         return sessions[database_bytes]
 
 

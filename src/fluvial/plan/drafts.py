@@ -20,6 +20,7 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedR
 from fluvial.stream_apps.pipelines.plan.record_keys import IsDeployed
 from fluvial.stream_apps.pipelines.plan.row_schemas import rekeyed_schema
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.declare.functions import Function
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
@@ -51,6 +52,7 @@ class GraphDraft:
     alerts: dict[str, AlertRule] = field(default_factory=dict)
     notices: list[str] = field(default_factory=list)
     tables: dict[str, SqlTable] = field(default_factory=dict)
+    functions: dict[str, Function[..., Any]] = field(default_factory=dict)
     views: dict[str, PlannedView] = field(default_factory=dict)
 
     @property

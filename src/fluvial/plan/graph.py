@@ -55,6 +55,7 @@ class Catalog:
         lookups: by name.
         tables: what views can read, by name.
         views: the planned views.
+        functions: the Python functions that SQL can call.
         notices: what services should say when they start.
 
     Raises:
@@ -88,6 +89,7 @@ class Catalog:
         self.alerts = tuple(graph.alerts.values())
         self.tables: Mapping[str, SqlTable] = graph.tables
         self.views = tuple(graph.views.values())
+        self.functions = tuple(graph.functions.values())
         self.notices = tuple(graph.notices)
         self._schemas = graph.schemas
         self._newest: Catalog | None = None

@@ -23,6 +23,7 @@ from fluvial.stream_apps.pipelines.plan.passes.repartition import repartition
 from fluvial.stream_apps.pipelines.plan.passes.resolve_source import resolve_source
 from fluvial.stream_apps.pipelines.plan.passes.roll_up import roll_up
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.views.plan.passes.collect_functions import collect_functions
 from fluvial.stream_apps.views.plan.passes.derive_view_rows import derive_view_rows
 from fluvial.stream_apps.views.plan.passes.place_views import place_views
 from fluvial.stream_apps.views.plan.passes.plan_views import plan_views
@@ -57,6 +58,7 @@ GRAPH_PASSES = (
     resolve_topics,
     plan_pipelines,
     collect_lookups,
+    collect_functions,
     plan_views,
     derive_view_rows,
     collect_alerts,

@@ -1,5 +1,7 @@
 """Opens DuckDB. No database of fluvial can read files, use the network, load extensions or change its settings."""
 
+from collections.abc import Callable, Sequence
+from inspect import Parameter, Signature
 from typing import Any
 
 import duckdb
@@ -38,3 +40,22 @@ def connect_duckdb(
         SET enable_external_access = false; SET lock_configuration = true"""
     ).fetchall()
     return database
+
+
+def create_arrow_function(
+    database: Any, name: str, parameters: Sequence[str], result: str, call: Callable[[Sequence[Any], Any], Any]
+) -> None:
+    """Define a function with some SQL types. ``call`` gets its columns, nulls included, and the Arrow type to return."""
+    result_type = database.sqltype(result)
+    [kind] = database.sql(f"SELECT NULL::{result_type}").to_arrow_table().schema.types
+
+    def call_with_columns(*columns: Any) -> Any:
+        return call(columns, kind)
+
+    # DuckDB counts the parameters.
+    names = (f"column{number}" for number in range(len(parameters)))
+    vars(call_with_columns)["__signature__"] = Signature([Parameter(one, Parameter.POSITIONAL_ONLY) for one in names])
+    parameter_types = list(map(database.sqltype, parameters))
+    database.create_function(
+        name, call_with_columns, parameter_types, result_type, type="arrow", null_handling="special"
+    )

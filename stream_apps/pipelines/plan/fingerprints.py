@@ -15,7 +15,7 @@ from fluvial.stream_apps.pipelines.aggregates.base import is_built_in_class
 from fluvial.stream_apps.pipelines.aggregates.series import EXCHANGE_STATE, Increase
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline, Rekey
-from fluvial.stream_apps.pipelines.plan.function_digests import FunctionDescriber, ReleasedFunctionDescriber
+from fluvial.stream_apps.pipelines.plan.function_digests import PipelineFunctionDescriber, ReleasedFunctionDescriber
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 
 # The names of classes are part of the digests in checkpoints.
@@ -55,7 +55,7 @@ def canonical(declared: Any) -> Any:
     if callable(declared):
         if not isinstance(declared, FunctionType):
             raise PipelineError(f"{declared!r} is not a function with a source", hint="wrap it: lambda events: …")
-        return _describe_function(declared, FunctionDescriber)
+        return _describe_function(declared, PipelineFunctionDescriber)
     return declared
 
 
@@ -111,7 +111,7 @@ def rule_fingerprint(rule: AlertRule) -> Fingerprint:
 
 
 @lru_cache(maxsize=1024)
-def _describe_function(function: Any, describer: type[FunctionDescriber]) -> Any:
+def _describe_function(function: Any, describer: type[PipelineFunctionDescriber]) -> Any:
     """Describe a function once per process: it may change the values that it uses, such as a cache."""
     return describer().describe(function)
 

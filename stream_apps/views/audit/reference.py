@@ -18,6 +18,7 @@ from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.audit.external_rows import ARRIVAL, PARTITION, select_external_rows
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 from fluvial.stream_apps.views.plan.clock import CLOCK_FUNCTIONS
+from fluvial.stream_apps.views.plan.function_calls import define_functions
 from fluvial.stream_apps.views.plan.memory_meter import MAX_RESULT_BYTES, Limits, enforce_limits
 from fluvial.stream_apps.views.plan.metering import meter_query
 from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
@@ -53,6 +54,7 @@ class ViewReference:
             self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {self._selects[table.name]}")
         self._views = {view.name: view for view in views}
         for view in self._views.values():
+            define_functions(connection, view.functions)
             self._execute(f"CREATE TEMP VIEW {quote_name(view.name)} AS {view.select}")
 
     def set_clock(self, time_ms: int) -> None:

@@ -1,10 +1,13 @@
 """Declarations in SQL: tables that producers write, and materialized views over them."""
 
 from dataclasses import dataclass, field
-from typing import Literal, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.views.declare.functions import Function
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +134,7 @@ class View:
         retention_ms: rows leave its table so long after their time; 0 keeps them.
         order: the columns by which each partition of its table is sorted, with their directions.
         bucket: the span of time that a partition covers; None derives it.
+        functions: the Python functions that it may call. The planner sets them.
     """
 
     name: str
@@ -152,3 +156,5 @@ class View:
     def has_layout_options(self) -> bool:
         """Whether it has one of the options without which its table has the layout of 0.3."""
         return bool(self.order or self.time or self.bucket)
+
+    functions: "tuple[Function[..., Any], ...]" = field(default=(), compare=False, repr=False)

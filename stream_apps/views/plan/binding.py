@@ -11,6 +11,7 @@ import duckdb
 from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
 from fluvial.formats.quoting import quote_name, quote_text
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
+from fluvial.stream_apps.views.declare.functions import restore_names
 from fluvial.stream_apps.views.declare.habits import NAME_HABITS, QUERY_HABITS, match_habit
 from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
 from fluvial.stream_apps.views.declare.options import find_column
@@ -19,6 +20,8 @@ from fluvial.stream_apps.views.plan.clock import CLOCK_WORDS
 from fluvial.stream_apps.views.plan.clock_checks import check_clock_places
 from fluvial.stream_apps.views.plan.constants import check_constant_sizes, check_constants
 from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.function_calls import UNKNOWN_FUNCTION_HINT, define_functions
+from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.literals import check_literals
 from fluvial.stream_apps.views.plan.refusals import explain_outside_state
 from fluvial.stream_apps.views.plan.syntax import PLANNING_BYTES, Tree
@@ -50,7 +53,8 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
     Raises:
         PipelineError: the query or the key is invalid.
     """
-    with _database().cursor() as cursor:
+    with install_functions(_database()).cursor() as cursor:
+        define_functions(cursor, view.functions)
         for table in tables:
             nulls = ", ".join(f"NULL::{column.type} AS {quote_name(column.name)}" for column in table.columns)
             cursor.execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS SELECT {nulls}")
@@ -93,7 +97,7 @@ def _serialize_plan(cursor: Any, view: View) -> Tree:
 
 
 def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) -> NoReturn:
-    message = error["error_message"]
+    message = restore_names(error["error_message"])
     tokens = tokenize(view.select, view.location)
     location = view.location.at_byte(view.select, int(error.get("position", 0)))
     for token in tokens:
@@ -109,6 +113,9 @@ def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) ->
         hint = missing_hints[missing[1].lower()]
     elif is_unknown and (habit := match_habit(rest, QUERY_HABITS | NAME_HABITS)):
         hint = habit.hint
+    elif is_unknown and error.get("type") == "Scalar Function":
+        similar = restore_names(error.get("candidates", "").split(",")[0])
+        hint = f"did you mean {similar}? Or {UNKNOWN_FUNCTION_HINT}" if similar else UNKNOWN_FUNCTION_HINT
     elif is_unknown and error.get("candidates"):
         hint = f"did you mean {error['candidates'].split(',')[0]}?"
         if rest[0].text.startswith('"'):

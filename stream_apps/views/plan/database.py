@@ -3,6 +3,7 @@
 from typing import Any
 
 from fluvial.storage.duckdb_connections import connect_duckdb
+from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.memory_meter import install_meter
 
 # These definitions are the meaning of windows. `tumble` replaces the bounds of earlier ones, so that it can roll them up.
@@ -41,4 +42,4 @@ def open_database(memory_bytes: int, spill_folder: str = "") -> Any:
     setup = f"SET GLOBAL arrow_large_buffer_size = true; {WINDOW_MACROS}"
     database = connect_duckdb(f"{memory_bytes}B", spill_folder=spill_folder, setup=setup)
     install_meter(database)
-    return database
+    return install_functions(database)

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
+from fluvial.stream_apps.views.declare.functions import restore_names
 from fluvial.stream_apps.views.plan.digests import digest_plan
 from fluvial.stream_apps.views.plan.duckdb_version import add_duckdb_version
 from fluvial.stream_apps.views.plan.faults import Fault
@@ -224,7 +225,8 @@ class PlannedView:
 
     def describe_column(self, sql: str) -> str:
         """Return a column or an expression of the nodes in the user's words."""
-        return re.sub(r"\b__c\d+\b", lambda match: self.describe_column(self.labels.get(match[0], "?")), sql)
+        text = re.sub(r"\b__c\d+\b", lambda match: self.describe_column(self.labels.get(match[0], "?")), sql)
+        return restore_names(text)
 
     @cached_property
     def digest(self) -> str:

@@ -12,6 +12,7 @@ from fluvial.stream_apps.views.plan.clock_checks import check_clock_is_planned
 from fluvial.stream_apps.views.plan.declared_layout import LayoutChooser, resolve_order
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.from_clause import tables_in
+from fluvial.stream_apps.views.plan.function_calls import parse_view
 from fluvial.stream_apps.views.plan.lossy_types import inline_lossy_columns, is_lossy, loses_values
 from fluvial.stream_apps.views.plan.names import Field, Relation
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Node, Scan, is_time
@@ -82,8 +83,8 @@ def _divide(
     """Return the rows of a view, before any rule. The planner knows only tables."""
     builder = planner.builder
     builder.planned_queries = 0
-    query = parse_query(view.select)
-    upstream_queries = [parse_query(other.select) for other in upstream]
+    query = parse_view(view)
+    upstream_queries = [parse_view(other) for other in upstream]
     if builder.is_correcting and any(part.get("export_state") for part in walk([query, upstream_queries])):
         return planner.plan_as_one_statement(_include_views(query, upstream))  # SQL has no name for the type of a state
     if has_collation(upstream_queries):
@@ -107,7 +108,7 @@ def _is_lossless(builder: Builder, result: Relation) -> bool:
 
 
 def _include_views(query: Tree, views: Sequence[View]) -> Tree:
-    definitions = (f"{quote_name(other.name)} AS ({print_query(parse_query(other.select))})" for other in views)
+    definitions = (f"{quote_name(other.name)} AS ({print_query(parse_view(other))})" for other in views)
     return parse_query(f"WITH {', '.join(definitions)} FROM ({print_query(query)})") if views else query
 
 
@@ -169,7 +170,7 @@ def _plan_first_versions(
 def _add_views(planner: QueryPlanner, views: Sequence[View], scanned: Mapping[str, PlannedView]) -> QueryPlanner:
     for view in views:
         if (planned := scanned.get(view.name)) is None:
-            planner = planner.with_query(view.name, parse_query(view.select))
+            planner = planner.with_query(view.name, parse_view(view))
         else:
             readable = Readable(partial(_describe_table, planned), partial(scan_view, planner.builder, planned))
             planner = replace(planner, readables={**planner.readables, view.name.lower(): readable})

@@ -72,6 +72,7 @@ class ViewResolver:
             tables |= {table.name: table for table in other.tables}
             upstream |= {one.name: one for one in (*other.upstream, other.view)}
             missing_hints |= self._missing_hints.get(source.name, {})
+        view = replace(view, functions=tuple(self._graph.functions.values()))
         bound = bind_view(view, list(tables.values()), list(upstream.values()), missing_hints)
         self._resolved[view.name] = ResolvedView(bound, tuple(tables.values()), tuple(upstream.values()))
         return self._resolved[view.name]

@@ -10,6 +10,7 @@ import duckdb
 
 from fluvial.formats.quoting import quote_text
 from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.function_registry import install_functions
 
 Tree = dict[str, Any]
 
@@ -31,8 +32,12 @@ class PlanTooLargeError(Exception):
 
 
 @cache
-def _planning_database() -> Any:
+def _open_planning_database() -> Any:
     return open_database(PLANNING_BYTES)
+
+
+def _planning_database() -> Any:
+    return install_functions(_open_planning_database())
 
 
 def fetch_value(expression: str) -> Any:
@@ -53,6 +58,13 @@ def describe_exported(query: str) -> list[str]:
     """Return the types that the columns of a query have after a round trip through Arrow."""
     with _planning_database().cursor() as cursor:
         return list(map(str, cursor.from_arrow(cursor.sql(query).limit(0).to_arrow_table()).types))
+
+
+def export_type(sql_type: str) -> tuple[str, Any]:
+    """Return how DuckDB prints a type, and its type in Arrow. Raises DuckDB's error if the text is no type."""
+    with _planning_database().cursor() as cursor:
+        printed = str(cursor.sqltype(sql_type))
+        return printed, cursor.sql(f"SELECT NULL::{printed}").to_arrow_table().schema.types[0]
 
 
 @lru_cache(1024)

@@ -196,7 +196,7 @@ def test_values_of_enclosing_functions_count(written: Written) -> None:
 def test_a_function_without_source_is_refused() -> None:
     names: dict[str, object] = {}
     exec("where = lambda e: e['a'] == 1", names)
-    with pytest.raises(PipelineError, match="define the functions of pipelines in a file"):
+    with pytest.raises(PipelineError, match="define functions in a file"):
         digest(names["where"])
     with pytest.raises(PipelineError, match="not a function with a source"):
         digest(len)

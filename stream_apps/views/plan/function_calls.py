@@ -1,0 +1,108 @@
+"""Checks the Python functions of a deployment, and lets queries call them by their stored names."""
+
+from collections.abc import Iterable
+from functools import cache
+from typing import Any
+
+import duckdb
+
+from fluvial.formats.quoting import quote_name
+from fluvial.stream_apps.views.declare.definitions import View
+from fluvial.stream_apps.views.declare.functions import Function
+from fluvial.stream_apps.views.declare.signatures import ValueType
+from fluvial.stream_apps.views.plan.function_registry import register_function
+from fluvial.stream_apps.views.plan.function_values import find_class
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    export_type,
+    fetch_value,
+    find,
+    function_of,
+    parse_expression,
+    parse_query,
+    print_expression,
+    walk,
+)
+
+UNKNOWN_FUNCTION_HINT = "define it with @fluvial.function in a Python file of the declarations"
+
+
+def accept_function(function: Function[..., Any]) -> None:
+    """Check a function, and register it.
+
+    Raises:
+        PipelineError: its name is taken, or one of its types is invalid.
+    """
+    name = function.name.lower()
+    if name in _list_built_in_names() or not _is_callable(name):
+        function.location.refuse(f"{function.name} is already a function or keyword of SQL", "rename the function")
+    for value_type in (*function.signature.parameters, function.signature.result):
+        _check_type(function, value_type)
+    register_function(function)
+
+
+@cache
+def _list_built_in_names() -> frozenset[str]:
+    return frozenset(fetch_value("list(DISTINCT lower(function_name)) FROM duckdb_functions()"))
+
+
+def _is_callable(name: str) -> bool:
+    """The parser takes words such as ``coalesce`` and ``if`` for syntax."""
+    try:
+        return all(
+            function_of(parse_expression(f"{name}({arguments})")) == name for arguments in ("a", "a, b", "a, b, c")
+        )
+    except duckdb.ParserException:
+        return False
+
+
+def _check_type(function: Function[..., Any], value_type: ValueType) -> None:
+    problem = f"function {function.name} cannot have the type {value_type.sql}"
+    try:
+        sql_type, kind = export_type(value_type.sql)
+    except duckdb.Error as error:
+        function.location.refuse(f"{problem}: {str(error).splitlines()[0].rstrip('!')}", "name a type of DuckDB")
+    python = int if sql_type == "HUGEINT" else find_class(kind)
+    if python is None or (value_type is function.signature.result and "JSON" in sql_type.split('"')[-1]):
+        function.location.refuse(problem, "use str, and cast the value in SQL")
+    if value_type.python not in (None, python):
+        function.location.refuse(
+            f"{problem} for a {value_type.python.__name__}", f"its values are of {python.__name__}"
+        )
+
+
+def define_functions(connection: Any, functions: Iterable[Function[..., Any]]) -> None:
+    """Let the statements of one connection call registered functions by their declared names."""
+    for function in functions:
+        parameters = ", ".join(f"__argument{number}" for number in range(len(function.signature.parameters)))
+        connection.execute(
+            f"CREATE OR REPLACE TEMP MACRO {quote_name(function.name)}({parameters}) AS {function.stored_name}({parameters})"
+        ).fetchall()
+
+
+def parse_view(view: View) -> Tree:
+    """Return the query of a view, with the stored names of its functions. Its columns keep their names."""
+    query = parse_query(view.select)
+    stored_names = {function.name.lower(): function.stored_name for function in view.functions}
+
+    def has_call(tree: Any) -> bool:
+        return any(function_of(part) in stored_names for part in walk(tree))
+
+    def keep_name(item: Tree) -> Tree:
+        if item["alias"] or not has_call(item) or find(item, lambda part: part["class"] == "STAR"):
+            return item
+        return item | {"alias": print_expression(item)}
+
+    def rename(tree: Any) -> Any:
+        if isinstance(tree, list):
+            return list(map(rename, tree))
+        if not isinstance(tree, dict):
+            return tree
+        if tree.get("type") == "SELECT_NODE":
+            tree = tree | {"select_list": list(map(keep_name, tree["select_list"]))}
+        if stored_name := stored_names.get(function_of(tree)):
+            path = [*tree["qualified_name"]["path"][:-1], stored_name]
+            tree = tree | {"function_name": stored_name, "qualified_name": {"path": path}}
+        return dict(zip(tree, map(rename, tree.values()), strict=True))
+
+    return dict(rename(query)) if stored_names and has_call(query) else query
