@@ -113,8 +113,8 @@ def test_the_api_and_the_mysql_protocol(views, api):
     (series,) = api.get("/v1/query?table=shop_hour&key=a&format=columns").json()["series"]
     assert series["columns"]["timestamp"][0] == NOON.timestamp() * 1000
     with mysql.connect(httpx.URL(views.settings.api.mysql_url).port) as connection:
-        assert mysql.fetch(connection, "SELECT * FROM rare WHERE item IS NULL") == [(None, 5.2)]
-        assert mysql.fetch(connection, "SHOW COLUMNS FROM rare")[1][:2] == ("generation", "double")
+        assert mysql.fetch(connection, "SELECT * FROM rare WHERE item IS NULL") == [(None, Decimal("5.20"))]
+        assert mysql.fetch(connection, "SHOW COLUMNS FROM rare")[1][:2] == ("generation", "decimal(38,2)")
 
 
 @pytest.mark.parametrize("keys", ["", "&key=tea&key=(null)"])

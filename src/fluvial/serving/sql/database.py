@@ -150,9 +150,9 @@ class Database:
             pass
 
     def schemas(self, permissions: Permissions | None = None) -> dict[str, pa.Schema]:
-        """Return the columns of the tables that a caller may read, by name."""
+        """Return the columns of the tables that a caller may read, by name. A ``HUGEINT`` is a ``BIGINT``, as in results."""
         readable = self._readable(permissions or Permissions())
-        return {name: table.source().schema for name, table in readable.items() if table.is_listed()}
+        return {name: _describe_columns(table.source()) for name, table in readable.items() if table.is_listed()}
 
     def query(self, statement: str, *, zone: str | None = None, max_read: int | None = None) -> pa.Table:
         """Return the result of a statement; see `Options` for the arguments and `stream` for the errors."""
@@ -431,3 +431,11 @@ def _rounded(number: float, rounding: Any) -> int:
     """Round to two significant digits."""
     unit = 10 ** max(len(str(int(number))) - 2, 0)
     return int(rounding(number / unit) * unit)
+
+
+def _describe_columns(source: Source) -> pa.Schema:
+    """In Arrow, a ``HUGEINT`` cannot be told from a ``DECIMAL(38, 0)``."""
+    huge_columns = {name for name, kind in source.sql_types.items() if kind in ("HUGEINT", "UHUGEINT")}
+    return pa.schema(
+        column.with_type(pa.int64()) if column.name in huge_columns else column for column in source.schema
+    )

@@ -24,7 +24,8 @@ from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
 from fluvial.serving.sql.errors import LimitError, StatementError
 
 # plain: types that CSV and JSON lack become DOUBLE or VARCHAR. Decimals stay if a double could round them.
-Types = Literal["exact", "plain"]
+# decimals: like plain, but all decimals stay.
+Types = Literal["exact", "plain", "decimals"]
 ReadTable = Callable[[str], Iterator[pa.RecordBatch]]
 
 MAX_THREADS = 4

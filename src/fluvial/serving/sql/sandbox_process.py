@@ -134,7 +134,7 @@ def output_type(kind: str, types: str) -> str:
         return kind
     if kind.startswith("DECIMAL") and not kind.endswith("]"):
         precision = int(kind.removeprefix("DECIMAL(").partition(",")[0])
-        return "DOUBLE" if precision <= sys.float_info.dig else kind
+        return "DOUBLE" if types == "plain" and precision <= sys.float_info.dig else kind
     return "TIMESTAMP" if kind in ("TIMESTAMP_S", "TIMESTAMP_MS", "TIMESTAMP_NS") else "VARCHAR"
 
 

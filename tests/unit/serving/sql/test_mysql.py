@@ -10,7 +10,7 @@ from pathlib import Path
 import pymysql
 import pytest
 import sqlalchemy
-from pymysql.constants import COMMAND
+from pymysql.constants import COMMAND, FIELD_TYPE
 
 from fluvial.errors import SettingsError
 from fluvial.operations.cluster.artifacts import read_lock
@@ -73,6 +73,19 @@ def test_types(client):
     ]
     assert fetch(client, "FROM range(5000)") == [(n,) for n in range(5_000)]
     assert fetch(client, "FROM sensor_hour WHERE false") == []
+
+
+@pytest.mark.parametrize(
+    ("text", "precision", "scale"),
+    [("19.90", 8, 2), ("-0.05", 2, 2), ("0.0000000001", 18, 10), ("0.00000000", 9, 8), ("9" * 38, 38, 0)],
+)
+def test_a_decimal_has_its_scale_and_all_digits(port, text, precision, scale):
+    statement = f"SELECT CAST('{text}' AS DECIMAL({precision}, {scale})) AS price UNION ALL SELECT NULL ORDER BY 1"
+    with connect(port, conv=pymysql.converters.encoders) as unconverted, unconverted.cursor() as cursor:
+        cursor.execute(statement)
+        assert cursor.fetchall() == ((None,), (text,))
+        [(_, code, _, length, _, decimals, _)] = cursor.description
+    assert (code, length, decimals) == (FIELD_TYPE.NEWDECIMAL, precision + 1 + bool(scale), scale)
 
 
 def test_statements_of_duckdb_keep_their_meaning(client):

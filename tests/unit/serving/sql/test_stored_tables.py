@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
+from decimal import Decimal
 
 import numpy as np
 import pyarrow as pa
@@ -37,6 +38,7 @@ CREATE TABLE readings (device VARCHAR NOT NULL, seen TIMESTAMPTZ NOT NULL, power
 WITH (key = 'device', time = 'seen', identity = 'device, seen');
 CREATE TABLE Parts (maker UUID, made DATE, number SMALLINT, price INTEGER, PRIMARY KEY (maker, made, number));
 CREATE TABLE typed (id INTEGER PRIMARY KEY, {", ".join(f"{column.name} {column.type}" for column in COLUMNS)});
+CREATE TABLE invoices (id INTEGER PRIMARY KEY, total DECIMAL(12, 2), serial DECIMAL(38, 0), items HUGEINT);
 CREATE TABLE events_readings (id INTEGER PRIMARY KEY);
 """
 PARTITIONS = 3
@@ -217,6 +219,21 @@ def test_a_key_with_a_prefix_gets_only_the_raw_tables_that_it_names(tmp_path):
     assert "raw:" not in commands.run(*add, "all", "results").out
     assert "raw:readings" in commands.run(*add, "raw:all", "rows").out
     assert "cannot restrict raw:parts" in commands.run(*add, "raw:parts", "parts", code=1).err
+
+
+def test_money_is_a_decimal_over_the_mysql_protocol(database, store, tables):
+    store_rows(tables["invoices"][0], [{"id": 1, "total": Decimal("19.90"), "serial": 10**30, "items": 3}])
+    grants = {mysql.KEY: Grant("accountants", tables=("raw:all",))}
+    digits = (
+        "SELECT data_type, numeric_precision, numeric_scale FROM information_schema.columns WHERE column_name = 'total'"
+    )
+    with mysql.serving(database, store, grants) as port, mysql.connect(port) as connection:
+        columns = [column[:2] for column in mysql.fetch(connection, "SHOW COLUMNS FROM invoices")]
+        assert columns[1:] == [("total", "decimal(12,2)"), ("serial", "decimal(38,0)"), ("items", "bigint")]
+        assert mysql.fetch(connection, digits) == [("decimal", 12, 2)]
+        assert "`total` decimal(12,2)" in mysql.fetch(connection, "SHOW CREATE TABLE invoices")[0][1]
+        [row] = mysql.fetch(connection, "SELECT sum(total), max(serial), sum(items) FROM invoices")
+    assert list(map(repr, row)) == ["Decimal('19.90')", f"Decimal('{10**30}')", "3"]
 
 
 async def test_an_incomplete_column_is_a_warning(database, store, tables, caplog):

@@ -70,5 +70,6 @@ def _column(field: pa.Field) -> dict[str, Any]:
         },
         "datetime": {"datetime_precision": kind.decimals},
         "date": {},
+        "decimal": {"numeric_precision": kind.precision, "numeric_scale": kind.decimals},
     }
     return column | blank | {"privileges": "select"} | details.get(kind.base_name, {"numeric_precision": kind.length})

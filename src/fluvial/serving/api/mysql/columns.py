@@ -10,10 +10,11 @@ from mysql_mimic.packets import make_column_definition_41
 from mysql_mimic.types import ColumnType, str_len
 
 from fluvial.serving.api.formats import json_cells
-from fluvial.serving.output.tabular import is_number
 
 _NULL = b"\xfb"
 _ANY_DECIMALS = 31
+# With a greater scale, Arrow prints small decimals with an exponent.
+_MAX_PLAIN_SCALE = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +25,8 @@ class MysqlType:
     code: Any
     length: int
     decimals: int = 0
+    # Of a decimal: the number of all its digits.
+    precision: int = 0
 
     @property
     def base_name(self) -> str:
@@ -36,19 +39,20 @@ _TEXT = MysqlType("varchar(16383)", ColumnType.VAR_STRING, 4 * 16_383)
 
 def mysql_type(kind: pa.DataType) -> MysqlType:
     """Return the type of a column. Lists are JSON, as text."""
+    if pa.types.is_decimal(kind):
+        # Clients subtract the sign and the point to find the precision.
+        length = kind.precision + (2 if kind.scale else 1)
+        return MysqlType(
+            f"decimal({kind.precision},{kind.scale})", ColumnType.NEWDECIMAL, length, kind.scale, kind.precision
+        )
     types = (
         (pa.types.is_boolean, MysqlType("tinyint(1)", ColumnType.TINY, 1)),
-        (_is_integer, MysqlType("bigint", ColumnType.LONGLONG, 20)),
-        (is_number, MysqlType("double", ColumnType.DOUBLE, 22, _ANY_DECIMALS)),
+        (pa.types.is_integer, MysqlType("bigint", ColumnType.LONGLONG, 20)),
+        (pa.types.is_floating, MysqlType("double", ColumnType.DOUBLE, 22, _ANY_DECIMALS)),
         (pa.types.is_timestamp, MysqlType("datetime(6)", ColumnType.DATETIME, 26, 6)),
         (pa.types.is_date, MysqlType("date", ColumnType.DATE, 10)),
     )
     return next((mysql for matches, mysql in types if matches(kind)), _TEXT)
-
-
-def _is_integer(kind: pa.DataType) -> bool:
-    """A view's sums of integers are decimals in Arrow, but results have them as integers."""
-    return bool(pa.types.is_integer(kind) or kind == pa.decimal128(38, 0))
 
 
 def column_packet(field: pa.Field) -> bytes:
@@ -79,6 +83,8 @@ def _texts(column: pa.Array) -> pa.Array:
         return pc.replace_substring(pc.strftime(column, "%Y-%m-%d %H:%M:%S"), ".000000", "")
     if pa.types.is_list(kind):
         return pc.if_else(pc.is_valid(column), json_cells(column), None)
+    if pa.types.is_decimal(kind) and kind.scale > _MAX_PLAIN_SCALE:
+        return pa.array([None if value is None else f"{value:f}" for value in column.to_pylist()], pa.string())
     if pa.types.is_floating(kind):
         column = pc.if_else(pc.is_finite(column), column, None)
     return (column.cast(pa.int8()) if pa.types.is_boolean(kind) else column).cast(pa.string())

@@ -235,7 +235,7 @@ class ClientSession(Session):  # type: ignore[misc]
             max_read=self.variables["max_read"],
             max_read_option="SET max_read = {}",
             permissions=call.access.permissions,
-            types="plain",
+            types="decimals",
             tables=tables or {},
             timeout_seconds=(translated.timeout_ms or self.variables["max_execution_time"] or math.inf) / 1_000,
             macros=translated.macros,
@@ -269,7 +269,11 @@ class ClientSession(Session):  # type: ignore[misc]
                 raise ApiError("unknown-table", f"there is no table {name[:100]}", hint="SHOW TABLES lists them")
             if kind == "CREATE TABLE":
                 return pa.table({"Table": [name], "Create Table": [create_table(name, schemas[name])]})
-        return await self._select_translated(show_statement_to_info_schema_query(show, DATABASE), call)
+        query = show_statement_to_info_schema_query(show, DATABASE)
+        for column in query.find_all(exp.Column):
+            if column.name == "data_type":  # it lacks the digits of a decimal
+                column.set("this", exp.to_identifier("column_type"))
+        return await self._select_translated(query, call)
 
     def _schemas(self, access: ReadAccess) -> dict[str, pa.Schema]:
         return self._statements.database.schemas(access.permissions)
