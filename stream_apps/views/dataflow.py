@@ -1,7 +1,7 @@
 """Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
@@ -17,10 +17,12 @@ from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.folding import Folder
 from fluvial.stream_apps.views.nodes.joining import Joiner
 from fluvial.stream_apps.views.nodes.map_queue import MapQueue
+from fluvial.stream_apps.views.nodes.mapping import Mapper
 from fluvial.stream_apps.views.nodes.portions import INITIAL_MEMORY_MB
 from fluvial.stream_apps.views.nodes.ranking import Ranker
 from fluvial.stream_apps.views.nodes.recomputing import Recomputer
 from fluvial.stream_apps.views.nodes.reducing import Reducer
+from fluvial.stream_apps.views.nodes.remembering import RememberingMapper
 from fluvial.stream_apps.views.nodes.running import RunningRecomputer
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.nodes.summaries import Summary
@@ -41,6 +43,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     RunningWindow,
     Scan,
     ViewScan,
+    find_functions,
 )
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import PLACE
@@ -55,6 +58,7 @@ from fluvial.stream_apps.views.storage.changes import (
 )
 from fluvial.stream_apps.views.storage.hashing import mix
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
+from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.packing import can_wait, open_projection
 from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -104,9 +108,10 @@ class Dataflow:
         self.partition = partition
         self._workspace = workspace
         own = {number: node for number, node in enumerate(view.nodes) if node.traits.place == place}
-        self._maps = {
-            number: MapQueue(node, view.types, workspace) for number, node in own.items() if isinstance(node, Map)
-        }
+        maps = {number: node for number, node in own.items() if isinstance(node, Map)}
+        mappers = {number: self._open_mapper(node) for number, node in maps.items()}
+        self._maps = {number: MapQueue(node, mappers[number], workspace) for number, node in maps.items()}
+        self._remembering = {number: one for number, one in mappers.items() if isinstance(one, RememberingMapper)}
         #: The table as of the last received change.
         self.table = table
         #: Whether that is no longer so, because changes wait for a later epoch.
@@ -133,6 +138,15 @@ class Dataflow:
         self.clock_filters = [runner for runner in self.stateful.values() if isinstance(runner, ClockFilterRunner)]
         # The oversized rows of nodes that do not notice when such a row is removed.
         self._untracked_oversized = 0
+
+    def _open_mapper(self, node: Map) -> Mapper:
+        return (RememberingMapper if find_functions(node) else Mapper)(node, self._view.types, self._workspace)
+
+    @property
+    def stores(self) -> dict[int, Sequence[Store]]:
+        """Those of its nodes, by their numbers."""
+        stores = {number: runner.stores for number, runner in self.stateful.items()}
+        return stores | {number: [mapper.store] for number, mapper in self._remembering.items()}
 
     @property
     def reads_table(self) -> bool:
@@ -257,7 +271,9 @@ class Dataflow:
         results = [one.last_changes for one in passes if one.last_changes is not None]
         if results and len(result := chain_changes(results)):
             refreshed.last_changes = result
-        refreshed.purged = self.purges.advance(self.stateful, self._unfinished_nodes)
+        if self.purges.pending:
+            dirty = [number for number, runner in self.stateful.items() if runner.is_dirty]
+            refreshed.purged = self.purges.advance(self.stores, [*dirty, *self._unfinished_nodes])
         return refreshed
 
     def _add_keys(self, failures: list[Failure], table_changes: pa.Table | None) -> list[Failure]:
@@ -381,6 +397,8 @@ class Dataflow:
                 state[f"oversized.{number}"] = np.array(sorted(queue.oversized_ids), np.int64)
         for number, runner in self.stateful.items():
             state |= with_prefix(f"node{number}", runner.state())
+        for number, mapper in self._remembering.items():
+            state |= with_prefix(f"answers{number}", mapper.state())
         if self.backfill is not None:
             state |= with_prefix("backfill", self.backfill.state())
         return state | self.purges.state()
@@ -403,6 +421,8 @@ class Dataflow:
         self.set_memory(memory_mb)
         for number, runner in self.stateful.items():
             runner.restore(part_of(f"node{number}", arrays))
+        for number, mapper in self._remembering.items():
+            mapper.restore(part_of(f"answers{number}", arrays))
 
 
 def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:

@@ -383,7 +383,7 @@ class ViewOperator(Operator):
         return dirty_bytes + alert_bytes + sum(segment.size_bytes for segment in segments if segment.is_small)
 
     def _list_stores(self, parts: Sequence[ViewPart]) -> list[Store]:
-        stores = [store for part in parts for runner in part.dataflow.stateful.values() for store in runner.stores]
+        stores = [store for part in parts for own in part.dataflow.stores.values() for store in own]
         stores += [store for part in parts for one in [*part.dataflow.frozen.values()] for store in one.runner.stores]
         fork = self.fork
         return stores if fork is None else [*stores, *fork.stores.values()]

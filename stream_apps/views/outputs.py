@@ -85,7 +85,10 @@ class ViewOutputs:
             if number in refreshed.purged:
                 pieces += list_purge_pieces(partitions)
             if number in step.barriers:
-                pieces += list_barrier_pieces(step.barriers[number], partitions, refresh.horizons.get(self._place, 0))
+                horizon_ms = refresh.horizons.get(self._place, 0)
+                pieces += list_barrier_pieces(
+                    step.barriers[number], partitions, horizon_ms, refresh.checksums.get(number, ())
+                )
             sending = Sending(origin | {"node": number}, part.name, recipients, pieces)
             self._open_shuffled(output).sendings.append(sending)
 

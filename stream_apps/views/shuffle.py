@@ -23,7 +23,7 @@ from fluvial.stream_apps.views.storage.segments import serialize_rows
 # Well below Kafka's limit for a record. A row may be larger than this.
 PIECE_BYTES = 512 << 10
 ROWS_PER_STREAM = 20_000
-# A barrier is a stream with only its epoch and any horizon, as big-endian numbers. Every Arrow stream is longer.
+# A barrier is a stream with only its epoch, any horizon and any checksum, as big-endian numbers. Every Arrow stream is longer.
 _NUMBER_BYTES = 8
 
 
@@ -48,13 +48,18 @@ class Stream:
     @property
     def epoch(self) -> int | None:
         """The epoch that it ends, if it is a barrier."""
-        is_barrier = self.content.size in (_NUMBER_BYTES, 2 * _NUMBER_BYTES)
+        is_barrier = self.content.size in (_NUMBER_BYTES, 2 * _NUMBER_BYTES, 3 * _NUMBER_BYTES)
         return int.from_bytes(self.content.to_pybytes()[:_NUMBER_BYTES]) if is_barrier else None
 
     @property
     def horizon_ms(self) -> int:
         """Of a barrier, the horizon of the table that has sent it, or 0."""
-        return int.from_bytes(self.content.to_pybytes()[_NUMBER_BYTES:])
+        return int.from_bytes(self.content.to_pybytes()[_NUMBER_BYTES : 2 * _NUMBER_BYTES])
+
+    @property
+    def checksum(self) -> int:
+        """Of a barrier, what `ShuffleChecksums` expects of the rows that its receiver has got, or 0."""
+        return int.from_bytes(self.content.to_pybytes()[2 * _NUMBER_BYTES :])
 
 
 def list_purge_pieces(partitions: int) -> list[Piece]:
@@ -62,10 +67,11 @@ def list_purge_pieces(partitions: int) -> list[Piece]:
     return [Piece(partition, b"", is_last=True) for partition in range(partitions)]
 
 
-def list_barrier_pieces(epoch: int, partitions: int, horizon_ms: int = 0) -> list[Piece]:
+def list_barrier_pieces(epoch: int, partitions: int, horizon_ms: int = 0, checksums: Sequence[int] = ()) -> list[Piece]:
     """Return the records that end an epoch for all receivers."""
-    content = epoch.to_bytes(_NUMBER_BYTES) + (horizon_ms.to_bytes(_NUMBER_BYTES) if horizon_ms else b"")
-    return [Piece(partition, content, is_last=True) for partition in range(partitions)]
+    content = epoch.to_bytes(_NUMBER_BYTES) + (horizon_ms.to_bytes(_NUMBER_BYTES) if horizon_ms or checksums else b"")
+    endings = [checksum.to_bytes(_NUMBER_BYTES) for checksum in checksums] or [b""] * partitions
+    return [Piece(partition, content + ending, is_last=True) for partition, ending in enumerate(endings)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,9 +111,14 @@ class ShuffledRecords(CollectedRecords):
         return TopicColumns(self.topic, repeat_text(None, len(pieces)), columns, [piece.partition for piece in pieces])
 
 
+def choose_partitions(exchange: Exchange, changes: pa.Table, partitions: int) -> I64:
+    """Return the receiver of each change. Without a key, all go to partition 0."""
+    return hash_rows(changes, exchange.key) % partitions
+
+
 def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterator[Piece]:
-    """Yield the records for some changes. Without a key, all go to partition 0."""
-    targets = hash_rows(changes, exchange.key) % partitions
+    """Yield the records for some changes."""
+    targets = choose_partitions(exchange, changes, partitions)
     changes = changes.select([ID, SIGN, *exchange.columns]).combine_chunks()
     # Workers with the same digest must send the same bytes, but may have numbered the columns differently.
     changes = changes.rename_columns([""] * changes.num_columns)

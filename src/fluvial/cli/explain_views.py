@@ -6,7 +6,7 @@ from fluvial.declare.durations import format_duration
 from fluvial.serving.output.text_tables import aligned_lines
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.views.plan.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
-from fluvial.stream_apps.views.plan.nodes import Exchange, Recompute
+from fluvial.stream_apps.views.plan.nodes import Exchange
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
@@ -44,7 +44,7 @@ def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]
         "stored_columns": {table: view.fields_of(table) for table in view.tables},
         "table_retentions_ms": {name: table.retention_ms for name, table in view.tables.items() if table.retention_ms},
         "keeps_frozen_totals": lifetimes.needs_all_totals(),
-        "stored_steps": [number for node, number in numbers.items() if isinstance(node, Recompute)],
+        "stored_steps": [number for node, number in numbers.items() if name_stored_rows(node)],
         "memory_mb": settings.view_memory_mb,
         "disk_mb": settings.view_disk_mb,
         "result_topic": view.result_topic,

@@ -5,15 +5,15 @@ segments are merged. So a *purge* follows the removals from node to node, and co
 no dirty rows left. Through an exchange, it travels as a stream without bytes.
 """
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 
 import numpy as np
 
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.nodes import Exchange, Node, Scan
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.storage.store import Store
 
 
 class Purges:
@@ -30,20 +30,19 @@ class Purges:
             number for number, node in enumerate(self._nodes) if isinstance(node, Scan) and node.table == self._place
         }
 
-    def advance(self, stateful: Mapping[int, StatefulNode], postponing: Container[int]) -> list[int]:
+    def advance(self, stores: Mapping[int, Sequence[Store]], unfinished: Container[int]) -> list[int]:
         """Compact what a refresh has left clean, and return the exchanges through which purges continue."""
         purged: set[Node] = set()
         exchanges = []
-        for number, node in enumerate(self._nodes if self.pending else ()):
+        for number, node in enumerate(self._nodes):
             if not purged.isdisjoint(node.inputs):
                 if isinstance(node, Exchange):
                     exchanges.append(number)
                 else:
                     self.pending.add(number)
-            runner = stateful.get(number)
-            if number not in self.pending or number in postponing or (runner is not None and runner.is_dirty):
+            if number not in self.pending or number in unfinished:
                 continue
-            for store in runner.stores if runner else ():
+            for store in stores.get(number, ()):
                 store.purge()
             self.pending.remove(number)
             purged.add(node)

@@ -96,6 +96,8 @@ class ExpiringDataflow(Dataflow):
             return
         self._horizons = horizons
         frontiers = Frontiers(self._view, horizons, clock_ms)
+        for number, mapper in self._remembering.items():
+            mapper.expire(frontiers.bounds[self._view.nodes[number].inputs[0]])
         for number, runner in self.stateful.items():
             node = self._view.nodes[number]
             if (cutoffs := frontiers.cutoffs.get(node)) is None:

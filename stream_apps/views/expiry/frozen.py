@@ -15,12 +15,13 @@ from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.dataflow import Dataflow
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
+from fluvial.stream_apps.views.nodes.mapping import Mapper
 from fluvial.stream_apps.views.nodes.portions import cut_portions
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
 from fluvial.stream_apps.views.plan.expiry.frontiers import NodeCutoffs
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Map
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     find_difference,
@@ -34,6 +35,13 @@ from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
 
 _NO_SCOPES = np.zeros(0, np.int64)
+
+
+class _AddingDataflow(Dataflow):
+    """It gets no removals, so it need not store the answers of functions."""
+
+    def _open_mapper(self, node: Map) -> Mapper:
+        return Mapper(node, self._view.types, self._workspace)
 
 
 class FrozenState:
@@ -59,7 +67,7 @@ class FrozenState:
         return _runner_of(self._flow)
 
     def _open_flow(self, table: StoredTable) -> Dataflow:
-        flow = Dataflow(self.step.plan, self.step.scan.table, table.partition, self._workspace, table)
+        flow = _AddingDataflow(self.step.plan, self.step.scan.table, table.partition, self._workspace, table)
         flow.table = None  # it must not keep the files of that moment
         return flow
 

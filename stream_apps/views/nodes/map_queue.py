@@ -4,7 +4,7 @@ The ids of such rows are part of the state. So a removal is left out exactly if 
 limits has added the row.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 
 import numpy as np
 import pyarrow as pa
@@ -43,10 +43,10 @@ class MapQueue:
         oversized_ids: the rows of the input that are left out because they exceed a limit.
     """
 
-    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace) -> None:
+    def __init__(self, node: Map, mapper: Mapper, workspace: Workspace) -> None:
         self._node = node
         self._workspace = workspace
-        self._mapper = Mapper(node, types, workspace)
+        self._mapper = mapper
         self._columns = [ID, SIGN, *node.inputs[0].columns]
         self.waiting: list[Segment] = []
         self.oversized_ids: set[int] = set()
@@ -73,7 +73,7 @@ class MapQueue:
         for part in parts:
             rows = take_rows(part, ~np.isin(numbers_of(part, ID), list(self.oversized_ids)))
             try:
-                yield self._mapper.apply(rows, [], DEFAULT_LIMITS if len(rows) > 1 else NO_LIMITS)
+                yield self._mapper.repeat(rows, DEFAULT_LIMITS if len(rows) > 1 else NO_LIMITS)
             except LimitExceededError:
                 yield from self.map_again(split_rows(rows))
 

@@ -69,6 +69,10 @@ class Mapper:
             changes = output
         return changes.select([ID, SIGN, *node.columns])
 
+    def repeat(self, rows: pa.Table, limits: Limits) -> pa.Table:
+        """Like `apply`, for rows that it has added before. Their failures were reported then."""
+        return self.apply(rows, [], limits)
+
     def apply_in_parts(self, changes: pa.Table, failures: list[Failure]) -> pa.Table:
         """Like `apply`, but divide the changes as needed, and leave out each row that exceeds a limit alone."""
         try:

@@ -23,6 +23,7 @@ from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.schedule import RefreshCause, RefreshSchedule, list_refreshes, sum_offsets
 from fluvial.stream_apps.views.shuffle import Receiver, Stream
+from fluvial.stream_apps.views.shuffle_checksums import ShuffleChecksums
 from fluvial.stream_apps.views.tables.batches import TableUpdate
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
@@ -38,7 +39,8 @@ _MAX_GENERATION = 1 << 62
 class PartRefresh:
     """A refresh at a record. ``ended_epoch`` is the one that it has finished for the readers of the part, or 0.
 
-    ``horizons`` has those of that epoch, or of the one whose barriers it sends, by table.
+    ``horizons`` has those of that epoch, or of the one whose barriers it sends, by table. ``checksums`` has those that
+    these barriers carry, by exchange.
     """
 
     step: EpochStep
@@ -46,6 +48,7 @@ class PartRefresh:
     time_ms: int
     ended_epoch: int
     horizons: Mapping[str, int]
+    checksums: Mapping[int, Sequence[int]]
 
 
 @dataclass(slots=True, eq=False)
@@ -88,6 +91,9 @@ class ViewPart:
         self.dataflow = ExpiringDataflow(view, place, context.partition, workspace, table)
         self.epochs = EpochFlow(view, place, self.dataflow, workspace, context.partitions)
         self._receiver = Receiver()
+        self._checksums = None
+        if view.function_names and SHUFFLE in view.topics:
+            self._checksums = ShuffleChecksums(view, context.partitions)
         self.alerts = None
         if view.declared.alert and place == SHUFFLE:
             self.alerts = ViewAlerts(view, context.generation, context.partition)
@@ -182,6 +188,8 @@ class ViewPart:
     def _receive_stream(self, stream: Stream, offset: int) -> bool:
         """Return whether it is a barrier that makes a refresh due."""
         lane = (stream.exchange, stream.sender)
+        if self._checksums is not None:
+            self._checksums.check(stream)
         if stream.epoch is not None:
             self.epochs.horizons.add_barrier(lane, stream.epoch, stream.horizon_ms)
             return self.epochs.receive_barrier(lane, stream.epoch, offset)
@@ -255,7 +263,11 @@ class ViewPart:
         horizons = epochs.horizons.advance_to(max(step.barriers.values(), default=epochs.finished_epoch))
         if horizons and step.finished_before is not None:
             self.dataflow.expire(horizons, epochs.finished_epoch, self._context.plan.views)
-        refresh = outcome.refreshes[record_row] = PartRefresh(step, offset, time_ms, ended_epoch, horizons)
+        checksums = {}
+        if self._checksums is not None:
+            self._checksums.add_sent(step.refreshed.exchanged)
+            checksums = {number: self._checksums.list_sent(number) for number in step.barriers}
+        refresh = outcome.refreshes[record_row] = PartRefresh(step, offset, time_ms, ended_epoch, horizons, checksums)
         outcome.has_new_progress = True
         outcome.erasures += epochs.has_purged or step.ends_purge
         if self.alerts is not None and step.refreshed.last_changes is not None:
@@ -298,6 +310,7 @@ class ViewPart:
             "part": np.array([self.schedule.unrefreshed_bytes, self.lineage], np.int64),
             **(self.alerts.state() if self.alerts else {}),
             **self.epochs.state(),
+            **(with_prefix("checksums", self._checksums.state()) if self._checksums else {}),
             **(with_prefix("input", self._receiver.state()) if self._place == SHUFFLE else {}),
         }
 
@@ -308,5 +321,7 @@ class ViewPart:
         if self.alerts is not None:
             self.alerts.restore(arrays)
         self.epochs.restore(arrays)
+        if self._checksums is not None:
+            self._checksums.restore(part_of("checksums", arrays))
         if self._place == SHUFFLE:
             self._receiver.restore(part_of("input", arrays))

@@ -7,7 +7,7 @@ SELECT site, avg(power) … GROUP BY site         Total in each partition → Ex
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fluvial.stream_apps.views.plan.builder import Builder, columns_of, gather, is_gathered
+from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of, gather, is_gathered
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Map, Node, Recompute
 from fluvial.stream_apps.views.plan.syntax import (
@@ -56,7 +56,7 @@ def plan_aggregation(
     """
     calls = list({signature(call): call for call in calls}.values())
     # Arguments are computed beforehand, so that a failing one costs its own row and not the group.
-    arguments = [part for call in calls for part in find(list(call.values()), lambda part: bool(columns_of(part)))]
+    arguments = [part for call in calls for part in find(list(call.values()), _can_vary)]
     node, columns = builder.compute(node, [*groups, *arguments])
     group_columns = columns[: len(groups)]
     computed = dict(zip(map(signature, arguments), columns[len(groups) :], strict=True))
@@ -75,6 +75,10 @@ def plan_aggregation(
         signature(group): column for group, column in zip(groups, group_columns, strict=True) if columns_of(group)
     }
     return node, by_signature | dict(zip(map(signature, calls), results, strict=True))
+
+
+def _can_vary(expression: Tree) -> bool:
+    return bool(columns_of(expression)) or calls_function(expression)
 
 
 def _group_by(sets: Sequence[Sequence[str]], added: Sequence[str]) -> str:

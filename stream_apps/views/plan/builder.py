@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.declare.functions import find_stored_names
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import (
     ID,
@@ -35,6 +36,7 @@ from fluvial.stream_apps.views.plan.syntax import (
     is_unnesting,
     print_expression,
     signature,
+    walk,
 )
 from fluvial.stream_apps.views.results.layout import NULL_TYPE
 
@@ -45,6 +47,11 @@ _TIME_FUNCTIONS = ("time_bucket", "date_trunc", "timezone")
 def columns_of(expression: Tree) -> set[str]:
     """Return the columns that an expression reads."""
     return columns_in(signature(expression))
+
+
+def calls_function(expression: Tree) -> bool:
+    """Return whether an expression calls a Python function."""
+    return any(find_stored_names(function_of(part)) for part in walk(expression))
 
 
 def measure_interval(expression: Tree) -> int | None:
@@ -207,6 +214,8 @@ def unite_columns(builder: Builder, nodes: Sequence[Node]) -> Union:
 
 
 def _is_never_null(expression: Tree, not_null: frozenset[str]) -> bool:
+    if calls_function(expression):
+        return False
     if not columns_of(expression):
         return not find(expression, lambda part: is_unnesting(part) or is_subquery(part)) and bool(
             fetch_value(f"try({print_expression(expression)}) IS NOT NULL")

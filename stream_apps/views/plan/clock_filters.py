@@ -5,7 +5,7 @@ seen IS NULL OR seen < now() - INTERVAL 1 HOUR      becomes      compute a = see
 
 from dataclasses import replace
 
-from fluvial.stream_apps.views.plan.builder import Builder, columns_of, measure_interval
+from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of, measure_interval
 from fluvial.stream_apps.views.plan.clock import CLOCK_FUNCTIONS, is_clock, reads_clock
 from fluvial.stream_apps.views.plan.nodes import ID, Access, ClockFilter, Node, is_number, is_time
 from fluvial.stream_apps.views.plan.syntax import (
@@ -71,6 +71,8 @@ def _plan_comparisons(builder: Builder, node: Node, condition: Tree) -> Node | N
     has_value_as_subject = all(columns_of(term.get("input", term)) for term in comparisons)
     if len(values) != 1 or not values.keys().isdisjoint(bounds) or not has_value_as_subject:
         return None
+    if any(calls_function(operand) for operand in operands if not columns_of(operand)):
+        return None  # the filter evaluates these again, in order to tell which rows it has passed on
     texts = list(map(print_expression, (*values.values(), *bounds.values())))
     types = [sql_type for _, sql_type in builder.describe([node], f"SELECT {', '.join(texts)} FROM __input0")]
     # A comparison with a FLOAT rounds the other side, so their positions would not tell when it changes.

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from fluvial.declare.durations import format_duration
+from fluvial.stream_apps.views.declare.functions import restore_names
 from fluvial.stream_apps.views.plan.nodes import (
     ID,
     IS_STALE,
@@ -27,6 +28,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Scan,
     Total,
     ViewScan,
+    find_functions,
     is_time,
 )
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -64,7 +66,9 @@ def describe_node(view: PlannedView, node: Node) -> str:
         return f"take the changes of view {node.view_name}"
     if isinstance(node, Map):
         actions = {"filter": node.where, "expand": node.multiplies, "compute": node.computed and not node.multiplies}
-        return " and ".join(action for action, applies in actions.items() if applies) or "select"
+        description = " and ".join(action for action, applies in actions.items() if applies) or "select"
+        functions = sorted(map(restore_names, find_functions(node)))
+        return f"{description} with Python's {', '.join(functions)}" if functions else description
     if isinstance(node, Exchange):
         return f"repartition by {_list_columns(view, node.key)}" if node.key else "repartition to one partition"
     if isinstance(node, ClockFilter):
@@ -94,6 +98,8 @@ def name_stored_rows(node: Node) -> str | None:
         return "output"
     if isinstance(node, DeltaJoin | ClockFilter):
         return "input"
+    if isinstance(node, Map) and find_functions(node):
+        return "answers"
     return "input and output" if isinstance(node, Recompute) else None
 
 

@@ -1,6 +1,6 @@
 """Recognises common expressions that fail for no row. A rule may move these without changing the dead letters."""
 
-from fluvial.stream_apps.views.plan.builder import Builder, columns_of
+from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of
 from fluvial.stream_apps.views.plan.nodes import Node, can_be_scope, is_number, is_time
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
@@ -23,6 +23,8 @@ def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
     if column := column_of(expression):
         return can_be_scope(builder.types[column])
     if find(expression, lambda part: is_subquery(part) or part["class"] == "LAMBDA" or function_of(part) == "error"):
+        return False
+    if calls_function(expression):
         return False
     if not columns_of(expression):
         return bool(fetch_value(f"try({print_expression(expression)}) IS NOT NULL"))

@@ -10,7 +10,7 @@ One side is the *anchor*: an output row has the position of its row there. A cha
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from fluvial.stream_apps.views.plan.builder import Builder, columns_of, exchange, measure_interval
+from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of, exchange, measure_interval
 from fluvial.stream_apps.views.plan.clock import reads_clock
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.filters import filter_here, plan_filter
@@ -39,6 +39,7 @@ from fluvial.stream_apps.views.plan.syntax import (
     function_of,
     parse_expression,
     print_expression,
+    reference,
 )
 
 _SPREAD_US = 1_000
@@ -62,6 +63,12 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
     if kind == "INNER" and (timed := list(filter(reads_clock, conditions))):
         timeless = [condition for condition in conditions if condition not in timed]
         return filter_here(builder, plan_join(builder, left, right, kind, timeless), timed)
+    left, right, conditions = _call_functions_of_keys(builder, left, right, conditions)
+    # A `DeltaJoin` evaluates its condition again for a removal, which a function might answer differently.
+    calling = list(filter(calls_function, conditions))
+    if kind == "INNER" and calling and any(_split_equality(builder, left, right, one) for one in conditions):
+        plain = [condition for condition in conditions if condition not in calling]
+        return filter_here(builder, plan_join(builder, left, right, kind, plain), calling)
     sides = _gather_sides(builder, left, right, conditions)
     traits = [node.traits for node in sides.nodes]
     is_unique = [one.is_unique and set(one.key) <= set(key) for one, key in zip(traits, sides.keys, strict=True)]
@@ -111,6 +118,21 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
         clauses=clauses,
         accesses=tuple(accesses),
     )
+
+
+def _call_functions_of_keys(
+    builder: Builder, left: Node, right: Node, conditions: Sequence[Tree]
+) -> tuple[Node, Node, list[Tree]]:
+    """Return sides with columns for the equated values that call Python functions, and conditions that compare these."""
+    compared = []
+    for condition in conditions:
+        if calls_function(condition) and (pair := _split_equality(builder, left, right, condition)):
+            left, [left_column] = builder.compute(left, pair[:1])
+            right, [right_column] = builder.compute(right, pair[1:])
+            compared.append(condition | {"left": reference(left_column), "right": reference(right_column)})
+        else:
+            compared.append(condition)
+    return left, right, compared
 
 
 def _equates_sides(condition: Tree, left: Node, right: Node) -> bool:

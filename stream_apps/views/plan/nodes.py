@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
+from fluvial.stream_apps.views.declare.functions import find_stored_names
 from fluvial.stream_apps.views.plan.obstacles import Fallback
 
 if TYPE_CHECKING:
@@ -332,3 +333,12 @@ class ClockFilter(Recompute):
 @dataclass(frozen=True, eq=False, kw_only=True)
 class DeltaJoin(Join):
     """An inner join on equal keys. It stores only its inputs, and joins the changes of each with the rows of the other."""
+
+
+def find_functions(node: Node) -> set[str]:
+    """Return the stored names of the Python functions that a node calls."""
+    if isinstance(node, Map):
+        return find_stored_names(node.where, node.source, *node.computed.values())
+    if isinstance(node, Fold) and node.mapping is not None:
+        return find_functions(node.mapping)
+    return find_stored_names(node.clauses, *node.select.values()) if isinstance(node, Recompute) else set()

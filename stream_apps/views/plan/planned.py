@@ -22,6 +22,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Recompute,
     Scan,
     ViewScan,
+    find_functions,
 )
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns
 from fluvial.stream_apps.views.results.layout import RESERVED_PREFIX, ViewLayout
@@ -176,6 +177,12 @@ class PlannedView:
     def has_clock(self) -> bool:
         """Whether its rows change as time passes."""
         return any(isinstance(node, ClockFilter) for part in self.parts for node in part.nodes)
+
+    @cached_property
+    def function_names(self) -> list[str]:
+        """The Python functions that it calls, also through the views that it scans."""
+        stored_names = {name for part in self.parts for node in part.nodes for name in find_functions(node)}
+        return sorted(map(restore_names, stored_names))
 
     @property
     def has_barriers(self) -> bool:

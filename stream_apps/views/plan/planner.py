@@ -8,6 +8,7 @@ from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.alerts import plan_alert
 from fluvial.stream_apps.views.plan.builder import Builder, exchange
+from fluvial.stream_apps.views.plan.checked_totals import check_totals
 from fluvial.stream_apps.views.plan.clock_checks import check_clock_is_planned
 from fluvial.stream_apps.views.plan.declared_layout import LayoutChooser, resolve_order
 from fluvial.stream_apps.views.plan.faults import Fault
@@ -142,7 +143,9 @@ def _plan_first_versions(
     if view.has_layout_options:
         layout = LayoutChooser(view, result, builder.types).choose(columns, key, time, order)
     result, place_columns = add_places(builder, result, layout)
-    last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
+    last, alert_columns = (
+        plan_alert(builder, result, view.alert, key, time) if view.alert else (check_totals(result.node), [])
+    )
     if count_tree_nodes(last) > MAX_STEPS:
         raise PlanTooLargeError(f"its plan has more than {MAX_STEPS:,} steps")
     check_clock_is_planned(view, upstream, list_nodes(last))
@@ -192,7 +195,9 @@ def _replan(planner: QueryPlanner, view: PlannedView, scanned: Mapping[str, Plan
         return None
     result, place_columns = add_places(builder, result, view.declared_layout)
     alert = view.declared.alert
-    last, alert_columns = plan_alert(builder, result, alert, view.key, view.time) if alert else (result.node, [])
+    last, alert_columns = (
+        plan_alert(builder, result, alert, view.key, view.time) if alert else (check_totals(result.node), [])
+    )
     check_clock_is_planned(view.declared, view.upstream, list_nodes(last))
     former_columns = (*view.outputs, *view.alert_columns, *view.place_columns)
     sources = dict(zip(former_columns, (*result.columns, *alert_columns, *place_columns), strict=True))

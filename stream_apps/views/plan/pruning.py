@@ -18,6 +18,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Total,
     ViewScan,
     columns_in,
+    find_functions,
 )
 from fluvial.stream_apps.views.plan.traversal import list_nodes
 
@@ -48,6 +49,8 @@ def _prune_node(node: Node, needed: Set[str]) -> tuple[Node, set[str]]:
             computed = {column: text for column, text in node.computed.items() if column in needed or node.multiplies}
             reads |= columns_in(node.where, node.source, *computed.values())
             node = replace(node, computed=computed)
+            if find_functions(node):  # the stored answers expire by the time in the key of their rows
+                reads |= set(node.inputs[0].traits.key)
         case Exchange():
             reads |= set(node.key)
         case ClockFilter():

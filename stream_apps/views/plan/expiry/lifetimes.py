@@ -78,6 +78,9 @@ class Lifetimes:
     def _list_stores(self, node: Node) -> list[tuple[Node, Cutoff | None]]:
         """Return the nodes whose rows a node stores, with their cutoffs."""
         stored = name_stored_rows(node) or ""
+        if stored == "answers":
+            bounds = self.frontiers.bounds[node.inputs[0]]
+            return [(node, next((Cutoff(*bound) for bound in bounds.items()), None))]
         cutoffs = self.frontiers.cutoffs.get(node, NodeCutoffs((None,) * len(node.inputs)))
         inputs = list(zip(node.inputs, cutoffs.inputs, strict=True)) if "input" in stored else []
         return [*inputs, (node, cutoffs.output)] if "output" in stored else inputs
