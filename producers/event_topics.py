@@ -12,6 +12,7 @@ from fluvial.formats.avro.sql_types import (
     IGNORES_UNKNOWN_FIELDS,
     MICROS,
     RECORD_TIME,
+    SQL_DEFAULT,
     SQL_TABLE,
     SQL_TYPE,
     TIMESTAMPS,
@@ -24,7 +25,8 @@ from fluvial.producers.files.source_files import ImportFileError
 from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
-# "typed" are the SQL types that none of the others has: decimals, dates, times of day, UUID, BLOB, JSON and nested ones.
+# "typed" are the SQL types that none of the others has: decimals, dates, times of day, UUID, BLOB, JSON, enums,
+# intervals and nested ones.
 Kind = Literal["text", "number", "integer", "time", "texts", "numbers", "typed", "unsupported"]
 
 _RANGES = {"int": (-(1 << 31), (1 << 31) - 1), "long": (-(1 << 63), (1 << 63) - 1), "boolean": (0, 1)}
@@ -38,6 +40,7 @@ class EventField:
     ``per_second`` is the resolution of a time (1,000: epoch ms). ``low`` and ``high`` bound an integer, ``symbols`` are
     the symbols of an enum. ``default`` is the Avro default (None if it is null, or if there is none).
     If it ``ignores_unknown_members``, its structs may have undeclared members, which are dropped.
+    ``sql_default`` is the ``DEFAULT`` of a SQL column, as JSON has it. It replaces an absent value, but not null.
     """
 
     name: str
@@ -51,6 +54,7 @@ class EventField:
     symbols: tuple[str, ...] = ()
     sql_type: SqlType | None = None
     ignores_unknown_members: bool = False
+    sql_default: Any = None
 
     @property
     def is_boolean(self) -> bool:
@@ -66,7 +70,7 @@ class EventField:
     @property
     def required(self) -> bool:
         """Whether an import must specify a source for this field."""
-        return not (self.nullable or self.has_default)
+        return not (self.nullable or self.has_default) and self.sql_default is None
 
 
 def event_fields(schema: Mapping[str, Any]) -> tuple[EventField, ...]:
@@ -103,7 +107,8 @@ def _field(declared: Mapping[str, Any]) -> EventField:
     has_default, default = "default" in declared, declared.get("default")
     nullable = isinstance(avro, list) and "null" in avro
     if SQL_TYPE in declared:
-        return replace(sql_field(name, parse_sql_type(declared[SQL_TYPE])), nullable=nullable)
+        column = sql_field(name, parse_sql_type(declared[SQL_TYPE]))
+        return replace(column, nullable=nullable, sql_default=declared.get(SQL_DEFAULT))
     if isinstance(avro, list):
         rest = [b for b in avro if b != "null"]
         avro = rest[0] if len(rest) == 1 else "unsupported"

@@ -24,6 +24,7 @@ from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.shipped_need import ListSubjects, needs_shipped
 from fluvial.stream_apps.views.declare.definitions import Location
 from fluvial.stream_apps.views.declare.functions import list_functions
+from fluvial.stream_apps.views.declare.problems import Problems
 
 log = logging.getLogger(__name__)
 
@@ -98,10 +99,13 @@ def _build_catalog(
         )
     names = _list_names(settings)
     declarations = list(given)
+    problems = Problems()
     for name in names:
-        loaded = load(name)
-        if not _is_given(loaded, name, given):
-            declarations.append(loaded)
+        with problems.collect():
+            loaded = load(name)
+            if not _is_given(loaded, name, given):
+                declarations.append(loaded)
+    problems.raise_all()
     has_shipped = bool(settings.worker.shipped)
     if settings.worker.shipped == "auto" and names and not given and all(map(_is_for_sql, names, declarations)):
         has_shipped = needs_shipped(settings, declarations, list_subjects)

@@ -17,8 +17,8 @@ from fluvial.formats.avro.sql_types import SqlType
 from fluvial.formats.avro.sql_values import column_of, find_misfits, member_values, stored_values
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
-from fluvial.formats.columnar.columns import take_or_null
-from fluvial.formats.columnar.records import Column, Doubles, Mask, Spans
+from fluvial.formats.columnar.columns import concat_columns, take_or_null
+from fluvial.formats.columnar.records import Column, Doubles, Mask, Spans, take
 from fluvial.producers.convert.list_texts import parse_postgresql_array
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, parse_decimal, store_scalar
 from fluvial.producers.convert.time_formats import AUTO, parse_formatted
@@ -60,6 +60,27 @@ def convert_field(
     where = field.name if name == field.name else f"{field.name} (column {name})"
     conversion = _Conversion(field.sql_type, rules, nulls, invalid, where, field.ignores_unknown_members)
     return fill_nulls(conversion.convert(cells), field, invalid, where)
+
+
+def repeat_default(field: EventField, rows: int) -> Column:
+    """Return a column with the ``DEFAULT`` of a field. No option of an import applies to that value."""
+    default = convert_field([field.sql_default], field, TimeRules(), (), InvalidRows(1), field.name)
+    return take(default, np.zeros(rows, np.int64))
+
+
+def fill_default(column: Column, field: EventField, is_absent: Mask) -> Column:
+    """Return a column with the ``DEFAULT`` of its field in some rows."""
+    rows = np.where(is_absent, len(column), np.arange(len(column)))
+    return take(concat_columns([column, repeat_default(field, 1)]), rows)
+
+
+def mark_violations(table: TableRules, columns: Mapping[str, Column], invalid: InvalidRows) -> None:
+    """Mark the rows that fail a ``CHECK``. Like others, the reason begins with a column."""
+    if table.checks:
+        from fluvial.formats.avro.table_checks import find_violations  # loads DuckDB
+
+        for check, is_violated in find_violations(table, columns, invalid.good):
+            invalid.mark(is_violated, f"{check.columns[0]}: fails {check}")
 
 
 def select_nulls(nulls: Sequence[str], field: EventField, table: TableRules | None) -> Sequence[str]:
@@ -108,7 +129,7 @@ class _Conversion:
             return () if is_default else words
         if self.sql_type.name == "JSON":
             return [text for text in words if text != "null"] if is_default else ("", *words)
-        return ("", *self.nulls)
+        return [text for text in ("", *self.nulls) if text not in self.sql_type.labels]
 
     def _find_missing_texts(self, column: Column) -> Mask:
         if self.sql_type.name != "VARCHAR" or not self._missing_texts:

@@ -4,12 +4,15 @@ import base64
 import json
 import re
 from collections.abc import Mapping
-from datetime import date, time
+from datetime import date, time, timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation
 from math import isfinite
 from typing import Any
 from uuid import UUID
 
+import pyarrow as pa
+
+from fluvial.formats.avro.intervals import Interval, format_interval, parse_interval
 from fluvial.formats.avro.sql_types import SqlType
 from fluvial.formats.avro.sql_values import encode_integer
 from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenBytes, WrittenNumber
@@ -19,7 +22,12 @@ _EXACT = Context(prec=38, Emax=38, traps=[Inexact, InvalidOperation])
 # Spreadsheets and data frames store a date as its midnight.
 _MIDNIGHT = re.compile(r"[T ]00:00(:00(\.0+)?)?(Z|\+00(:?00)?)?$")
 _TWELVE_HOURS = re.compile(r"(?P<hour>0?[1-9]|1[0-2])(?P<rest>:[\d:.]+)\s?(?P<half>[AaPp])\.?[Mm]\.?")
-_EXAMPLES = {"DATE": " such as 2026-03-01", "TIME": " such as 13:30:00", "BLOB": " in Base64"}
+_EXAMPLES = {
+    "DATE": " such as 2026-03-01",
+    "TIME": " such as 13:30:00",
+    "BLOB": " in Base64",
+    "INTERVAL": " such as P1DT2H or 1 day 02:00:00",
+}
 
 
 class RoundedNumberError(ValueError):
@@ -27,7 +35,7 @@ class RoundedNumberError(ValueError):
 
 
 def store_scalar(value: Any, sql_type: SqlType) -> Any:
-    """Return the stored value of a decimal, date, time of day, UUID, BLOB or JSON.
+    """Return the stored value of a decimal, date, time of day, UUID, BLOB, JSON, enum or interval.
 
     Raises:
         ValueError, TypeError, ArithmeticError, RecursionError: it is none.
@@ -39,6 +47,10 @@ def store_scalar(value: Any, sql_type: SqlType) -> Any:
         return bytes(data) if isinstance(data, bytes | bytearray) else base64.b64decode(data, validate=True)
     if sql_type.name == "JSON":
         return (as_text(value) if isinstance(value, str | bytes) else write_json(value)).encode()
+    if sql_type.labels:
+        return as_text(value).encode()
+    if sql_type.name == "INTERVAL":
+        return _store_interval(value)
     text = as_text(value).strip()
     if sql_type.name == "UUID":
         return str(UUID(text))
@@ -99,6 +111,14 @@ def _parse_clock(text: str) -> time:
         hour = int(match["hour"]) % 12 + (12 if match["half"] in "Pp" else 0)
         text = f"{hour}{match['rest']}"
     return time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)
+
+
+def _store_interval(value: Any) -> str:
+    if isinstance(value, timedelta):
+        value = f"{value.days} days {value.seconds} seconds {value.microseconds} microseconds"
+    elif isinstance(value, pa.MonthDayNano):
+        value = format_interval(Interval(value.months, value.days, value.nanoseconds // 1_000))
+    return format_interval(parse_interval(as_text(value)))
 
 
 def _store_decimal(value: Any, scale: int) -> bytes:

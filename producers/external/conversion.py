@@ -106,6 +106,8 @@ class Converter:
         self.topic, self.source = topic, topic.source
         self.unread = privacy.dropped
         self.mapping = FieldMapping(topic, schema, self.unread, [path for _, path in erased.places if path])
+        if defaults := self.mapping.list_defaults():
+            self.source = replace(self.source, defaults=defaults | dict(self.source.defaults))
         self.schema = schema
         self._schema_id = schema_id
         self._erased = erased

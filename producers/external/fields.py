@@ -1,5 +1,6 @@
 """Where each field of an event is in an external record, and its conversion to a column. Pure."""
 
+import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -164,6 +165,15 @@ class FieldMapping:
                 if path in self.paths and not source.field.name.startswith("__"):
                     columns.setdefault(path, []).append(source.field.name)
         return columns
+
+    def list_defaults(self) -> dict[str, str]:
+        """Return the ``DEFAULT`` of columns in the form of the option ``defaults``. A path that several read has none."""
+        defaults = {}
+        for source in self._sources:
+            default = source.field.sql_default
+            if default is not None and self.find_columns_by_path().get(source.only_path or "") == [source.field.name]:
+                defaults[source.parts[1]] = default if isinstance(default, str) else json.dumps(default)
+        return defaults
 
     def can_inherit(self, names: Collection[str]) -> bool:
         """Return whether columns can keep their stored values if one path is unchanged: none reads another path."""

@@ -19,13 +19,13 @@ from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow_columns import column_to_arrow, mask_of, spans_from_arrow
 from fluvial.formats.columnar.columns import concat_spans, repeat_text, spans_from_strings
 from fluvial.formats.columnar.keys import as_key_text
-from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
+from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, is_null, take
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
 from fluvial.producers.convert.mojibake import repair_cells
 from fluvial.producers.convert.nested_numbers import with_plain_members
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
-from fluvial.producers.convert.sql_columns import convert_field, select_nulls
+from fluvial.producers.convert.sql_columns import convert_field, fill_default, mark_violations, select_nulls
 from fluvial.producers.convert.time_formats import AMBIGUOUS_DATE, interval_starts
 from fluvial.producers.convert.times import DATE_HINT, TimeRules, format_time
 from fluvial.producers.convert.units import without_unit
@@ -90,7 +90,8 @@ def build_events(chunk: Chunk, plan: ImportPlan) -> EventRows:
     for f in plan.fields:
         source = plan.columns.get(f.name)
         if source is not None and (f.name in plan.joined or source in chunk.columns):
-            columns[f.name] = _convert_cells(chunk, f, plan, times, invalid)
+            convert = _convert_cells if f.sql_default is None else _convert_cells_with_default
+            columns[f.name] = convert(chunk, f, plan, times, invalid)
         elif f.name in plan.hashes:
             columns[f.name] = hash_rows([chunk.columns[c] for c in plan.hashes[f.name]])
         elif not (plan.melt and f.name in (METRIC, VALUE)):
@@ -135,6 +136,18 @@ def build_events(chunk: Chunk, plan: ImportPlan) -> EventRows:
         [wrong.rejected(i, int(chunk.line[i]), chunk.raw(i)) for i, wrong in dropped],
         int(chunk.line[good].max(initial=0)),
     )
+
+
+def _convert_cells_with_default(
+    chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRules, invalid: InvalidRows
+) -> Column:
+    """Records that lack the columns of a field get its ``DEFAULT``. An empty cell of CSV is null, as for ``COPY``."""
+    column = _convert_cells(chunk, replace(f, nullable=True), plan, times, invalid)
+    if chunk.find_absent is not None and is_null(column).any():
+        column = fill_default(column, f, np.all([chunk.find_absent(name) for name in plan.columns_of(f.name)], axis=0))
+    if not f.nullable:
+        invalid.mark(is_null(column), f"{f.name}: missing")
+    return column
 
 
 def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRules, invalid: InvalidRows) -> Column:
@@ -475,6 +488,10 @@ class EventEncoder:
         found = [(i, f"larger than {MAX_EVENT_BYTES} bytes when encoded") for i in large.tolist()]
         for name, is_missing in () if self.plan.table is None else self.plan.table.find_missing(columns):
             found += [(i, f"{name}: missing") for i in np.flatnonzero(is_missing).tolist()]
+        if self.plan.table is not None and self.plan.table.checks:
+            invalid = InvalidRows(len(built))
+            mark_violations(self.plan.table, columns, invalid)
+            found += [(i, invalid.reason(i)) for i in invalid.bad_rows().tolist()]
         if self._check is not None:
             found += self._check.rejections(keys, values, columns)
         reasons: dict[int, str] = {}

@@ -10,7 +10,7 @@ import pyarrow as pa
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.columns import double_lists, string_lists
 from fluvial.formats.columnar.records import Column
-from fluvial.producers.convert.sql_columns import convert_field
+from fluvial.producers.convert.sql_columns import convert_field, repeat_default
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.units import shared_unit, units_in_cells
@@ -247,6 +247,8 @@ def split_columns(text: str, names: frozenset[str]) -> Iterator[str]:
 
 def default_column(f: EventField) -> Column:
     """Return a column of one row for a field without a source: its default, or null."""
+    if f.sql_default is not None:
+        return repeat_default(f, 1)
     if f.kind == "texts":
         return string_lists([list(f.default or ())])
     if f.kind == "numbers":

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from fluvial.formats.columnar.records import Mask
 from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.convert.values import is_quoted_number, mixed_array
 from fluvial.producers.convert.written_values import WrittenBytes, WrittenNumber
@@ -197,6 +198,10 @@ class RecordFile:
         def read_original(column: str) -> list[Any]:
             return _values(exact_records(), self._resolved.get(column, (column,)))
 
+        def find_absent(column: str) -> Mask:
+            path = ".".join(self._resolved.get(column, (column,)))
+            return np.array([resolve_path(record, path) is None for record in records], np.bool_)
+
         originals = {c: partial(read_original, c) for c in columns}
         lines = np.array(batch.lines, np.int64)
         return Chunk(
@@ -209,6 +214,7 @@ class RecordFile:
             batch.position,
             originals,
             lambda skipped: list(find_filled_paths(records, skipped)),
+            find_absent,
         )
 
 

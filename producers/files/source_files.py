@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.errors import FluvialError
-from fluvial.formats.columnar.records import I64
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.producers.files.rejections import RejectedLine
 
 if TYPE_CHECKING:
@@ -73,6 +73,7 @@ class Chunk:
     bytes read from the file so far. ``originals`` returns the cells of a column of records as they were parsed: in an
     array, all objects have the same keys, and integers among other numbers are doubles. ``list_paths`` returns the paths
     at which these records have values, except at and below the given ones; it is None where all rows have the same columns.
+    So is ``find_absent``, which returns the records that lack a column, unlike those in which it is null.
     """
 
     columns: Mapping[str, pa.Array]
@@ -84,6 +85,7 @@ class Chunk:
     position: int
     originals: Mapping[str, Callable[[], list[Any]]] = field(default_factory=dict)
     list_paths: Callable[[Collection[str]], list[str]] | None = None
+    find_absent: Callable[[str], Mask] | None = None
 
     def __len__(self) -> int:
         return len(self.line)

@@ -5,6 +5,7 @@ are left to Python's parser and to `convert_column`, which also say what is wron
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -24,7 +25,7 @@ from fluvial.producers.convert.json_scanner import (
     build_tree,
     scan_json,
 )
-from fluvial.producers.convert.sql_columns import convert_field
+from fluvial.producers.convert.sql_columns import convert_field, fill_default
 from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.convert.values import fill_nulls
 from fluvial.producers.event_topics import EventField, Kind
@@ -81,10 +82,20 @@ class JsonLinesReader:
         invalid = InvalidRows(starts.shape[1])
         columns = {}
         for i, field in enumerate(self._fields):
+            has_default = field.sql_default is not None
+            if (
+                has_default and out.types[i] & NULL
+            ):  # only the parser tells the lines with null from those without the field
+                return None
+            values = Spans(lines.buffer, starts[i], lengths[i])
             try:
-                column = _to_column(field, Spans(lines.buffer, starts[i], lengths[i]), longs[i], items, invalid)
+                column = _to_column(
+                    replace(field, nullable=True) if has_default else field, values, longs[i], items, invalid
+                )
             except _UnusualValueError:
                 return None
+            if has_default:
+                column = fill_default(column, field, values.length < 0)
             columns[field.name] = fill_nulls(column, field, invalid, field.name)
         return columns, invalid
 

@@ -46,7 +46,7 @@ from fluvial.producers.convert.privacy import (
     check_private_fields,
     topic_privacy_rules,
 )
-from fluvial.producers.convert.sql_columns import NOT_FINITE, convert_field
+from fluvial.producers.convert.sql_columns import NOT_FINITE, convert_field, mark_violations
 from fluvial.producers.convert.times import NO_ZONE, TimeRules
 from fluvial.producers.convert.unknown_fields import describe_unknown_fields, describe_unknown_table_fields
 from fluvial.producers.event_topics import EventField, EventTopic, event_fields, event_topic, ignores_unknown_fields
@@ -234,7 +234,9 @@ class EventValidator:
                 reason = value.reason if isinstance(value, UnparsedEvent) else "not a JSON object"
                 invalid.mark_row(i, reason)
                 events.append({})
-        columns = {f.name: column_from_json([e.get(f.name) for e in events], f, invalid) for f in self.fields}
+        columns = {
+            f.name: column_from_json([e.get(f.name, f.sql_default) for e in events], f, invalid) for f in self.fields
+        }
         return self.from_columns(columns, now_ms, invalid, prefix=prefix)
 
     def from_json_lines(self, body: bytes, now_ms: int, *, prefix: str = "") -> ValidatedBatch | None:
@@ -339,9 +341,10 @@ class UnparsedEvent:
 
 
 def check_table_rows(table: TableRules, columns: Mapping[str, Column], invalid: InvalidRows) -> None:
-    """Mark the rows of a SQL table that lack a value, or whose record key is too long."""
+    """Mark the rows of a SQL table that lack a value or fail a check, or whose record key is too long."""
     for name, is_missing in table.find_missing(columns):
         invalid.mark(is_missing, f"{name}: missing")
+    mark_violations(table, columns, invalid)
     for name in table.record_key:
         if isinstance(column := columns[name], Spans):
             invalid.mark(column.length > MAX_KEY_BYTES, f"{name}: more than {MAX_KEY_BYTES:,} bytes")

@@ -14,7 +14,7 @@ from fluvial.formats.avro.sql_types import RECORD_TIME, SQL_TABLE
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.columns import values_of
 from fluvial.formats.columnar.records import I64, Column, Spans
-from fluvial.producers.convert.sql_columns import convert_field
+from fluvial.producers.convert.sql_columns import convert_field, repeat_default
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.unknown_fields import (
     TABLE_ADVICE,
@@ -144,6 +144,9 @@ def read_table(
         )
     invalid, columns = InvalidRows(len(table)), {}
     for field in fields:
+        if field.sql_default is not None and field.name not in table.column_names:
+            columns[field.name] = repeat_default(field, len(table))
+            continue
         array = table[field.name].combine_chunks() if field.name in table.column_names else pa.nulls(len(table))
         columns[field.name] = convert_field(array, field, TimeRules(), (), invalid, field.name)
     return columns, invalid
@@ -161,7 +164,9 @@ def _read_objects(
         elif not event.keys() <= names and not ignores_unknown_fields(schema):
             invalid.mark_row(index, describe_unknown(event.keys() - names))
     columns = {
-        field.name: column_from_json(_as_json([event.get(field.name) for event in events], field), field, invalid)
+        field.name: column_from_json(
+            _as_json([event.get(field.name, field.sql_default) for event in events], field), field, invalid
+        )
         for field in fields
     }
     return columns, invalid

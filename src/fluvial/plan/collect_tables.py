@@ -4,18 +4,16 @@ Input:  CREATE TABLE readings …, with the topic prefix "team-"
 Output: graph.tables["readings"], and "team-readings" in graph.event_topics and graph.schemas
 """
 
-import re
 from dataclasses import replace
 
 from fluvial.declare.topics import Topic
 from fluvial.errors import PipelineError
 from fluvial.plan.drafts import GraphDraft, sources_of
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.views.declare.definitions import SqlTable, View
+from fluvial.stream_apps.views.declare.definitions import SqlTable, View, check_topic_name
+from fluvial.stream_apps.views.declare.problems import Problems
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 
-# What Kafka, Avro and Cassandra all allow.
-_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
 _SYSTEM_TABLES = ("alerts", "replays", "schema_migrations", "series", "series_catalogue", "store_marks")
 
 
@@ -31,6 +29,7 @@ def collect_tables(graph: GraphDraft) -> None:
                 f"table {table.name} would be copied into the topic that it is read from",
                 f"a table has a topic of its own name: call it {table.name}_copy, or set kafka.topic_prefix",
             )
+        graph.notices += table.warnings
         graph.schemas[table.topic] = table_schema(table)
         try:
             graph.event_topics[table.topic] = table_topic(table)
@@ -44,19 +43,22 @@ def _check_names(graph: GraphDraft, statements: list[SqlTable | View]) -> None:
     owners = {pipeline.name.lower(): "a pipeline" for pipeline in graph.declared.values()}
     owners |= {lookup.name.lower(): "a lookup" for pipeline in graph.declared.values() for lookup in pipeline.join}
     owners |= {lookup.name.lower(): "a lookup" for declaration in graph.declarations for lookup in declaration.lookups}
+    problems = Problems()
     for statement in statements:
-        if not _NAME.fullmatch(statement.name):
-            statement.location.refuse(
-                f"{statement.name!r} cannot be the name of a topic and a table",
-                "use up to 48 ASCII letters, digits and underscores, and no digit first",
-            )
-        if isinstance(statement, View) and statement.name.lower() in _SYSTEM_TABLES:
-            statement.location.refuse(f"{statement.name} is a table of fluvial itself", "rename the view")
-        if owner := owners.get(statement.name.lower()):
-            shipped = "; worker.shipped = false removes the shipped pipelines" if owner == "a pipeline" else ""
-            statement.location.refuse(f"{statement.name} is also the name of {owner}", f"rename one{shipped}")
-        kind = "view" if isinstance(statement, View) else "table"
-        owners[statement.name.lower()] = f"the {kind} at {statement.location}"
+        with problems.collect():
+            _claim_name(statement, owners)
+    problems.raise_all()
+
+
+def _claim_name(statement: SqlTable | View, owners: dict[str, str]) -> None:
+    check_topic_name(statement.name, statement.location)
+    if isinstance(statement, View) and statement.name.lower() in _SYSTEM_TABLES:
+        statement.location.refuse(f"{statement.name} is a table of fluvial itself", "rename the view")
+    if owner := owners.get(statement.name.lower()):
+        shipped = "; worker.shipped = false removes the shipped pipelines" if owner == "a pipeline" else ""
+        statement.location.refuse(f"{statement.name} is also the name of {owner}", f"rename one{shipped}")
+    kind = "view" if isinstance(statement, View) else "table"
+    owners[statement.name.lower()] = f"the {kind} at {statement.location}"
 
 
 def _check_reader(graph: GraphDraft, pipeline: Pipeline, views: list[View]) -> None:

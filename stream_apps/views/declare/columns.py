@@ -1,72 +1,163 @@
-"""Reads the columns and the primary key of ``CREATE TABLE``."""
+"""Reads the columns and constraints of ``CREATE TABLE``, in the dialects of DuckDB and PostgreSQL."""
 
-from dataclasses import replace
-
-from fluvial.stream_apps.views.declare.definitions import SqlColumn, check_name
-from fluvial.stream_apps.views.declare.grammar import read_type
+from fluvial.stream_apps.views.declare.definitions import check_name
 from fluvial.stream_apps.views.declare.habits import COLUMN_HABITS, CONSTRAINT_HABITS, refuse_habit
-from fluvial.stream_apps.views.declare.options import find_column
+from fluvial.stream_apps.views.declare.table_drafts import ColumnDraft, TableDraft, UnenforcedConstraint
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
 _HINT = "write columns as (meter VARCHAR NOT NULL, power DOUBLE)"
 _KEY_HINT = "write one PRIMARY KEY (a, b) after the columns"
-_AFTER_TYPE = (",", ")", "WITH (", "NOT", "NULL", "PRIMARY", "CONSTRAINT", *"|".join(CONSTRAINT_HABITS).split("|"))
+_CONSTRAINTS = ("NOT NULL", "PRIMARY", "CONSTRAINT", "CHECK", "UNIQUE", "REFERENCES", "COLLATE", "GENERATED")
+_AFTER_TYPE = (",", ")", "WITH (", "NOT", "NULL", "DEFAULT", *_CONSTRAINTS, *"|".join(CONSTRAINT_HABITS).split("|"))
+_TABLE_CONSTRAINTS = ("PRIMARY KEY", "CHECK (", "UNIQUE (", "UNIQUE NULLS", "FOREIGN KEY")
+# These say when or how a database checks a constraint, not what it demands.
+_ATTRIBUTES = (
+    *("NOT ENFORCED", "NOT VALID", "NO INHERIT", "DEFERRABLE", "NOT DEFERRABLE"),
+    *("INITIALLY DEFERRED", "INITIALLY IMMEDIATE", "MATCH FULL", "MATCH SIMPLE"),
+    *(
+        f"ON {event} {action}"
+        for event in ("DELETE", "UPDATE")
+        for action in ("CASCADE", "RESTRICT", "NO ACTION", "SET NULL", "SET DEFAULT")
+    ),
+)
+# PostgreSQL's names for the order of code points, which is DuckDB's.
+_BINARY_COLLATIONS = ("c", "posix", "ucs_basic")
 
 
-def read_columns(cursor: Cursor) -> tuple[tuple[SqlColumn, ...], tuple[str, ...]]:
-    """Read the list in parentheses, and return the columns and the primary key, whose columns are never null."""
-    columns: list[SqlColumn] = []
-    keys: list[list[Token]] = []
+def read_columns(cursor: Cursor, table: TableDraft) -> None:
+    """Read the list in parentheses. After a mistake, continue with the next column."""
     cursor.expect("(", _HINT)
-    while not columns or not cursor.accept(")"):
-        if cursor.accept("CONSTRAINT"):
-            cursor.take_name(_KEY_HINT)
-        refuse_habit(cursor, COLUMN_HABITS)
-        if cursor.accept("PRIMARY KEY"):
-            keys.append(_read_key(cursor))
-        else:
-            column = _read_column(cursor, keys)
-            if any(other.name.lower() == column.name.lower() for other in columns):
-                column.location.refuse(f"two columns are named {column.name}", "rename one")
-            columns.append(column)
-        if not cursor.is_at(")") and not cursor.accept(","):
-            cursor.refuse_next('"," or ")"', _HINT)
-    if len(keys) > 1:
-        keys[1][0].location.refuse("a second primary key", _KEY_HINT)
-    names = [column.name for column in columns]
-    primary_key = tuple(find_column(token.name, names, token.location) for key in keys for token in key)
-    if len(set(primary_key)) < len(primary_key):
-        keys[0][0].location.refuse("the primary key has a column twice", "remove one")
-    columns = [replace(column, is_nullable=False) if column.name in primary_key else column for column in columns]
-    return tuple(columns), primary_key
+    while True:
+        with cursor.recover(",", ")", "WITH (") as skipped:
+            if not read_table_constraint(cursor, table):
+                _read_column(cursor, table)
+            if not cursor.is_at(",", ")"):
+                cursor.refuse_next('"," or ")"', _HINT)
+        table.unclear_names.update(token.name.lower() for token in skipped)
+        table.is_partial |= any(token.word == "PRIMARY" for token in skipped)
+        if not cursor.accept(",") or cursor.is_at(")"):
+            break
+    cursor.accept(")")
 
 
-def _read_key(cursor: Cursor) -> list[Token]:
+def read_table_constraint(cursor: Cursor, table: TableDraft) -> bool:
+    """Read a constraint that names its columns, if one comes next, and return whether it did."""
+    if cursor.accept("CONSTRAINT"):
+        cursor.take_name(_KEY_HINT)
+    refuse_habit(cursor, COLUMN_HABITS)
+    if not cursor.is_at(*_TABLE_CONSTRAINTS):
+        return False
+    keyword = cursor.peek()
+    if cursor.accept("PRIMARY KEY"):
+        table.primary_keys.append(_read_names(cursor))
+    elif cursor.accept("CHECK"):
+        table.checks.append(cursor.take_parenthesized("write CHECK (power >= 0)"))
+    elif _accept_unique(cursor):
+        names = frozenset(token.name.lower() for token in _read_names(cursor))
+        table.unenforced.append(UnenforcedConstraint(keyword, names))
+    elif cursor.accept("FOREIGN KEY"):
+        _read_names(cursor)
+        cursor.expect("REFERENCES", "write FOREIGN KEY (a) REFERENCES other (b)")
+        _read_reference(cursor, table, keyword)
+    _skip_attributes(cursor)
+    return True
+
+
+def read_default(cursor: Cursor) -> list[Token]:
+    """Read the expression after ``DEFAULT``."""
+    tokens = [cursor.take()] if cursor.is_at("NULL") else []
+    tokens += cursor.take_until(",", ")", "NULL", "DEFAULT", "COMMENT", "ON UPDATE", *_CONSTRAINTS)
+    if not tokens:
+        cursor.refuse_next("a value", "write DEFAULT 0")
+    return tokens
+
+
+def accept_identity(cursor: Cursor, column: ColumnDraft) -> bool:
+    """Read ``GENERATED … AS IDENTITY`` if it comes next, and return whether it did."""
+    keyword = cursor.peek()
+    if not cursor.accept("GENERATED ALWAYS AS IDENTITY") and not cursor.accept("GENERATED BY DEFAULT AS IDENTITY"):
+        return False
+    if cursor.is_at("("):
+        cursor.take_parenthesized("remove the options of the sequence")
+    column.sequence = keyword
+    column.is_nullable = False
+    return True
+
+
+def _read_names(cursor: Cursor) -> list[Token]:
     cursor.expect("(", _KEY_HINT)
     names = [cursor.take_name(_KEY_HINT)]
     while cursor.accept(","):
         names.append(cursor.take_name(_KEY_HINT))
     cursor.expect(")", _KEY_HINT)
-    cursor.accept("NOT ENFORCED")
     return names
 
 
-def _read_column(cursor: Cursor, keys: list[list[Token]]) -> SqlColumn:
-    """Read a column. If it is the primary key, add that to ``keys``."""
-    token = cursor.take_name(_HINT)
-    check_name(token.name, token.location)
+def _read_column(cursor: Cursor, table: TableDraft) -> None:
+    name = cursor.take_name(_HINT)
+    check_name(name.name, name.location)
     refuse_habit(cursor, CONSTRAINT_HABITS)
-    type_tokens = cursor.take_until(*_AFTER_TYPE)
-    if not type_tokens:
-        cursor.refuse_next(f"the type of {token.name}", _HINT)
-    sql_type = read_type(cursor.text_of(type_tokens), type_tokens[0].location)
-    is_nullable = True
-    while True:
+    column = ColumnDraft(name, cursor.take_until(*_AFTER_TYPE))
+    if not column.type:
+        cursor.refuse_next(f"the type of {name.name}", _HINT)
+    if table.find_column(name.name):
+        name.location.refuse(f"two columns are named {name.name}", "rename one")
+    table.columns.append(column)
+    while _read_column_constraint(cursor, table, column):
+        _skip_attributes(cursor)
+
+
+def _read_column_constraint(cursor: Cursor, table: TableDraft, column: ColumnDraft) -> bool:
+    if cursor.accept("CONSTRAINT"):
+        cursor.take_name(_HINT)
+    keyword = cursor.peek()
+    if cursor.accept("NOT NULL"):
+        column.is_nullable = False
+    elif cursor.accept("PRIMARY KEY"):
+        table.primary_keys.append([column.name])
+    elif cursor.accept("DEFAULT"):
+        column.default = read_default(cursor)
+    elif cursor.accept("CHECK"):
+        table.checks.append(cursor.take_parenthesized("write CHECK (power >= 0)"))
+    elif _accept_unique(cursor):
+        table.unenforced.append(UnenforcedConstraint(keyword, frozenset([column.name.name.lower()])))
+    elif cursor.accept("REFERENCES"):
+        _read_reference(cursor, table, keyword)
+    elif cursor.accept("COLLATE"):
+        _read_collation(cursor, keyword)
+    elif cursor.accept("GENERATED ALWAYS AS ("):
+        expression = cursor.text_of(cursor.take_until(")") or [keyword])
+        keyword.location.refuse(
+            f"{column.name.name} is a generated column, but a table only has what is sent",
+            f"remove the column, and write {' '.join(expression.split())} AS {column.name.text} in a view",
+        )
+    elif not accept_identity(cursor, column):
         refuse_habit(cursor, CONSTRAINT_HABITS)
-        if cursor.accept("NOT NULL"):
-            is_nullable = False
-        elif cursor.accept("PRIMARY KEY"):
-            cursor.accept("NOT ENFORCED")
-            keys.append([token])
-        elif not cursor.accept("NULL"):
-            return SqlColumn(token.name, sql_type, is_nullable, location=token.location)
+        return cursor.accept("NULL")
+    return True
+
+
+def _accept_unique(cursor: Cursor) -> bool:
+    return any(map(cursor.accept, ("UNIQUE NULLS NOT DISTINCT", "UNIQUE NULLS DISTINCT", "UNIQUE")))
+
+
+def _read_reference(cursor: Cursor, table: TableDraft, keyword: Token) -> None:
+    cursor.take_path("name the other table")
+    if cursor.is_at("("):
+        _read_names(cursor)
+    table.unenforced.append(UnenforcedConstraint(keyword))
+
+
+def _read_collation(cursor: Cursor, keyword: Token) -> None:
+    collation = cursor.take_path("remove COLLATE")[-1]
+    with cursor.problems.collect():
+        if collation.name.lower() not in _BINARY_COLLATIONS:
+            keyword.location.refuse(
+                f"a table cannot have COLLATE {collation.text}",
+                "remove it, and use COLLATE in the views that sort or compare this column",
+            )
+
+
+def _skip_attributes(cursor: Cursor) -> None:
+    while any(map(cursor.accept, _ATTRIBUTES)):
+        pass

@@ -1,10 +1,12 @@
 """Declarations in SQL: tables that producers write, and materialized views over them."""
 
+import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
+from fluvial.formats.avro.sql_types import TableCheck
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.declare.functions import Function
@@ -42,11 +44,29 @@ def check_name(name: str, location: Location) -> None:
         location.refuse(f"the name {name} is reserved, like all that begin with two underscores", "rename it")
 
 
+def check_topic_name(name: str, location: Location) -> None:
+    """Raise a `PipelineError` unless Kafka, Avro and Cassandra all allow a name."""
+    if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]{0,47}", name):
+        location.refuse(
+            f"{name!r} cannot be the name of a topic and a table",
+            "use up to 48 ASCII letters, digits and underscores, and no digit first",
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnDefault:
+    """The value of a ``DEFAULT``: ``text`` is its JSON as the gateway takes it. ``avro_value`` is None if Avro cannot say it."""
+
+    text: str
+    avro_value: Any = field(compare=False, repr=False)
+
+
 @dataclass(frozen=True, slots=True)
 class SqlColumn:
     """A column of a table or view. ``type`` is spelled as DuckDB prints it, such as ``DECIMAL(12,2)``.
 
-    ``per_second`` is the unit in which a topic that is declared in Python stores a time.
+    ``per_second`` is the unit in which a topic that is declared in Python stores a time. Times are rounded to
+    ``time_digits`` after the second.
     """
 
     name: str
@@ -54,6 +74,8 @@ class SqlColumn:
     is_nullable: bool = True
     location: Location = field(default=Location(), compare=False, repr=False, kw_only=True)
     per_second: int | None = field(default=None, compare=False, repr=False)
+    default: ColumnDefault | None = field(default=None, repr=False, kw_only=True)
+    time_digits: int | None = field(default=None, repr=False, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +95,8 @@ class SqlTable:
         source: a topic of another system, whose records are copied into this one.
         retention_ms: events expire so long after their time; 0 keeps them.
         ignores_unknown_fields: whether producers drop undeclared fields, at any depth, instead of rejecting the row.
+        checks: a record that fails one is refused, unless it is a deletion.
+        warnings: what its statement says, but fluvial does not do.
     """
 
     name: str
@@ -88,6 +112,8 @@ class SqlTable:
     location: Location = field(default=Location(), compare=False)
     retention_ms: int = 0
     ignores_unknown_fields: bool = False
+    checks: tuple[TableCheck, ...] = ()
+    warnings: tuple[str, ...] = field(default=(), compare=False, repr=False)
 
     @property
     def has_change_data(self) -> bool:

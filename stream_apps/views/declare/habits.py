@@ -21,7 +21,8 @@ STATEMENT_HABITS = {
     r"CREATE (OR REPLACE )?(TEMP\w* )?VIEW": "write CREATE MATERIALIZED VIEW, or WITH for a step that needs no table",
     r"CREATE (OR REPLACE )?(STREAM|SOURCE)": "write CREATE TABLE name (…) WITH (key = '…', time = '…')",
     r"CREATE SINK": "remove it: each view is written to Cassandra",
-    r"CREATE (UNIQUE )?INDEX": "choose how a view is looked up: CREATE MATERIALIZED VIEW name WITH (key = '…') AS …",
+    r"CREATE (OR REPLACE )?(CONSTRAINT )?(TRIGGER|RULE|PROCEDURE)": "remove it, and derive the rows in a view",
+    r"CREATE POLICY": "remove it; API keys decide who reads and writes",
     r"CREATE (OR REPLACE )?(MACRO|FUNCTION)": "write the expression into the view, or into a view that others read",
     r"INSERT|COPY|UPDATE|DELETE": "send rows with `fluvial import`, or derive them with CREATE MATERIALIZED VIEW",
     r"ALTER|DROP": "edit the CREATE statement, then run `fluvial plan`",
@@ -32,21 +33,19 @@ STATEMENT_HABITS = {
 }
 COLUMN_HABITS = {
     r"WATERMARK FOR": _NO_WATERMARK,
-    r"(UNIQUE|CHECK) \(|FOREIGN KEY": "remove it; WITH (identity = '…') makes repeated events count once",
+    r"EXCLUDE (USING|\()": "remove it; a view with a self-join can find such rows",
+    r"LIKE(?= \S+ (INCLUDING|EXCLUDING))": "list the columns",
 }
 CONSTRAINT_HABITS = {
-    r"DEFAULT": "remove it, and use coalesce() in a view",
     r"AS|GENERATED": "compute the column in a view",
-    r"CHECK": "remove it, and filter with WHERE in a view",
-    r"UNIQUE": "use PRIMARY KEY for rows that change, or WITH (identity = '…') for events",
-    r"REFERENCES": "remove it: any tables can be joined",
-    r"COLLATE": "use it in a view",
+    r"AUTO_INCREMENT|AUTOINCREMENT|ON UPDATE": "remove it, and send the value",
     r"KEY": "name the record key in WITH (key = '…')",
     r"METADATA|HEADER|HEADERS": "an external table reads these with fields = {'column': '$timestamp'}",
     r"COMMENT": "begin a comment with --",
 }
 CLAUSE_HABITS = {
     r"AS": "a query is declared with CREATE MATERIALIZED VIEW name AS …",
+    r"INHERITS|PARTITION OF": "list all columns in one table, and remove the others",
     r"APPEND ONLY": "remove it: a table without a PRIMARY KEY is append-only",
     r"(ROW )?FORMAT|FROM KAFKA|ENGINE": _EXTERNAL,
     r"(PARTITION|PARTITIONED|DISTRIBUTED) BY": "name the record key in WITH (key = '…')",
@@ -55,7 +54,8 @@ TYPE_HABITS = {
     r"TIMESTAMP_LTZ|WITH LOCAL|DATETIME64": "write TIMESTAMPTZ",
     r"ARRAY|MULTISET|LIST": "write a list as VARCHAR[]",
     r"(MAP|ROW|STRUCT) <": "use parentheses: MAP(VARCHAR, DOUBLE) or STRUCT(x DOUBLE, y DOUBLE)",
-    r"\w*SERIAL": "write BIGINT, and let the producer choose the values",
+    r"INET|CIDR|MACADDR8?|CITEXT|XML|TSVECTOR|LTREE|NAME|\w+RANGE": "write VARCHAR",
+    r"HSTORE": "write MAP(VARCHAR, VARCHAR)",
     r"JSONB": "write JSON",
     r"BYTES": "write BLOB",
     r"MONEY|NUMBER": "write DECIMAL(18, 2)",
@@ -70,6 +70,7 @@ OPTION_HABITS = {
     r"retention.+|ttl": "write retention = '90 days'; how long Kafka keeps records is a setting",
     r"partitions|replicas": "remove it: that is a setting",
     r"(order|sort|cluster)(ed|ing)?_?(by|order|key)|sort|clustering": "give a view order = 'a DESC, b'",
+    r"fillfactor|oids|(toast\.)?autovacuum_.*": "remove it: that is how PostgreSQL stores a table",
     r"primary_key": "write PRIMARY KEY (…) after the columns",
 }
 QUERY_HABITS = {

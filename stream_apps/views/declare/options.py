@@ -71,33 +71,39 @@ def find_column(name: str, columns: Sequence[str], location: Location) -> str:
 
 
 def read_options(cursor: Cursor, allowed: Sequence[str]) -> dict[str, Option]:
-    """Read ``WITH (…)`` if it comes next, and return the options by name."""
+    """Read ``WITH (…)`` if it comes next, and return the valid options by name."""
     options: dict[str, Option] = {}
     if not cursor.accept("WITH"):
         return options
     cursor.expect("(", _HINT)
     while not cursor.accept(")"):
-        location = cursor.peek().location
-        name = _read_name(cursor).lower()
-        if name not in allowed:
-            hints = (hint for pattern, hint in OPTION_HABITS.items() if re.fullmatch(pattern, name))
-            location.refuse(f"unknown option {name}", next(hints, suggest_name(name, allowed)))
-        if name in options:
-            location.refuse(f"option {name} is given twice", "remove one")
-        cursor.expect("=", _HINT)
-        location = cursor.peek().location
-        options[name] = Option(name, _read_value(cursor), location)
-        _read_separator(cursor, ")")
+        with cursor.recover(",", ")"):
+            option = _read_option(cursor, allowed, options)
+            options[option.name] = option
+            if not cursor.is_at(",", ")"):
+                cursor.refuse_next('"," or ")"', _HINT)
+        if not cursor.accept(",") and not cursor.is_at(")"):
+            break
     return options
+
+
+def _read_option(cursor: Cursor, allowed: Sequence[str], earlier: Iterable[str]) -> Option:
+    location = cursor.peek().location
+    name = _read_name(cursor).lower()
+    if name not in allowed:
+        hints = (hint for pattern, hint in OPTION_HABITS.items() if re.fullmatch(pattern, name))
+        location.refuse(f"unknown option {name}", next(hints, suggest_name(name, allowed)))
+    if name in earlier:
+        location.refuse(f"option {name} is given twice", "remove one")
+    cursor.expect("=", _HINT)
+    location = cursor.peek().location
+    return Option(name, _read_value(cursor), location)
 
 
 def _read_name(cursor: Cursor) -> str:
     if cursor.peek().kind == "string_const":
         return read_text(cursor.take())
-    parts = [cursor.take_name(_HINT).name]
-    while cursor.accept("."):
-        parts.append(cursor.take_name(_HINT).name)
-    return ".".join(parts)
+    return ".".join(token.name for token in cursor.take_path(_HINT))
 
 
 def _read_value(cursor: Cursor) -> Any:

@@ -9,7 +9,7 @@ from fluvial.stream_apps.views.declare.grammar import check_syntax
 from fluvial.stream_apps.views.declare.habits import STATEMENT_HABITS, refuse_habit
 from fluvial.stream_apps.views.declare.layout_options import read_bucket, read_order
 from fluvial.stream_apps.views.declare.options import Option, read_options, suggest_name
-from fluvial.stream_apps.views.declare.tables import read_table
+from fluvial.stream_apps.views.declare.table_statements import TableStatements
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
 _HINT = "write CREATE TABLE name (…) or CREATE MATERIALIZED VIEW name AS SELECT …"
@@ -24,26 +24,29 @@ def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View]]:
     """Return the tables and views that a text declares. Errors call it ``file``.
 
     Raises:
-        PipelineError: a statement is invalid, or there is none.
+        PipelineError: a statement is invalid, or there is none. It has all mistakes of the text.
     """
     cursor = Cursor(re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff")), Location(file))
-    tables = []
+    table_statements = TableStatements(cursor)
     views = []
     while not cursor.is_at_end:
         if cursor.accept(";"):
             continue
-        refuse_habit(cursor, STATEMENT_HABITS)
-        cursor.expect("CREATE", _HINT)
-        cursor.accept("OR REPLACE")
-        if cursor.accept("TABLE"):
-            tables.append(read_table(cursor, _read_name(cursor)))
-        elif cursor.accept("MATERIALIZED VIEW"):
-            views.append(_read_view(cursor, _read_name(cursor)))
-        else:
-            cursor.refuse_next("TABLE or MATERIALIZED VIEW", _HINT)
+        with cursor.recover("CREATE"):
+            if table_statements.read_next():
+                continue
+            refuse_habit(cursor, STATEMENT_HABITS)
+            cursor.expect("CREATE", _HINT)
+            cursor.accept("OR REPLACE")
+            if cursor.accept("MATERIALIZED VIEW"):
+                views.append(_read_view(cursor, _read_name(cursor)))
+            else:
+                cursor.refuse_next("TABLE or MATERIALIZED VIEW", _HINT)
+    tables = table_statements.finish()
+    cursor.problems.raise_all()
     if not tables and not views:
         Location(file).refuse("nothing is declared", _HINT)
-    return tables, views
+    return tables, [replace(view, select=table_statements.expand_types(view.select)) for view in views]
 
 
 def _read_name(cursor: Cursor) -> Token:

@@ -1,66 +1,100 @@
 """Reads ``CREATE TABLE``, and checks its options against its columns."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import fields, replace
 from typing import Any
 
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
 from fluvial.formats.avro.sql_types import TIMESTAMPS
+from fluvial.stream_apps.views.declare.column_types import NamedTypes
 from fluvial.stream_apps.views.declare.columns import read_columns
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.declare.constraints import TableResolver
+from fluvial.stream_apps.views.declare.definitions import Location, SqlTable
 from fluvial.stream_apps.views.declare.habits import CLAUSE_HABITS, refuse_habit
 from fluvial.stream_apps.views.declare.options import Option, find_column, read_options
-from fluvial.stream_apps.views.declare.tokens import Cursor, Token
+from fluvial.stream_apps.views.declare.problems import Problems
+from fluvial.stream_apps.views.declare.table_drafts import TableDraft
+from fluvial.stream_apps.views.declare.tokens import Cursor
 
 _KEY_TYPES = r"VARCHAR|UUID|U?(TINYINT|SMALLINT|INTEGER)|BIGINT"
-_TIME_TYPES = r"TIMESTAMP[\w ]*"
-_SCALAR_TYPES = r"[\w ]+|(DECIMAL|ENUM)\(.*\)"
+_TIME_TYPES = r"TIMESTAMP[\w ]*|DATE"
+# Equal intervals can have different parts, and an enum is stored as a text, which has another order.
+_ORDERED_TYPES = r"(?!INTERVAL)[\w ]+|DECIMAL\(.*\)"
+_SCALAR_TYPES = rf"{_ORDERED_TYPES}|ENUM\((?s:.*)\)"
+_SINGLE_VALUE = "a single value other than an interval, such as a text or an integer"
 # For each option that names columns: a pattern for their types, and the same in words.
 _COLUMN_OPTIONS = {
-    "key": (_SCALAR_TYPES, "a single value, such as a text or an integer"),
-    "time": (_TIME_TYPES, "a TIMESTAMPTZ"),
-    "identity": (_SCALAR_TYPES, "a single value"),
-    "version": (_SCALAR_TYPES, "a single value, such as a time or a number"),
+    "key": (_SCALAR_TYPES, _SINGLE_VALUE),
+    "time": (_TIME_TYPES, "a TIMESTAMPTZ, TIMESTAMP or DATE"),
+    "identity": (_SCALAR_TYPES, _SINGLE_VALUE),
+    "version": (_ORDERED_TYPES, "a single value, such as a time or a number"),
     "deleted": ("BOOLEAN", "a BOOLEAN"),
 }
 _SOURCE_OPTIONS = tuple(field.name for field in fields(External) if field.name != "topic")
 
+# Where a mistake is, what it is, and the fix.
+_Conflict = tuple[Location, str, str]
 
-def read_table(cursor: Cursor, name: Token) -> SqlTable:
+
+def read_table(cursor: Cursor, draft: TableDraft) -> None:
     """Read what follows the name of a table."""
     refuse_habit(cursor, CLAUSE_HABITS)
-    columns, primary_key = read_columns(cursor)
-    options = read_options(cursor, (*_COLUMN_OPTIONS, "retention", "unknown_fields", "external", *_SOURCE_OPTIONS))
+    read_columns(cursor, draft)
+    if any(cursor.accept(f"PARTITION BY {method}") for method in ("RANGE", "LIST", "HASH")):
+        cursor.take_parenthesized("remove PARTITION BY")  # how PostgreSQL stores the rows
+    earlier_problems = len(cursor.problems)
+    draft.options = read_options(
+        cursor, (*_COLUMN_OPTIONS, "retention", "unknown_fields", "external", *_SOURCE_OPTIONS)
+    )
+    draft.is_partial |= len(cursor.problems) > earlier_problems
     refuse_habit(cursor, CLAUSE_HABITS)
     cursor.expect(";", "options follow as WITH (…), and a semicolon ends the statement")
-    table = SqlTable(name.name, name.name, columns, primary_key=primary_key, location=name.location)
-    table = replace(
-        table,
-        key=_resolve_column(table, options.get("key")),
-        time=_resolve_column(table, options.get("time")),
-        identity=_resolve_columns(table, options.get("identity")),
-        version=_resolve_columns(table, options.get("version")),
-        deleted=_resolve_column(table, options.get("deleted")),
-        source=_read_source(table, options),
-        retention_ms=options["retention"].read_duration() if "retention" in options else 0,
-        ignores_unknown_fields=_ignores_unknown_fields(options.get("unknown_fields")),
-    )
-    if primary_key:
-        _check_changing_table(table, options)
-    else:
-        _check_event_table(table, options)
+
+
+def finish_table(cursor: Cursor, draft: TableDraft, named_types: NamedTypes) -> SqlTable:
+    """Return a table after all statements have been read, and add its mistakes to the cursor's ``problems``."""
+    resolver = TableResolver(cursor, draft, named_types)
+    table = resolver.resolve()
+    for option in draft.options.values():
+        with cursor.problems.collect():
+            table = _apply_option(table, option, draft)
+    table = replace(table, source=_read_source(table, draft, cursor.problems))
+    if not draft.is_partial:
+        find_conflicts = _find_conflicts_of_changing_table if table.primary_key else _find_conflicts_of_event_table
+        for location, problem, hint in find_conflicts(table, draft.options):
+            with cursor.problems.collect():
+                location.refuse(problem, hint)
+    if cursor.problems:
+        return table
     if table.key is None:
-        return replace(table, key=_choose_record_key(table))
-    if table.identity and table.key not in table.identity:
-        return replace(table, identity=(table.key, *table.identity))
-    return table
+        table = replace(table, key=_choose_record_key(table))
+    elif table.identity and table.key not in table.identity:
+        table = replace(table, identity=(table.key, *table.identity))
+    # With a default version, a deletion without one would be older than the row.
+    columns = tuple(replace(one, default=None) if one.name in table.version else one for one in table.columns)
+    return replace(table, columns=columns, warnings=tuple(resolver.list_warnings(table)))
 
 
-def _resolve_columns(table: SqlTable, option: Option | None) -> tuple[str, ...]:
-    if option is None:
-        return ()
+def _apply_option(table: SqlTable, option: Option, draft: TableDraft) -> SqlTable:
+    if option.name == "retention":
+        return replace(table, retention_ms=option.read_duration())
+    if option.name == "unknown_fields":
+        return replace(table, ignores_unknown_fields=_ignores_unknown_fields(option))
+    if option.name not in _COLUMN_OPTIONS or not table.columns:
+        return table
+    if not draft.unclear_names.isdisjoint(name.lower() for name in option.split_names()):
+        return table
+    names = _resolve_columns(table, option)
+    if option.name not in ("identity", "version") and len(names) != 1:
+        option.location.refuse(f"{option.name} names {len(names)} columns", "name one")
+    value: Any = names if option.name in ("identity", "version") else names[0]
+    return replace(table, **{option.name: value})
+
+
+def _resolve_columns(table: SqlTable, option: Option) -> tuple[str, ...]:
     types = {column.name: column.type for column in table.columns}
     names = tuple(find_column(name, list(types), option.location) for name in option.split_names())
     pattern, description = _COLUMN_OPTIONS[option.name]
@@ -70,67 +104,56 @@ def _resolve_columns(table: SqlTable, option: Option | None) -> tuple[str, ...]:
     return names
 
 
-def _resolve_column(table: SqlTable, option: Option | None) -> str | None:
-    if option is None:
-        return None
-    names = _resolve_columns(table, option)
-    if len(names) != 1:
-        option.location.refuse(f"{option.name} names {len(names)} columns", "name one")
-    return names[0]
-
-
-def _ignores_unknown_fields(option: Option | None) -> bool:
-    if option is None:
-        return False
+def _ignores_unknown_fields(option: Option) -> bool:
     choice = str(option.value).lower()
     if choice not in ("ignore", "reject"):
         option.location.refuse(f"unknown_fields is {option.value!r}", "use 'ignore', or the default 'reject'")
     return choice == "ignore"
 
 
-def _check_event_table(table: SqlTable, options: Mapping[str, Option]) -> None:
+def _find_conflicts_of_event_table(table: SqlTable, options: Mapping[str, Option]) -> Iterator[_Conflict]:
     hint = "add a PRIMARY KEY, which says what row a record replaces"
     for name in ("version", "deleted"):
         if name in options:
-            options[name].location.refuse(f"{name} is an option of changing tables", hint)
+            yield options[name].location, f"{name} is an option of changing tables", hint
     if table.has_change_data:
-        options["format"].location.refuse("change data needs a changing table", hint)
+        yield options["format"].location, "change data needs a changing table", hint
     time_type = next((column.type for column in table.columns if column.name == table.time), None)
-    if table.retention_ms and time_type and time_type not in TIMESTAMPS:
-        options["retention"].location.refuse(
-            f"events cannot expire by a {time_type}", f"make {table.time} a TIMESTAMPTZ"
+    if "retention" in options and time_type and time_type not in TIMESTAMPS:
+        yield (
+            options["retention"].location,
+            f"events cannot expire by a {time_type}",
+            f"make {table.time} a TIMESTAMPTZ",
         )
-    if table.time is None:
-        times = (column.name for column in table.columns if re.fullmatch(_TIME_TYPES, column.type))
-        table.location.refuse(
-            f"table {table.name} has neither a time nor a primary key",
-            f"add WITH (time = '{next(times, '…')}') for events, or a PRIMARY KEY for rows that change",
-        )
+    if "retention" in options and "time" not in options:
+        times = (column.name for column in table.columns if column.type in TIMESTAMPS)
+        yield options["retention"].location, "events without a time cannot expire", f"add time = '{next(times, '…')}'"
 
 
-def _check_changing_table(table: SqlTable, options: Mapping[str, Option]) -> None:
+def _find_conflicts_of_changing_table(table: SqlTable, options: Mapping[str, Option]) -> Iterator[_Conflict]:
     if "retention" in options:
-        options["retention"].location.refuse(
+        yield (
+            options["retention"].location,
             "a table with a primary key has no retention, because its rows stay until they are deleted",
             "remove retention; if rows never change, replace the PRIMARY KEY with time and identity",
         )
     if "identity" in options:
-        options["identity"].location.refuse(
-            "a table with a primary key has no identity", "remove identity, or the PRIMARY KEY if rows never change"
-        )
+        hint = "remove identity, or the PRIMARY KEY if rows never change"
+        yield options["identity"].location, "a table with a primary key has no identity", hint
     if table.has_change_data and "version" in options:
-        options["version"].location.refuse("the database's log is the version of change data", "remove version")
+        yield options["version"].location, "the database's log is the version of change data", "remove version"
     if table.key and table.key not in table.primary_key:
-        options["key"].location.refuse(
+        yield (
+            options["key"].location,
             f"{table.key} is not in the primary key, so the versions of a row would be in several partitions",
             "remove key, or name a column of the primary key",
         )
     for name, columns in (("version", table.version), ("deleted", (table.deleted,))):
-        if name in options and set(columns) <= set(table.primary_key):
-            options[name].location.refuse(f"{name} cannot change within a primary key", "name a column outside of it")
+        if columns and set(columns) <= set(table.primary_key):
+            yield options[name].location, f"{name} cannot change within a primary key", "name a column outside of it"
     for column in table.columns:
         if column.name in table.primary_key and not re.fullmatch(_SCALAR_TYPES, column.type):
-            column.location.refuse(f"a primary key cannot have the type {column.type}", "use single values")
+            yield column.location, f"a primary key cannot have the type {column.type}", f"it must be {_SINGLE_VALUE}"
 
 
 def _choose_record_key(table: SqlTable) -> str | None:
@@ -143,24 +166,35 @@ def _choose_record_key(table: SqlTable) -> str | None:
     return candidates[0] if candidates else None
 
 
-def _read_source(table: SqlTable, options: Mapping[str, Option]) -> External | None:
+def _read_source(table: SqlTable, draft: TableDraft, problems: Problems) -> External | None:
+    options = draft.options
     source_options = [options[name] for name in _SOURCE_OPTIONS if name in options]
-    if "external" not in options:
-        if source_options:
+    source = None
+    with problems.collect():
+        if "external" in options:
+            with _locating_errors(options["external"]):
+                source = External(options["external"].value)
+        elif source_options and not draft.is_partial:
             first = source_options[0]
             first.location.refuse(f"{first.name} describes another system's topic", "add external = 'its name'")
+    if source is None:
         return None
-    names = [column.name for column in table.columns]
-    values = {option.name: _convert_source_option(option, names) for option in source_options}
+    names = [*draft.unclear_names, *(column.name for column in table.columns)]
     # The options are added one by one, so that an error has the location of the one that causes it.
-    option = options["external"]
+    for option in source_options:
+        with problems.collect():
+            value = _convert_source_option(option, names)
+            with _locating_errors(option):
+                source = replace(source, **{option.name: value})
+    return source
+
+
+@contextmanager
+def _locating_errors(option: Option) -> Iterator[None]:
     try:
-        source = External(option.value)
-        for option in source_options:
-            source = replace(source, **{option.name: values[option.name]})
+        yield
     except PipelineError as error:
         option.location.refuse(error.message, error.hint.replace('"', "'").replace("a tuple", "a list"))
-    return source
 
 
 def _convert_source_option(option: Option, columns: list[str]) -> Any:

@@ -1,13 +1,16 @@
 """The tokens of a SQL text, as DuckDB finds them, and a cursor that reads them."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import NoReturn
 
 import duckdb
 
+from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import Location
+from fluvial.stream_apps.views.declare.problems import Problems
 
 MAX_TEXT_CHARACTERS = 10_000_000
 MAX_STATEMENT_TOKENS = 100_000
@@ -110,6 +113,8 @@ class Cursor:
         self._text = text
         self._tokens = tokenize(text, location)
         self._index = 0
+        #: The mistakes after which reading has continued.
+        self.problems = Problems()
 
     @property
     def is_at_end(self) -> bool:
@@ -151,6 +156,41 @@ class Cursor:
         if self.peek().kind not in ("identifier", "keyword") or not self.peek().name:
             self.refuse_next("a name", hint)
         return self.take()
+
+    def take_path(self, hint: str) -> list[Token]:
+        """Read names with dots between them, or raise a `PipelineError`."""
+        names = [self.take_name(hint)]
+        while self.accept("."):
+            names.append(self.take_name(hint))
+        return names
+
+    def take_parenthesized(self, hint: str) -> list[Token]:
+        """Read parentheses and return the tokens in them, or raise a `PipelineError`."""
+        self.expect("(", hint)
+        tokens = self.take_until(")")
+        if not tokens:
+            self.refuse_next("an expression", hint)
+        self.expect(")", hint)
+        return tokens
+
+    @contextmanager
+    def recover(self, *phrases: str) -> Iterator[list[Token]]:
+        """If a block raises a `PipelineError`, add that to ``problems``, and go on at one of the phrases or a semicolon.
+
+        The list then gets all tokens from the start of the block.
+        """
+        start = self._index
+        skipped: list[Token] = []
+        try:
+            yield skipped
+        except PipelineError as error:
+            self.problems.add(error)
+            self._index = start
+            if self.is_at("CREATE"):
+                self.take()
+            with suppress(PipelineError):
+                self.take_until(*phrases)
+            skipped += self._tokens[start : self._index]
 
     def take_until(self, *phrases: str) -> list[Token]:
         """Read up to one of the phrases outside of brackets, or to the end of the statement."""

@@ -1,5 +1,6 @@
 """The steps that store a table and run the nodes of a view, and the descriptions that their checkpoints store."""
 
+import re
 from dataclasses import dataclass
 
 from fluvial.declare.durations import format_duration
@@ -14,6 +15,8 @@ from fluvial.stream_apps.views.plan.table_schemas import list_record_key_columns
 TABLE_PREFIX = "table:"
 # In the component of a view with a clock: its value in the last finished epoch.
 CLOCK_MS = "clock_ms"
+# Those outside of quotes are only formatting.
+_SPACES = re.compile(r"""('[^']*'|"(?:[^"\\]|\\.)*")| """)
 
 
 def describe_view(view: PlannedView) -> dict[str, str]:
@@ -52,6 +55,13 @@ def describe_options(table: SqlTable) -> dict[str, str]:
     return {f"{option} of {table.name}": value for option, value in options.items() if value}
 
 
+def describe_constraints(table: SqlTable) -> dict[str, str]:
+    """Return the checks, defaults and precisions of a table. They apply to old records too, so a change rebuilds it."""
+    parts = {f"default of {column.name}": column.default.text for column in table.columns if column.default}
+    parts |= {f"precision of {one.name}": str(one.time_digits) for one in table.columns if one.time_digits is not None}
+    return parts | {str(check): "enforced" for check in table.checks}
+
+
 @dataclass(frozen=True)
 class TableStep(Step):
     """Stores the rows of a table."""
@@ -72,7 +82,8 @@ class TableStep(Step):
         types = {column.name: column.type for column in table.columns}
         hashed_types = [types[name] for name in (*table.identity_columns, *table.primary_key)]
         rules = (table.time, table.identity, table.primary_key, table.version, table.has_change_data, hashed_types)
-        return digest_text(ascii(rules))
+        constraints = sorted(_SPACES.sub(r"\1", f"{part}={text}") for part, text in describe_constraints(table).items())
+        return digest_text(ascii((*rules, *constraints)))
 
     @property
     def declaration_digest(self) -> str:
@@ -91,7 +102,7 @@ class TableStep(Step):
             "version": "the database's log" if table.has_change_data else ", ".join(table.version),
             "deleted": table.deleted,
         }
-        return {part: text for part, text in parts.items() if text}
+        return {part: text for part, text in parts.items() if text} | describe_constraints(table)
 
 
 @dataclass(frozen=True)

@@ -1,5 +1,6 @@
 """The topic and the Avro schema of a table that is declared in SQL, and the columns of a topic that is not."""
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,6 +13,7 @@ from fluvial.formats.avro.sql_types import (
     MICROS,
     ORIGIN_TYPES,
     RECORD_TIME,
+    SQL_DEFAULT,
     SQL_TABLE,
     SQL_TYPE,
     TIMESTAMPS,
@@ -50,7 +52,7 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
         fields.append({"name": MICROS, "type": "int", "default": 0, "doc": f"The microseconds after {time}: 0 to 999."})
     if table.primary_key:
         fields.append({"name": TOMBSTONE, "type": "boolean", "default": False, "doc": "Whether the key has no row."})
-    rules = {
+    rules: dict[str, Any] = {
         "record_key": list_record_key_columns(table),
         "time": time,
         "not_null": [c.name for c in table.columns if not c.is_nullable or c.name in (time, *table.primary_key)],
@@ -58,6 +60,10 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
         "version": list(table.version),
         "deleted": table.deleted,
     }
+    if table.checks:
+        rules["checks"] = [{"condition": check.condition, "columns": list(check.columns)} for check in table.checks]
+    if digits := {column.name: column.time_digits for column in table.columns if column.time_digits is not None}:
+        rules["time_digits"] = digits
     schema = {"type": "record", "name": table.name, "namespace": NAMESPACE, "fields": fields, SQL_TABLE: rules}
     return {**schema, IGNORES_UNKNOWN_FIELDS: True} if table.ignores_unknown_fields else schema
 
@@ -120,7 +126,12 @@ def list_record_key_columns(table: SqlTable) -> list[str]:
         return [table.key]
     if table.primary_key or table.identity:
         return [part for part in table.primary_key or table.identity if isinstance(part, str)]
-    return [table.time or table.columns[0].name]
+    if table.time:
+        return [table.time]
+    # Any column is right for these rows. Texts may be too long for a key, and flags would leave partitions empty.
+    types = {column.name: _parse_type(column) for column in table.columns}
+    short_names = (name for name, one in types.items() if one.logical or one.bounds)
+    return [next(short_names, table.columns[0].name)]
 
 
 def _parse_type(column: SqlColumn) -> SqlType:
@@ -136,6 +147,14 @@ def _as_field(table: SqlTable, column: SqlColumn) -> dict[str, Any]:
         avro_type["logicalType"] = avro_type["logicalType"].replace("micros", "millis")
     # A deletion has only the primary key, and a truncation not even that.
     is_optional = column.name not in table.primary_key if table.primary_key else column.is_nullable
-    if is_optional or table.has_change_data:
-        return {"name": column.name, "type": ["null", avro_type], "default": None, SQL_TYPE: column.type}
-    return {"name": column.name, "type": avro_type, SQL_TYPE: column.type}
+    is_optional |= table.has_change_data
+    # Of the event time, Avro's default could only have the milliseconds.
+    stored = None if column.default is None or column.name == find_event_time(table) else column.default.avro_value
+    if stored is not None:  # it must have the first type of a union
+        field = {"name": column.name, "type": [avro_type, "null"] if is_optional else avro_type, "default": stored}
+    elif is_optional:
+        field = {"name": column.name, "type": ["null", avro_type], "default": None}
+    else:
+        field = {"name": column.name, "type": avro_type}
+    field[SQL_TYPE] = column.type
+    return field if column.default is None else field | {SQL_DEFAULT: json.loads(column.default.text)}

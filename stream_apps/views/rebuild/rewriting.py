@@ -10,16 +10,18 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.avro.sql_types import IS_TRUNCATION
+from fluvial.formats.avro.sql_types import IS_TRUNCATION, TOMBSTONE
+from fluvial.formats.avro.table_checks import evaluate_checks
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.keys import record_keys
-from fluvial.formats.columnar.records import I64
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.nodes import ID, Access
+from fluvial.stream_apps.views.plan.table_schemas import find_event_time
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import positions_of
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -46,8 +48,21 @@ class TableWriter:
         if offsets is None:
             offsets = self._next_offset + np.arange(len(rows))
             self._next_offset += len(rows)
+        rows = match_names(rows, self._schema)
+        if len(rows) and self.table.declared.checks:
+            is_valid = ~self._find_violations(rows)
+            rows = take_rows(rows, is_valid)
+            offsets = offsets[is_valid]
         if len(rows):
-            self.table.apply(match_names(rows, self._schema), offsets)
+            self.table.apply(rows, offsets)
+
+    def _find_violations(self, rows: pa.Table) -> Mask:
+        """Return which rows fail a check that is newer than they are. Their records would now be refused too."""
+        declared = self.table.declared
+        is_violated: Mask = np.any(evaluate_checks(declared.checks, rows, self.table.history.types), axis=0)
+        for name in {TOMBSTONE, IS_TRUNCATION, declared.deleted} & set(rows.schema.names):
+            is_violated &= ~rows[name].fill_null(False).to_numpy()
+        return is_violated
 
 
 def copy_events_before(parts: Iterable[pa.Table], target: StoredTable, first: int, end: int) -> int:
@@ -80,7 +95,7 @@ def copy_versions(source: StoredTable, target: StoredTable) -> None:
 
 def drop_events_after(table: StoredTable, time_ms: int) -> None:
     """Remove the later events of a table that has event times."""
-    if table.declared.time and not table.declared.primary_key:
+    if find_event_time(table.declared):
         table.erase(lambda rows: positions_of(rows, Access(position=table.declared.time)) // 1_000 > time_ms)
 
 
@@ -165,7 +180,7 @@ def partition_like_producers(table: SqlTable, schema: Mapping[str, Any], partiti
 def _shorten_periods(table: StoredTable) -> None:
     """Let the history end with the newest remaining event. The later ones are read again, with all columns."""
     times = [page.greatest_position // 1_000 for run in table.store.runs for page in run.pages]
-    if times and table.declared.time and not table.declared.primary_key:
+    if times and find_event_time(table.declared):
         periods = (
             replace(one, newest_ms=one.newest_ms and min(one.newest_ms, max(times))) for one in table.history.periods
         )

@@ -6,6 +6,7 @@ from typing import Any
 
 from fluvial.errors import SchemaError
 from fluvial.formats.avro.schema import SchemaSource
+from fluvial.formats.avro.sql_types import SQL_DEFAULT
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
@@ -68,7 +69,7 @@ def _find_end(periods: Sequence[Period]) -> int | None:
 
 def _was_null(reader_field: Mapping[str, Any], period: Period, schemas: SchemaSource) -> bool:
     """Return whether decoding the records of a period again would give null in a field."""
-    if period.schema_ids is None or reader_field.get("default") is not None:
+    if period.schema_ids is None or reader_field.get("default") is not None or SQL_DEFAULT in reader_field:
         return False
     try:
         written_names = {one["name"] for schema_id in period.schema_ids for one in schemas.by_id(schema_id)["fields"]}

@@ -3,7 +3,7 @@
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.avro.sql_arrow import join_time, sql_array
+from fluvial.formats.avro.sql_arrow import join_time, typed_array
 from fluvial.formats.avro.sql_types import MICROS, TOMBSTONE, parse_sql_type
 from fluvial.formats.columnar.columns import longs
 from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, take
@@ -25,7 +25,7 @@ def events_to_arrow(table: SqlTable, events: EventColumns, rows: I64, schema: pa
     for field in schema:
         column = _read_column(table, events, declared[field.name])
         column = column if len(rows) == len(column) else take(column, rows)
-        values = sql_array(column, parse_sql_type(declared[field.name].type))
+        values = typed_array(column, parse_sql_type(declared[field.name].type))
         arrays.append(values if values.type == field.type else values.cast(field.type))
     return pa.Table.from_arrays(arrays, schema=schema)
 

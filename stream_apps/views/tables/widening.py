@@ -26,6 +26,8 @@ def can_widen(stored: SqlType, declared: SqlType) -> bool:
         return stored.carrier == declared.carrier and all(
             name in members and can_widen(member, members[name]) for name, member in stored.members
         )
+    if stored.labels:
+        return declared.name == "VARCHAR" or set(stored.labels) <= set(declared.labels)
     if stored.bounds is None or stored.logical not in ("", "decimal"):
         return declared.name in (stored.name, *_WIDER_TYPES.get(stored.name, ()))
     if declared.bounds is None:

@@ -286,7 +286,7 @@ class DecodeProgram:
             for item in f.default:
                 self._emit(kernel.ITEM_CONST_DOUBLE, column.slot, _bits(item))
             self.default_items = max(self.default_items, len(f.default))
-        elif f.default is None:
+        elif f.default is None or column.is_nested:  # `TableBatch` fills in a list, struct or map
             self._null(column)
         elif column.kind == "long":
             self._emit(kernel.CONST_LONG, column.slot, int(f.default))

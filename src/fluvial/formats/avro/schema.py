@@ -276,15 +276,19 @@ def _field_column(where: str, field: AvroField) -> tuple[Kind, AvroType, int, bo
     if field.has_sql_type and (
         item.kind in NESTED or item.annotation == "decimal"
     ):  # see `fluvial.formats.avro.sql_values`
-        return "span", item, 0 if field.shape.branches else -1, True
+        return "span", item, _find_null_index(field.shape), True
     return _column(where, field.shape)
+
+
+def _find_null_index(shape: AvroType) -> int:
+    return next((i for i, b in enumerate(shape.branches) if b.kind == "null"), -1)
 
 
 def _column(where: str, shape: AvroType) -> tuple[Kind, AvroType, int, bool]:
     if shape.kind != "union":
         kind, item, native = _plain(where, shape)
         return kind, item, -1, native
-    null_index = next((i for i, b in enumerate(shape.branches) if b.kind == "null"), -1)
+    null_index = _find_null_index(shape)
     rest = [b for b in shape.branches if b.kind != "null"]
     if len(rest) == 1 and null_index < 0:
         kind, item, _ = _plain(where, rest[0])

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from fluvial.formats.avro.intervals import parse_interval
 from fluvial.formats.avro.sql_types import MICROS, TIMESTAMPTZ, TOMBSTONE, SqlType, parse_sql_type
 from fluvial.formats.avro.sql_values import (
     column_of,
@@ -54,6 +55,17 @@ def sql_array(column: Column, sql_type: SqlType) -> pa.Array:
     number_type = _NUMBER_TYPES[sql_type.carrier]
     numbers = np.ascontiguousarray(column.values, f"{column.values.dtype.kind}{number_type.byte_width}")
     return _wrap(numbers, column.valid, _TIME_TYPES.get(sql_type.name, number_type))
+
+
+def typed_array(column: Column, sql_type: SqlType) -> pa.Array:
+    """Like `sql_array`, but for computing: intervals are no texts. Parquet has no such type."""
+    values = sql_array(column, sql_type)
+    if sql_type.name != "INTERVAL":
+        return values
+    texts = values.dictionary_encode()
+    intervals = map(parse_interval, texts.dictionary.to_pylist())
+    parts = [(months, days, 1_000 * micros) for months, days, micros in intervals]
+    return pa.array(parts, pa.month_day_nano_interval()).take(texts.indices)
 
 
 def table_arrays(table: TableRules, columns: Mapping[str, Column]) -> dict[str, pa.Array]:

@@ -10,6 +10,8 @@ from fluvial.errors import SchemaError
 
 # The attribute of an Avro field that names its SQL type.
 SQL_TYPE = "sqlType"
+# The attribute of an Avro field with its DEFAULT, as JSON has such a value. Avro's own default is the stored value.
+SQL_DEFAULT = "sqlDefault"
 # The attribute of a table's Avro schema that has its keys and constraints.
 SQL_TABLE = "sqlTable"
 # An attribute that only the schemas of tables with unknown_fields = 'ignore' have, so that all others keep their ids.
@@ -36,6 +38,18 @@ _FIRST_DAY = -719_162
 _LAST_DAY = 2_932_896
 _MAX_PRECISION = 38
 _AVRO_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_LABEL = "'(?:[^']|'')*'"
+
+
+@dataclass(frozen=True, slots=True)
+class TableCheck:
+    """A ``CHECK`` constraint: a condition in DuckDB's dialect, and the columns that it reads."""
+
+    condition: str
+    columns: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"CHECK ({self.condition})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +63,7 @@ class SqlType:
         bounds: the least and the greatest stored integer. A decimal is stored without its point.
         scale: the digits after the point of a decimal.
         members: the names and types of a struct's members; for a list or a map, one without a name for its values.
+        labels: the values of an enum, in their order. They are stored as texts, so that any text can be one.
     """
 
     name: str
@@ -57,6 +72,7 @@ class SqlType:
     bounds: tuple[int, int] | None = None
     scale: int = 0
     members: tuple[tuple[str, "SqlType"], ...] = ()
+    labels: tuple[str, ...] = ()
 
     @property
     def is_decimal(self) -> bool:
@@ -115,6 +131,7 @@ _SCALARS = (
     SqlType("TIME", "long", "time-micros", (0, DAY_US - 1)),
     SqlType("TIMESTAMP", "long", "local-timestamp-micros", _TIMESTAMP_BOUNDS),
     SqlType(TIMESTAMPTZ, "long", "timestamp-micros", _TIMESTAMP_BOUNDS),
+    SqlType("INTERVAL", "string"),
 )
 _BY_NAME = {scalar.name: scalar for scalar in _SCALARS}
 
@@ -128,6 +145,13 @@ def parse_sql_type(text: str) -> SqlType:
     """
     if text in _BY_NAME:
         return _BY_NAME[text]
+    if re.fullmatch(rf"ENUM\({_LABEL}(, {_LABEL})*\)", text):
+        labels = tuple(label[1:-1].replace("''", "'") for label in re.findall(_LABEL, text))
+        return SqlType(text, "string", labels=labels)
+    if re.search(r"(^| )(ENUM\('|INTERVAL[\[,)])", text):
+        raise SchemaError(
+            "an enum or interval cannot be in a list, struct or map", hint="write VARCHAR there; a view can cast it"
+        )
     if text.endswith("[]"):
         return SqlType(text, "array", members=(("", parse_sql_type(text.removesuffix("[]"))),))
     if match := re.fullmatch(r"DECIMAL\((\d+), ?(\d+)\)", text):
@@ -139,7 +163,7 @@ def parse_sql_type(text: str) -> SqlType:
         return SqlType(text, "record", members=tuple(map(_parse_member, _split_members(match[1]))))
     raise SchemaError(
         f"a table cannot have a column of type {text}",
-        hint=f"use {', '.join(_BY_NAME)}, DECIMAL, or a list, STRUCT or MAP(VARCHAR, …) of these; a view can cast it",
+        hint=f"use {', '.join(_BY_NAME)}, DECIMAL, ENUM, or a list, STRUCT or MAP(VARCHAR, …) of these; a view can cast it",
     )
 
 

@@ -15,6 +15,7 @@ import numpy as np
 
 from fluvial.formats.avro import decode_kernel
 from fluvial.formats.avro.decode_program import DecodeProgram
+from fluvial.formats.avro.intervals import parse_interval
 from fluvial.formats.avro.schema import AvroType, ColumnLayout, without_logical_types
 from fluvial.formats.avro.sql_types import DAY_US, SqlType
 from fluvial.formats.columnar.columns import doubles, longs, read_only, spans_from_strings
@@ -162,6 +163,11 @@ def find_misfits(column: Column, sql_type: SqlType) -> Mask:
         is_misfit[has_length] = ~np.where(_UUID_DASHES, characters == ord("-"), _IS_HEX_DIGIT[characters]).all(axis=1)
     elif sql_type.name == "JSON":
         is_misfit[:] = [text is not None and not _is_json(text) for text in column.tolist()]
+    elif sql_type.labels:
+        allowed = {None, *map(str.encode, sql_type.labels)}
+        is_misfit[:] = [text not in allowed for text in column.tolist()]
+    elif sql_type.name == "INTERVAL":
+        is_misfit[:] = [text is not None and not _is_interval(text) for text in column.tolist()]
     return is_misfit
 
 
@@ -244,6 +250,14 @@ def _is_json(text: bytes) -> bool:
         if b"\\u" in text:  # Python accepts half of a surrogate pair, DuckDB does not
             json.dumps(value, ensure_ascii=False).encode()
     except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def _is_interval(text: bytes) -> bool:
+    try:
+        parse_interval(text.decode())
+    except ValueError:
         return False
     return True
 

@@ -29,7 +29,13 @@ class TableBatch:
 
     def adapt_writer(self, writer: AvroType, is_written: Mask) -> None:
         """Convert the rows of one writer schema, where it has other units, scales or nested types."""
-        for field in writer.without_null().fields:
+        fields = writer.without_null().fields
+        for name in self._rules.defaults.keys() - {field.name for field in fields}:
+            if self._rules.types[name].members:  # the kernel has filled in the defaults of single values
+                rows = np.flatnonzero(is_written)
+                default = column_of([self._rules.defaults[name]], self._rules.types[name])
+                self._replace_rows({name: take(default, np.zeros_like(rows))}, rows)
+        for field in fields:
             sql_type = self._rules.types.get(field.name)
             shape = field.shape.without_null()
             if sql_type is None:
@@ -47,10 +53,20 @@ class TableBatch:
             self._reject(np.flatnonzero(is_missing & self._is_ok), "MissingField", f"field {name} is null")
         for name, is_misfit in self._rules.find_misfits(self._columns):
             self._reject_misfits(np.flatnonzero(is_misfit & self._is_ok), name)
+        if self._rules.time_digits:
+            self._columns = self._rules.split_time(self._columns)
+        if self._rules.checks:
+            self._reject_violations()
         if self._errors:
             self._clear_invalid_rows()
         self._columns[RECORD_TIME] = longs(self._records.timestamp, self._is_ok)
         return EventColumns(self._columns, self._is_ok, tuple(sorted(self._errors, key=lambda error: error.row)))
+
+    def _reject_violations(self) -> None:
+        from fluvial.formats.avro.table_checks import find_violations  # loads DuckDB
+
+        for check, is_violated in find_violations(self._rules, self._columns, self._is_ok):
+            self._reject(np.flatnonzero(is_violated & self._is_ok), "FailedCheck", f"the row fails {check}")
 
     def _convert_unit(self, name: str, writer: AvroType, is_written: Mask) -> None:
         is_time = name == self._rules.time

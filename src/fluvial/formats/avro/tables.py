@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Self
 
 import numpy as np
@@ -12,15 +12,17 @@ from fluvial.formats.avro.sql_types import (
     IS_SNAPSHOT,
     IS_TRUNCATION,
     MICROS,
+    SQL_DEFAULT,
     SQL_TABLE,
     SQL_TYPE,
     TOMBSTONE,
     SqlType,
+    TableCheck,
     parse_sql_type,
 )
 from fluvial.formats.avro.sql_values import decode_integer, encode_integer, find_misfits, lower_uuids, stored_values
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings, values_of
-from fluvial.formats.columnar.records import Column, Longs, Mask, Spans, is_null
+from fluvial.formats.columnar.records import I64, Column, Longs, Mask, Spans, is_null
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +33,8 @@ class TableRules:
         types: those of its columns.
         record_key: the columns from which producers make the record key.
         time: the column that is stored as milliseconds and `MICROS`.
+        time_digits: the digits after the second to which times are rounded, by column.
+        defaults: the values for absent fields, by column, as JSON has them.
     """
 
     types: Mapping[str, SqlType]
@@ -40,21 +44,50 @@ class TableRules:
     primary_key: Sequence[str]
     version: Sequence[str]
     deleted: str | None
+    checks: Sequence[TableCheck] = ()
+    time_digits: Mapping[str, int] = field(default_factory=dict)
+    defaults: Mapping[str, Any] = field(default_factory=dict)
 
     @classmethod
     def of(cls, schema: Mapping[str, Any]) -> Self | None:
         """Return the rules in a schema; None unless it is that of a SQL table."""
         if SQL_TABLE not in schema:
             return None
-        types = {field["name"]: parse_sql_type(field[SQL_TYPE]) for field in schema["fields"] if SQL_TYPE in field}
-        return cls(types, **schema[SQL_TABLE])
+        types = {one["name"]: parse_sql_type(one[SQL_TYPE]) for one in schema["fields"] if SQL_TYPE in one}
+        defaults = {one["name"]: one[SQL_DEFAULT] for one in schema["fields"] if SQL_DEFAULT in one}
+        rules = dict(schema[SQL_TABLE])
+        checks = [TableCheck(check["condition"], tuple(check["columns"])) for check in rules.pop("checks", ())]
+        return cls(types, checks=checks, defaults=defaults, **rules)
 
     def split_time(self, columns: Mapping[str, Column]) -> dict[str, Column]:
-        """Return columns whose time is in microseconds as the fields of the schema. Those fields stay as they are."""
-        if self.time is None or MICROS in columns:
-            return dict(columns)
-        millis, micros = np.divmod(values_of(columns, self.time), 1_000)
-        return {**columns, self.time: Longs(millis, ~is_null(columns[self.time])), MICROS: longs(micros)}
+        """Return columns as the fields of the schema, with rounded times. Unless it is split, the time is in microseconds."""
+        fields = dict(columns)
+        is_split = MICROS in fields
+        for name in self.time_digits.keys() & fields.keys():
+            times = values_of(fields, name)
+            if name == self.time and is_split:
+                times = times * 1_000 + values_of(fields, MICROS)
+                is_split = False
+            fields[name] = Longs(_round_times(times, self.types[name], self.time_digits[name]), ~is_null(fields[name]))
+        if self.time is None or is_split:
+            return fields
+        millis, micros = np.divmod(values_of(fields, self.time), 1_000)
+        return {**fields, self.time: Longs(millis, ~is_null(fields[self.time])), MICROS: longs(micros)}
+
+    def find_deletions(self, columns: Mapping[str, Column]) -> Mask:
+        """Return which records have no row: they delete one, or concern a whole source table."""
+        is_deletion = np.zeros(len(next(iter(columns.values()))), np.bool_)
+        for name in (TOMBSTONE, self.deleted, IS_TRUNCATION):
+            if name in columns:
+                is_deletion |= values_of(columns, name) != 0
+        return is_deletion
+
+    def find_unchanged(self, columns: Mapping[str, Column], name: str, is_chosen: Mask) -> Mask:
+        """Return in which of some changes a database has left out the value of a column."""
+        is_unchanged = np.zeros_like(is_chosen)
+        if UNCHANGED in self.types:
+            is_unchanged[is_chosen] = _is_listed(name, columns[UNCHANGED], is_chosen)
+        return is_unchanged
 
     def find_missing(self, columns: Mapping[str, Column]) -> Iterator[tuple[str, Mask]]:
         """Yield each column that needs a value, and the rows without one. A deletion needs only its key and version."""
@@ -65,7 +98,7 @@ class TableRules:
                 if self.deleted and name not in (*self.version, *self.record_key):
                     is_missing &= values_of(columns, self.deleted) == 0
                 if UNCHANGED in self.types:
-                    is_missing[is_missing] = ~_is_listed(name, columns[UNCHANGED], is_missing)
+                    is_missing &= ~self.find_unchanged(columns, name, is_missing)
             if IS_TRUNCATION in self.types:
                 deletes_or_ends_snapshot = (values_of(columns, TOMBSTONE) != 0) | (values_of(columns, IS_SNAPSHOT) != 0)
                 is_missing &= (values_of(columns, IS_TRUNCATION) == 0) | ~deletes_or_ends_snapshot
@@ -118,6 +151,14 @@ class TableRules:
         if not isinstance(parts, list) or not all(isinstance(part, str) for part in parts):
             raise ValueError("no array of numbers and texts")
         return [_parse_key_value(part, sql_type) for part, sql_type in zip(parts, types, strict=True)]
+
+
+def _round_times(micros: I64, sql_type: SqlType, digits: int) -> I64:
+    """Round halves away from zero, as DuckDB does, but not beyond the greatest value."""
+    assert sql_type.bounds is not None
+    unit = 10 ** (6 - digits)
+    rounded: I64 = np.sign(micros) * ((np.abs(micros) + unit // 2) // unit * unit)
+    return np.minimum(rounded, sql_type.bounds[1] // unit * unit)
 
 
 def _is_listed(name: str, lists: Column, is_chosen: Mask) -> Mask:

@@ -54,6 +54,8 @@ def _plan_fold(total: Total, mapping: Map, scan: Scan, table: SqlTable, types: M
     time = next((column for column, name in scan.fields.items() if name == table.time), None)
     if table.primary_key or len(buckets) != 1 or time is None or time in keys or time not in scan.traits.not_null:
         return None
+    if types[time] == "DATE":
+        return None
     [bucket] = buckets
     # An event must be in the same group as its repetitions. Without the table's key, erasing one key would read all others.
     if table.identity and not {*keys.values(), table.time} <= set(table.identity):

@@ -2,7 +2,6 @@
 
 import math
 import re
-from dataclasses import replace
 from decimal import Decimal
 
 import numpy as np
@@ -16,64 +15,24 @@ from fluvial.cli import build_app
 from fluvial.cli.infer import sql_text
 from fluvial.cli.publish import _parse_event
 from fluvial.client.outbox import _json
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.formats.avro.sql_types import TOMBSTONE
 from fluvial.library.events import InvalidEventsError, encode_events, encode_table_rows
-from fluvial.producers.event_topics import EventTopic
 from fluvial.producers.external.avro_format import AvroFormat
-from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.inference import suggest
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.producers.files.events import EventEncoder
-from fluvial.producers.files.formats import ReadOptions, open_sources
-from fluvial.producers.files.import_plan import ImportRequest
-from fluvial.producers.files.input_files import input_files
 from fluvial.producers.gateway.bodies import _lines
-from fluvial.producers.gateway.validation import EventValidator
-from fluvial.run.importing import import_plan
 from fluvial.storage.archive.events import event_row_format
 from fluvial.stream_apps.views.declare.definitions import SqlColumn
-from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
-from support.table_rows import COLUMNS, EVENT_TIME, MOMENT, ROWS, decode, records_of, rows_of, table_of, write
+from fluvial.stream_apps.views.plan.table_schemas import table_schema
+from support.table_producers import NOW_MS, converter_of, import_file, read_back, validator_of
+from support.table_rows import COLUMNS, EVENT_TIME, MOMENT, ROWS, decode, records_of, table_of, write
 
-NOW_MS = 1_800_000_000_000
 EVENTS = table_of(EVENT_TIME, *COLUMNS, time="moment", key="c1")
 CHANGING = table_of(EVENT_TIME, *COLUMNS, primary_key=("moment",))
 TIMED_ROWS = [{"moment": MOMENT} | row for row in ROWS]
 LINES = [_json(row).encode() for row in TIMED_ROWS]
 both_kinds = pytest.mark.parametrize("table", [EVENTS, CHANGING], ids=["events", "changing"])
-
-
-def validator_of(table):
-    schema = table_schema(table)
-    return EventValidator(
-        "t",
-        schema,
-        key=table.columns[0].name,
-        event_time=table_topic(table).event_time,
-        not_empty=frozenset(),
-        encoder=Encoder(schema, 1),
-        decoder=Decoder(schema, StaticSchemas({1: schema})),
-        max_ahead_ms=0,
-    )
-
-
-def converter_of(table, source, record_format=None):
-    return Converter(table_topic(replace(table, source=source)), table_schema(table), record_format or JsonFormat(), 1)
-
-
-def read_back(table, batch):
-    return rows_of(table, decode(table, batch.values.tolist()))
-
-
-def import_file(table, path, explode=()):
-    schema = table_schema(table)
-    [source] = open_sources(input_files([path], None), ReadOptions(explode=explode))
-    into = EventTopic("t", schema, "moment", table_topic(table).event_time, frozenset(), declared=True)
-    plan = import_plan(into, ImportRequest(), [source])
-    return EventEncoder(plan, Encoder(schema, 1)).encode(next(source.chunks(plan.source_columns, ())))
 
 
 @both_kinds

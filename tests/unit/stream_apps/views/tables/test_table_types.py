@@ -115,7 +115,7 @@ def test_python_topics_are_tables():
     assert rows_of(table_of(*schema_columns(schema), time="millis"), events) == [row]
 
 
-@pytest.mark.parametrize("sql_type", ["INTERVAL", "INTEGER[3]", "MAP(INTEGER, DATE)", 'STRUCT("a b" DATE)'])
+@pytest.mark.parametrize("sql_type", ["BIT", "INTEGER[3]", "MAP(INTEGER, DATE)", 'STRUCT("a b" DATE)'])
 def test_other_types_are_refused(sql_type):
     with pytest.raises(SchemaError, match="cannot"):
         parse_sql_type(sql_type)

@@ -1,0 +1,107 @@
+"""Reads the type of a column, also in the spellings of PostgreSQL that DuckDB lacks."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from fluvial.errors import SchemaError
+from fluvial.formats.avro.sql_types import TIMESTAMPS, parse_sql_type
+from fluvial.stream_apps.views.declare.definitions import Location
+from fluvial.stream_apps.views.declare.grammar import read_type
+from fluvial.stream_apps.views.declare.tokens import Token, tokenize
+
+# The types of ``CREATE TYPE`` by their names in lower case, as DuckDB prints them. None: that statement was refused.
+NamedTypes = Mapping[str, str | None]
+
+_SERIALS = {
+    **dict.fromkeys(("smallserial", "serial2"), "SMALLINT"),
+    **dict.fromkeys(("serial", "serial4"), "INTEGER"),
+    **dict.fromkeys(("bigserial", "serial8"), "BIGINT"),
+}
+_SYNONYMS = {"jsonb": "JSON", **_SERIALS}
+_TIME = re.compile(r"(TIMESTAMP|TIMESTAMPTZ|TIME) \( ([0-6]) \)( WITH(?:OUT)? TIME ZONE)?((?: \[ \])*)")
+_DUCKDB_TIMES = {"TIMESTAMP_S": "TIMESTAMP ( 0 )", "TIMESTAMP_MS": "TIMESTAMP ( 3 )"}
+_LIMITED_TEXT = re.compile(r"\b(?:N?VARCHAR|N?CHAR|CHARACTER|VARYING|BPCHAR|TEXT|STRING) \( (\d+) \)")
+_BARE_DECIMAL = re.compile(r"(^|\w )(NUMERIC|DECIMAL|DEC)($| [\[,)])")
+_MAX_DIGITS = 6
+# Tables with 4 or 5 digits are deployed, and keep all six, as in DuckDB.
+_MAX_ROUNDED_DIGITS = 3
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnType:
+    """The type of a column.
+
+    Attributes:
+        name: as DuckDB prints it.
+        time_digits: times are rounded to so many digits after the second.
+        is_serial: PostgreSQL would number the rows.
+        max_length: the length in a type such as ``VARCHAR(20)``, which DuckDB ignores.
+        warning: how else it differs from the type in PostgreSQL, and what to write.
+    """
+
+    name: str
+    time_digits: int | None = None
+    is_serial: bool = False
+    max_length: int | None = None
+    warning: str = ""
+
+
+def read_column_type(tokens: Sequence[Token], text: str, named_types: NamedTypes) -> ColumnType | None:
+    """Return the type that some tokens with this text spell; None if it is a named type that was refused.
+
+    Raises:
+        PipelineError: a table cannot have it.
+    """
+    location = tokens[0].location
+    if len(tokens) > 2 and tokens[1].text == ".":  # types of all schemas share their names
+        text = text[tokens[2].start - tokens[0].start :]
+        tokens = tokens[2:]
+    head = tokens[0].name.lower()
+    words = " ".join(token.word for token in tokens)
+    if (replacement := {**_SYNONYMS, **named_types}.get(head, tokens[0].text)) is None:
+        return None
+    if re.match(r"INTERVAL [^\[]", words):
+        location.refuse(f"a table cannot limit the parts of an interval, as in {text}", "write INTERVAL")
+    time = _TIME.fullmatch(_DUCKDB_TIMES.get(words, words))
+    text = time[1] + (time[3] or "") + time[4] if time else replacement + text[len(tokens[0].text) :]
+    name = read_type(text, location)
+    try:
+        parse_sql_type(name)
+    except SchemaError as error:
+        location.refuse(error.message, error.hint)
+    if time and (digits := int(time[2])) < _MAX_DIGITS:
+        if digits <= _MAX_ROUNDED_DIGITS and name in (*TIMESTAMPS, "TIME"):
+            return ColumnType(name, time_digits=digits)
+        return ColumnType(name, warning=f"keeps microseconds instead of {digits} digits; remove ({digits})")
+    if _BARE_DECIMAL.search(words) and "DECIMAL(18,3)" in name:
+        warning = (
+            "is a DECIMAL(18, 3), which rejects further digits; give the digits that it needs, as in DECIMAL(38, 10)"
+        )
+        return ColumnType(name, warning=warning)
+    if length := _LIMITED_TEXT.search(words):
+        return ColumnType(name, max_length=int(length[1]))
+    return ColumnType(name, is_serial=head in _SERIALS, max_length=1 if words in ("CHAR", "CHARACTER") else None)
+
+
+def expand_named_types(text: str, named_types: NamedTypes) -> str:
+    """Return SQL whose casts have the definitions of named types, because no database knows these names."""
+    if not named_types:
+        return text
+    tokens = tokenize(text, Location())
+    pieces = []
+    end = 0
+    # The word before each open parenthesis.
+    callers = [""]
+    for index, token in enumerate(tokens[:-1]):
+        if token.text == "(":
+            callers.append(tokens[index - 1].word)
+        elif token.text == ")" and len(callers) > 1:
+            callers.pop()
+        elif token.text == "::" or (token.word == "AS" and callers[-1] in ("CAST", "TRY_CAST")):
+            first, *others = tokens[index + 1 : index + 4]
+            name = others[1] if len(others) == 2 and others[0].text == "." else first
+            if definition := named_types.get(name.name.lower()):
+                pieces += [text[end : first.start], definition]
+                end = name.start + len(name.text)
+    return "".join(pieces) + text[end:]

@@ -1,0 +1,56 @@
+"""Collects the mistakes in SQL declarations, so that one run reports all of them."""
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from fluvial.errors import PipelineError
+
+_LOCATION = re.compile(r"(.*?):(\d+):(\d+): ")
+
+
+class SeveralProblemsError(PipelineError):
+    """Its message has a line for each of ``problems``, with the place and the fix."""
+
+    def __init__(self, problems: Sequence[PipelineError]) -> None:
+        super().__init__("\n".join(map(str, problems)), hint=f"correct these {len(problems)} problems")
+        self.problems = tuple(problems)
+
+    def __str__(self) -> str:
+        return self.message
+
+
+class Problems:
+    """The errors so far. One that is raised again, as by each reader of an invalid view, counts once."""
+
+    def __init__(self) -> None:
+        self._errors: dict[str, PipelineError] = {}
+
+    def __len__(self) -> int:
+        return len(self._errors)
+
+    def add(self, error: PipelineError) -> None:
+        """Keep an error for `raise_all`."""
+        for problem in error.problems if isinstance(error, SeveralProblemsError) else (error,):
+            self._errors.setdefault(str(problem), problem)
+
+    @contextmanager
+    def collect(self) -> Iterator[None]:
+        """Keep the `PipelineError` of a block, and continue after the block."""
+        try:
+            yield
+        except PipelineError as error:
+            self.add(error)
+
+    def raise_all(self) -> None:
+        """Raise the only error as it is, or several together in the order of their lines."""
+        file_numbers: dict[str, int] = {}
+
+        def find_place(error: PipelineError) -> tuple[int, int, int]:
+            location = _LOCATION.match(error.message)
+            file, line, column = location.groups() if location else (error.message, 0, 0)
+            return file_numbers.setdefault(str(file), len(file_numbers)), int(line), int(column)
+
+        errors = sorted(self._errors.values(), key=find_place)
+        if errors:
+            raise errors[0] if len(errors) == 1 else SeveralProblemsError(errors)

@@ -1,0 +1,49 @@
+"""A table as its statements have described it so far. Types and expressions are still tokens, because types may follow."""
+
+from dataclasses import dataclass, field
+
+from fluvial.stream_apps.views.declare.options import Option
+from fluvial.stream_apps.views.declare.tokens import Token
+
+
+@dataclass(slots=True)
+class ColumnDraft:
+    """A column. ``sequence`` is where it is declared to be numbered by the database, as with ``GENERATED AS IDENTITY``."""
+
+    name: Token
+    type: list[Token]
+    is_nullable: bool = True
+    default: list[Token] = field(default_factory=list)
+    sequence: Token | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class UnenforcedConstraint:
+    """``UNIQUE`` or a foreign key, which concern several rows. ``columns`` are those of ``UNIQUE``, in lower case."""
+
+    keyword: Token
+    columns: frozenset[str] = frozenset()
+
+
+@dataclass(slots=True)
+class TableDraft:
+    """A table.
+
+    Attributes:
+        primary_keys: the names in each ``PRIMARY KEY``. Only one is valid.
+        unclear_names: the words of its parts that were refused, in lower case. Mentioning one is no further mistake.
+        is_partial: its primary key or an option was refused, so what the others lack is no mistake.
+    """
+
+    name: Token
+    columns: list[ColumnDraft] = field(default_factory=list)
+    primary_keys: list[list[Token]] = field(default_factory=list)
+    checks: list[list[Token]] = field(default_factory=list)
+    unenforced: list[UnenforcedConstraint] = field(default_factory=list)
+    options: dict[str, Option] = field(default_factory=dict)
+    unclear_names: set[str] = field(default_factory=set)
+    is_partial: bool = False
+
+    def find_column(self, name: str) -> ColumnDraft | None:
+        """Return a column by its name in any case."""
+        return next((column for column in self.columns if column.name.name.lower() == name.lower()), None)
