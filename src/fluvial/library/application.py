@@ -289,7 +289,9 @@ class Fluvial:
     def _ensure_database(self) -> Database:
         with self._connecting:
             if self._database is None:
-                self._database = Database(self._ensure_session(), self.settings, self.catalog)
+                self._database = Database(
+                    self._ensure_session(), self.settings, self.catalog, functions=self.catalog.functions
+                )
             return self._database
 
     def _disconnect(self) -> None:

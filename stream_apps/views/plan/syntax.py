@@ -60,6 +60,7 @@ def describe_exported(query: str) -> list[str]:
         return list(map(str, cursor.from_arrow(cursor.sql(query).limit(0).to_arrow_table()).types))
 
 
+@lru_cache(1024)
 def export_type(sql_type: str) -> tuple[str, Any]:
     """Return how DuckDB prints a type, and its type in Arrow. Raises DuckDB's error if the text is no type."""
     with _planning_database().cursor() as cursor:

@@ -6,7 +6,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -26,6 +26,7 @@ from fluvial.serving.sql.errors import (
     TooMuchToReadError,
     UnknownTableError,
 )
+from fluvial.serving.sql.functions import check_no_function_is_missed
 from fluvial.serving.sql.gaps import FilledResultTable
 from fluvial.serving.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
 from fluvial.serving.sql.sources import Permissions, Scan, Source, WholeTable
@@ -36,6 +37,7 @@ from fluvial.serving.sql.zones import default_zone, duckdb_zone, likely_zone, na
 from fluvial.serving.web.keys import RAW_PREFIX, raw_permission
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
+from fluvial.stream_apps.views.declare.functions import Function
 
 log = logging.getLogger(__name__)
 
@@ -123,15 +125,24 @@ class Database:
     It keeps a few child processes until it is closed. The Cassandra session remains the caller's.
     """
 
-    def __init__(self, session: Any, settings: Settings, catalog: Catalog, *, store: Store | None = None) -> None:
-        """``store`` replaces the tables of the session."""
+    def __init__(
+        self,
+        session: Any,
+        settings: Settings,
+        catalog: Catalog,
+        *,
+        store: Store | None = None,
+        functions: Sequence[Function[..., Any]] = (),
+    ) -> None:
+        """``store`` replaces the tables of the session. ``functions`` run in this process, outside of all limits."""
         self.settings = settings.sql
         self._store = store or CassandraStore(session, settings.cassandra.keyspace)
         self._find_tables = partial(find_tables, self._store, settings, catalog)
         self._stored = StoredTables(settings, catalog)
         self._deployment = (settings, catalog)
         self._tables: tuple[float, Mapping[str, SqlTable]] = (-math.inf, {})
-        self._sandboxes = SandboxPool(settings.sql.memory_mb, settings.sql.concurrency)
+        self._sandboxes = SandboxPool(settings.sql.memory_mb, settings.sql.concurrency, functions)
+        self._declared_functions = catalog.functions
 
     def __enter__(self) -> Self:
         return self
@@ -245,7 +256,9 @@ class Database:
 
         def plan_in(zone: str) -> dict[str, Demand]:
             macros = "" if zone == "UTC" else LOCAL_TIME_MACROS
-            return find_demands(statement, sandbox.plan(statement, duckdb_zone(zone), macros + ddl, deadline), sources)
+            planned = sandbox.plan(statement, duckdb_zone(zone), macros + ddl, deadline)
+            check_no_function_is_missed(planned, self._declared_functions)
+            return find_demands(statement, planned, sources)
 
         planned_zone = options.zone or likely_zone(tables)
         demands = plan_in(planned_zone)
@@ -392,7 +405,10 @@ def connect(settings: Settings, catalog: Catalog | None = None) -> Iterator[Data
     from fluvial.stream_apps.loading import load_catalog
 
     catalog = catalog or load_catalog(settings)
-    with connected(settings.cassandra, "read") as session, Database(session, settings, catalog) as database:
+    with (
+        connected(settings.cassandra, "read") as session,
+        Database(session, settings, catalog, functions=catalog.functions) as database,
+    ):
         database.warm_up()
         yield database
 

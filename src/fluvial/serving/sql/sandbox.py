@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -22,6 +22,8 @@ import pyarrow.ipc
 
 from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
 from fluvial.serving.sql.errors import LimitError, StatementError
+from fluvial.serving.sql.functions import answer_call
+from fluvial.stream_apps.views.declare.functions import Function
 
 # plain: types that CSV and JSON lack become DOUBLE or VARCHAR. Decimals stay if a double could round them.
 # decimals: like plain, but all decimals stay.
@@ -33,6 +35,7 @@ POLL_SECONDS = 0.05
 MAX_MESSAGE_LENGTH = 1_000
 _PROGRAM = Path(__file__).with_name("sandbox_process.py")
 _INHERITED = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "PYTHONHOME", "PYTHONDONTWRITEBYTECODE")
+_FUNCTION_FAILURE = "while executing the UDF: RemoteFunctionError: "
 _OUT_OF_MEMORY = ("OutOfMemory", "MemoryError", "Out of Memory", "bad_alloc", "bad allocation")
 
 
@@ -69,7 +72,7 @@ class Deadline:
 class Sandbox:
     """One process. Its methods raise `StatementError` and `LimitError`; afterwards it can only be used if `is_idle`."""
 
-    def __init__(self, memory_mb: int) -> None:
+    def __init__(self, memory_mb: int, functions: Sequence[Function[..., Any]] = ()) -> None:
         """Start the process, without waiting for it."""
         self._memory_mb = memory_mb
         self._is_answering = False
@@ -92,6 +95,10 @@ class Sandbox:
                 start_new_session=True,  # Ctrl-C is for the parent
             )
         self._connection = Connection(ours.detach())
+        self._functions = {function.name: function for function in functions}
+        for name, function in self._functions.items():
+            parameters = [parameter.sql for parameter in function.signature.parameters]
+            self._connection.send(("define", name, parameters, function.signature.result.sql))
 
     @property
     def is_idle(self) -> bool:
@@ -159,13 +166,10 @@ class Sandbox:
             raise self._ended() from None
 
     def _receive(self, deadline: Deadline) -> Any:
-        deadline.check()
-        try:
-            while not self._connection.poll(POLL_SECONDS):
-                deadline.check()
-            message = self._connection.recv()
-        except (EOFError, OSError):
-            raise self._ended() from None
+        while (message := self._wait_for_message(deadline))[0] == "call":
+            _, name, arguments = message
+            results = answer_call(self._functions[name], pa.ipc.open_stream(arguments).read_all())
+            self._send(results if isinstance(results, str) else _encode(pa.record_batch({"result": results})))
         if message[0] != "error":
             return message
         _, kind, text = message
@@ -173,7 +177,17 @@ class Sandbox:
             raise self._out_of_memory("has exceeded")
         # After these, DuckDB refuses all statements.
         self._is_answering = kind in ("FatalException", "InternalException") or text.startswith(("FATAL", "INTERNAL"))
+        text = text.rpartition(_FUNCTION_FAILURE)[2]
         raise StatementError(text.partition("\n\nLINE ")[0][:MAX_MESSAGE_LENGTH], hint="correct the statement")
+
+    def _wait_for_message(self, deadline: Deadline) -> Any:
+        deadline.check()
+        try:
+            while not self._connection.poll(POLL_SECONDS):
+                deadline.check()
+            return self._connection.recv()
+        except (EOFError, OSError):
+            raise self._ended() from None
 
     def _ended(self) -> LimitError:
         return self._out_of_memory(f"has ended DuckDB's process (status {self._process.wait()}), probably by exceeding")
@@ -188,7 +202,8 @@ class Sandbox:
 class SandboxPool:
     """Starts sandboxes when they are needed, and keeps up to ``size`` idle ones. Thread-safe."""
 
-    def __init__(self, memory_mb: int, size: int) -> None:
+    def __init__(self, memory_mb: int, size: int, functions: Sequence[Function[..., Any]] = ()) -> None:
+        self._functions = functions
         self._memory_mb = memory_mb
         self._size = size
         self._idle: list[Sandbox] = []
@@ -201,7 +216,7 @@ class SandboxPool:
         with self._lock:
             while self._idle and not self._idle[-1].is_idle:
                 self._idle.pop().close()
-            sandbox = self._idle.pop() if self._idle else Sandbox(self._memory_mb)
+            sandbox = self._idle.pop() if self._idle else Sandbox(self._memory_mb, self._functions)
             self._busy.add(sandbox)
         try:
             yield sandbox

@@ -4,11 +4,13 @@ It runs as a script and imports little of fluvial, so that it starts quickly. Me
 
 | from the parent | answer |
 |---|---|
+| ``define``, name of a Python function, types of its parameters and result | none |
 | ``parse``, statement | ``json``, syntax tree |
 | ``plan``, statement, zone, DDL of empty tables | ``json``, optimized plan |
 | ``run``, statement, schemas by table, DDL of views, types | ``rows``, an Arrow stream, at least once; then ``done`` |
 
 During ``run`` it sends ``read``, table, number of the scan, and gets an Arrow stream or None. Any answer can be ``error``.
+At any time it may send ``call``, name, an Arrow stream of arguments, and gets one of results or the message of an error.
 """
 
 import itertools
@@ -17,7 +19,8 @@ import resource
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -27,7 +30,7 @@ import pyarrow as pa
 import pyarrow.ipc
 
 from fluvial.formats.quoting import quote_name, quote_text
-from fluvial.storage.duckdb_connections import connect_duckdb
+from fluvial.storage.duckdb_connections import connect_duckdb, create_arrow_function
 
 BATCH_ROWS = 20_000
 # For the stack of a thread, and the memory that allocators reserve for it.
@@ -97,6 +100,19 @@ class RemoteTable:
             columns = dict(zip(batch.schema.names, batch.columns, strict=True))
             arrays = [columns[f.name] if f.name in columns else pa.nulls(rows, f.type) for f in self._schema]
             yield pa.RecordBatch.from_arrays(arrays, schema=self._schema)
+
+
+class RemoteFunctionError(Exception):
+    """A Python function has failed in the parent."""
+
+
+def call_in_parent(parent: Parent, name: str, columns: Sequence[pa.ChunkedArray], kind: pa.DataType) -> pa.ChunkedArray:
+    """Return the results of a Python function."""
+    arguments = pa.record_batch({str(number): column.combine_chunks() for number, column in enumerate(columns)})
+    answer = parent.ask("call", name, encode(arguments.schema, arguments))
+    if isinstance(answer, str):
+        raise RemoteFunctionError(answer)
+    return pa.ipc.open_stream(answer).read_all().column(0).cast(kind)
 
 
 def open_database(memory_bytes: int, threads: int) -> Any:
@@ -177,7 +193,12 @@ def serve(parent: Parent, database: Any) -> None:
     while True:
         kind, statement, *arguments = parent.receive()
         try:
-            if kind == "parse":
+            if kind == "define":
+                parameters, result = arguments
+                create_arrow_function(
+                    database, statement, parameters, result, partial(call_in_parent, parent, statement)
+                )
+            elif kind == "parse":
                 cursor.close()
                 cursor = database.cursor()
                 call = f"json_serialize_sql({quote_text(statement)}, skip_null := true)"

@@ -1,0 +1,48 @@
+"""Python functions in statements. The sandbox never gets their code: it sends the arguments to the process that has loaded it."""
+
+from collections.abc import Collection
+from typing import Any
+
+import pyarrow as pa
+
+from fluvial.errors import ViewMemoryError
+from fluvial.serving.sql.errors import LimitError, StatementError
+from fluvial.serving.sql.statements import Node
+from fluvial.stream_apps.views.declare.functions import Function
+
+
+def answer_call(function: Function[..., Any], arguments: pa.Table) -> pa.Array | str:
+    """Return the results of a function, or the message of its error.
+
+    Raises:
+        LimitError: it has run out of memory. The sandbox would let ``TRY`` hide that.
+    """
+    # These load DuckDB.
+    from fluvial.stream_apps.views.plan.function_registry import FunctionError, call_explaining_errors
+    from fluvial.stream_apps.views.plan.syntax import export_type
+
+    signature = function.signature
+    *kinds, result_kind = (export_type(one.sql)[1] for one in (*signature.parameters, signature.result))
+    # As in a view: times are in UTC, whatever the zone of the statement.
+    columns = [column.cast(kind) for column, kind in zip(arguments.columns, kinds, strict=True)]
+    try:
+        return call_explaining_errors(function, columns, result_kind)
+    except FunctionError as error:
+        return str(error)
+    except ViewMemoryError as error:
+        raise LimitError(error.message, hint=error.hint) from None
+
+
+def check_no_function_is_missed(planned: Node, declared: Collection[Function[..., Any]]) -> None:
+    """Explain the error of a plan, if it is about a declared function that the sandbox has not got.
+
+    Raises:
+        StatementError: it is.
+    """
+    if planned["error"] and planned.get("type") == "Scalar Function":
+        for function in declared:
+            if function.name.lower() == planned.get("name", "").lower():
+                raise StatementError(
+                    f"{function.name} is a Python function, which the API cannot run within its limits of time and memory",
+                    hint="call it in a materialized view and read that, or run the statement with `fluvial sql`",
+                )
