@@ -86,7 +86,8 @@ def _module_tree(name: str) -> ast.Module:
 
 def _definition(defined: Any) -> Any:
     """Return the source of a class or function: evaluated annotations would lose their short names."""
-    return next(node for node in _module_tree(defined.__module__).body if getattr(node, "name", "") == defined.__name__)
+    nodes = reversed(_module_tree(defined.__module__).body)  # overloads precede the implementation
+    return next(node for node in nodes if getattr(node, "name", "") == defined.__name__)
 
 
 def _constructor(kind: type) -> list[str]:

@@ -73,13 +73,14 @@ class Function(Generic[_Parameters, _Result]):
 
 
 @overload
-def function(implementation: Callable[_Parameters, _Result], /) -> Function[_Parameters, _Result]: ...
+def function(implementation: Callable[_Parameters, _Result]) -> Function[_Parameters, _Result]: ...
 @overload
 def function(*, version: str = "") -> Callable[[Callable[_Parameters, _Result]], Function[_Parameters, _Result]]: ...
-def function(implementation: Any = None, /, *, version: str = "") -> Any:
-    """Make a function callable in SQL. Its result must follow from its arguments, whose annotations give the SQL types.
+def function(implementation: Callable[..., Any] | None = None, *, version: str = "") -> Any:
+    """Make a function callable in SQL, as ``@fluvial.function`` or ``@fluvial.function(version="2")``.
 
-    Views that call it are rebuilt when its code changes, or its ``version``, which stands for its libraries and models.
+    Its result must follow from its arguments, whose annotations give the SQL types. Views that call it are rebuilt when its
+    code changes, or its ``version``, which stands for its libraries and models. See docs/functions.md.
 
     Raises:
         PipelineError: SQL cannot call a function with this name or signature.
