@@ -14,6 +14,7 @@ from fluvial.errors import FluvialError
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.declare.functions import restore_names
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.shuffle import Stream, choose_partitions
@@ -29,10 +30,15 @@ class ShuffleChecksums:
 
     def __init__(self, view: PlannedView, partitions: Mapping[str, int]) -> None:
         self._view = view
-        self._partitions = partitions[view.shuffle_topic]
+        self._partition_counts = partitions
         # By exchange, and by the partition of the receiver or sender.
         self._sent: dict[tuple[int, int], int] = {}
         self._received: dict[tuple[int, int], int] = {}
+
+    @property
+    def _partitions(self) -> int:
+        """Only on demand: `fluvial apply` prepares the state of a table's partition without knowing other topics."""
+        return self._partition_counts[self._view.shuffle_topic]
 
     def add_sent(self, exchanged: Mapping[int, pa.Table]) -> None:
         """Count the changes of a refresh, by the numbers of their exchanges."""
@@ -69,8 +75,9 @@ class ShuffleChecksums:
 
     def _explain_difference(self) -> FluvialError:
         name = self._view.name
+        functions = restore_names(" or ".join(self._view.stored_function_names))
         return FluvialError(
-            f"view {name} cannot continue: function {' or '.join(self._view.function_names)} has answered differently "
+            f"view {name} cannot continue: function {functions} has answered differently "
             "for the same arguments when a worker repeated its work",
             hint=f"make its result follow from its arguments alone, and run `fluvial apply --rebuild {name}`",
         )

@@ -118,6 +118,8 @@ class Reloader:
             catalog = catalog if deployment.is_altering else reload_sql_files(settings, catalog)
         except FluvialError as error:  # such as the next edit, while `fluvial apply` still runs
             log.warning("continuing with the loaded declarations: %s", error)
+        if not deployment.is_altering and _may_have_former_functions(catalog, deployment):
+            return None
         narrowed = deployed_settings(settings, catalog, deployment)
         return None if narrowed is None else Revision(narrowed, catalog, deployment)
 
@@ -132,6 +134,13 @@ class Reloader:
             return revision
         settings = settings_without(revision.settings, revision.catalog, failed_names)
         return None if settings is None else revision._replace(settings=settings)
+
+
+def _may_have_former_functions(catalog: Catalog, deployment: DeploymentRecord) -> bool:
+    """A function also changes with a module that it imports, or a version that it reads. Only a new process sees that."""
+    rebuilds = deployment.rebuilds
+    calling = (view for view in catalog.views if view.stored_function_names and view.name in rebuilds)
+    return any(rebuilds[view.name].is_unfinished and rebuilds[view.name].digest not in view.digests for view in calling)
 
 
 def _list_steps(revision: Revision) -> set[str]:

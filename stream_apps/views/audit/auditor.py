@@ -19,7 +19,7 @@ import duckdb
 import pyarrow as pa
 
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
-from fluvial.errors import CheckpointError
+from fluvial.errors import CheckpointError, ViewMemoryError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.parsing.timestamps import iso_from_ms
@@ -41,6 +41,7 @@ from fluvial.stream_apps.views.audit.results import AuditedView, ViewDifference
 from fluvial.stream_apps.views.audit.stored_input import StoredInput
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
+from fluvial.stream_apps.views.plan.function_registry import describe_error, watch_memory
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import CLOCK_MS, TABLE_PREFIX
 from fluvial.stream_apps.views.read.versions import scan_versions
@@ -124,13 +125,14 @@ class ViewAuditor:
             if stored_layouts(session, cassandra.keyspace).get(view.name) != view.layout or not self._is_deployed():
                 return AuditedView(view.name, doubts=(f"its table is not that of this declaration yet; {APPLY_HINT}",))
             try:
-                return self._compare(ViewComparison(database, view, self._options.selection), session, registry)
-            except CheckpointError as error:
+                with watch_memory():
+                    return self._compare(ViewComparison(database, view, self._options.selection), session, registry)
+            except (CheckpointError, ViewMemoryError) as error:
                 doubt = f"{error.message}; {error.hint}"
             except duckdb.OutOfMemoryException:
                 doubt = "its SELECT needs more memory; raise worker.view_memory_mb for this command"
             except duckdb.Error as error:
-                doubt = f"its SELECT fails, while workers leave out only the failing rows: {str(error).splitlines()[0]}"
+                doubt = f"its SELECT fails, while workers leave out only the failing rows: {describe_error(error)}"
             return AuditedView(view.name, doubts=(doubt,))
 
     def _is_deployed(self) -> bool:

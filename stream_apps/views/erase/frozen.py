@@ -11,10 +11,10 @@ from fluvial.operations.erase.remaining import Remaining
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.erase.tables import SubjectView
 from fluvial.stream_apps.views.expiry.frozen_rows import find_frozen
-from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
+from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.results import view_schema
 from fluvial.stream_apps.views.read.versions import VERSION
@@ -64,7 +64,8 @@ def list_frozen_remains(view: PlannedView, field: str, horizons: Mapping[str, in
             for rows in (node, *node.inputs)
             for column in rows.columns
         )
-        if has_id and bounds is not None and name_stored_rows(node) and node not in erased:
+        # The answers of functions expire with the rows that they belong to.
+        if has_id and bounds is not None and isinstance(node, Recompute) and node not in erased:
             yield Remaining(
                 f"rows that follow from its expired events, in the state of {view.name}",
                 f"they expire (see `fluvial explain {view.name}`), or you run `fluvial apply --rebuild {view.name}`",

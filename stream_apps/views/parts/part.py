@@ -92,7 +92,7 @@ class ViewPart:
         self.epochs = EpochFlow(view, place, self.dataflow, workspace, context.partitions)
         self._receiver = Receiver()
         self._checksums = None
-        if view.function_names and SHUFFLE in view.topics:
+        if view.stored_function_names and SHUFFLE in view.topics:
             self._checksums = ShuffleChecksums(view, context.partitions)
         self.alerts = None
         if view.declared.alert and place == SHUFFLE:

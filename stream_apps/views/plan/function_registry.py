@@ -22,7 +22,7 @@ from fluvial.stream_apps.views.declare.functions import Function, restore_names
 from fluvial.stream_apps.views.plan.function_values import WrongResultError, call_function
 
 MAX_MESSAGE_LENGTH = 500
-_MEMORY_HINT = "give the worker's process more memory, or make the function need less"
+_MEMORY_HINT = "give the process more memory, or make the function need less"
 _DUCKDB_PREFIX = re.compile(r"^.*Python exception occurred while executing the UDF: FunctionError: ")
 
 # By stored name, in the order of their registration.
@@ -60,13 +60,13 @@ def _install(database: Any, function: Function[..., Any]) -> None:
 
 
 def _call_in_statement(name: str, columns: Sequence[pa.ChunkedArray], kind: pa.DataType) -> pa.Array:
-    if (shortage := getattr(_thread, "shortage", None)) is not None:
-        raise FunctionError(shortage)  # TRY repeats a failed vector row by row
+    if shortages := getattr(_thread, "shortages", None):
+        raise FunctionError(shortages[0].message)  # TRY repeats a failed vector row by row
     try:
         return call_explaining_errors(_functions[name], columns, kind)
     except ViewMemoryError as error:
-        if hasattr(_thread, "shortage"):
-            _thread.shortage = error.message
+        if shortages is not None:  # a copy, because the traceback would keep what the function has allocated
+            shortages.append(ViewMemoryError(error.message, hint=error.hint))
         raise FunctionError(error.message) from None
 
 
@@ -109,16 +109,18 @@ def watch_memory() -> Iterator[None]:
     Raises:
         ViewMemoryError: a function has run out of memory, even if ``TRY`` or the optimizer has hidden that.
     """
-    _thread.shortage = None
+    outer_shortages = getattr(_thread, "shortages", None)
+    shortages: list[ViewMemoryError] = []
+    _thread.shortages = shortages
     try:
         yield
     except duckdb.Error:
-        if _thread.shortage is None:
+        if not shortages:
             raise
     finally:
-        shortage = vars(_thread).pop("shortage")
-    if shortage is not None:
-        raise ViewMemoryError(shortage, hint=_MEMORY_HINT)
+        _thread.shortages = outer_shortages
+    if shortages:
+        raise shortages[0]
 
 
 def describe_error(error: Exception) -> str:

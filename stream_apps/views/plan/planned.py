@@ -179,10 +179,9 @@ class PlannedView:
         return any(isinstance(node, ClockFilter) for part in self.parts for node in part.nodes)
 
     @cached_property
-    def function_names(self) -> list[str]:
-        """The Python functions that it calls, also through the views that it scans."""
-        stored_names = {name for part in self.parts for node in part.nodes for name in find_functions(node)}
-        return sorted(map(restore_names, stored_names))
+    def stored_function_names(self) -> list[str]:
+        """Those of the Python functions that it calls, also through the views that it scans."""
+        return sorted({name for part in self.parts for node in part.nodes for name in find_functions(node)})
 
     @property
     def has_barriers(self) -> bool:

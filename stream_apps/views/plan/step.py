@@ -7,6 +7,7 @@ from fluvial.declare.durations import format_duration
 from fluvial.plan.digests import DIGEST, SELECT_OF, digest_text
 from fluvial.plan.steps import Step
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.declare.functions import restore_names
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.table_schemas import list_record_key_columns
@@ -25,6 +26,8 @@ def describe_view(view: PlannedView) -> dict[str, str]:
     parts |= {
         SELECT_OF + one.name: digest_text(ascii("".join(one.select.split()))) for one in (view.declared, *view.upstream)
     }
+    # The name by which a plan calls a function ends with its digest.
+    parts |= {f"function {restore_names(name)}": name.rpartition("_")[2] for name in view.stored_function_names}
     parts |= {f"column {column.name}": column.type for column in view.columns}
     if view.declared.time:
         parts["time"] = str(view.time)

@@ -2,6 +2,7 @@
 
 import errno
 import math
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Annotated, TypedDict
@@ -210,3 +211,17 @@ def test_wrong_calls_are_refused(select, problem):
         Catalog([declare(select, sentiment)])
     assert "__" not in str(raised.value)
     raised.match(f"(?s){problem}")
+
+
+def test_versions_of_a_function_run_side_by_side_in_threads():
+    def compute_with(factor):
+        @fluvial.function
+        def scale(number: int) -> int:
+            return factor * number
+
+        return compute("scale(id)", scale)
+
+    factors = [1, 2, 3, 4, 1]
+    with ThreadPoolExecutor(3) as pool:
+        results = list(pool.map(compute_with, factors))
+    assert results == [({1: factor, 2: 2 * factor, 3: 3 * factor}, []) for factor in factors]
