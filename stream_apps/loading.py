@@ -67,7 +67,7 @@ def reload_sql_files(settings: Settings, catalog: Catalog) -> Catalog:
 def declares_sql_in_python(settings: Settings, catalog: Catalog) -> bool:
     """Return whether a result of `load_catalog` has tables or views that `reload_sql_files` would not update."""
     declarations = _name_declarations(settings, catalog)
-    return any(one.tables or one.views for name, one in declarations.items() if not _is_sql_file(name))
+    return any(one.tables or one.views or one.macros for name, one in declarations.items() if not _is_sql_file(name))
 
 
 def _name_declarations(settings: Settings, catalog: Catalog) -> dict[str, Declaration]:
@@ -158,7 +158,7 @@ def _is_same(one: Declaration, other: Declaration) -> bool:
     return (
         [p.table for p in one.pipelines] == [p.table for p in other.pipelines]
         and (one.alerts, one.lookups, one.schemas) == (other.alerts, other.lookups, other.schemas)
-        and (one.tables, one.views) == (other.tables, other.views)
+        and (one.tables, one.views, one.macros) == (other.tables, other.views, other.macros)
         and digest_of(one.pipelines) == digest_of(other.pipelines)
     )
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from fluvial.declare.declaration import Declaration
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION, HASHTAG_MINUTE, SENSOR_MINUTE
-from fluvial.stream_apps.views.declare.definitions import View
+from fluvial.stream_apps.views.declare.definitions import Macro, View
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ def needs_shipped(settings: Settings, declarations: Sequence[Declaration], list_
     own_names |= {table.name.lower() for declaration in declarations for table in declaration.tables}
     shipped_names = {pipeline.name for pipeline in DECLARATION.pipelines}
     used_names = {name.strip() for name in settings.worker.pipelines.split(",")}
-    used_names |= {name for view in views for name in _find_read_names(view)}
+    used_names |= _find_read_names(views, [macro for declaration in declarations for macro in declaration.macros])
     if settings.sink.raw_readings or (used_names - own_names) & shipped_names:
         return True
     if all(pipeline.name in own_names for pipeline in _MARKERS):
@@ -42,12 +42,12 @@ def needs_shipped(settings: Settings, declarations: Sequence[Declaration], list_
     return True
 
 
-def _find_read_names(view: View) -> set[str]:
-    from fluvial.stream_apps.views.declare.grammar import check_syntax  # these load DuckDB
+def _find_read_names(views: Sequence[View], macros: Sequence[Macro]) -> set[str]:
+    if not views and not macros:
+        return set()
+    from fluvial.stream_apps.views.plan.expansion import ViewExpander, order_macros  # these load DuckDB
     from fluvial.stream_apps.views.plan.references import find_references
-    from fluvial.stream_apps.views.plan.refusals import check_deterministic
 
-    # As in the planner: only the tree of a valid view can be searched.
-    check_syntax(view.select, view.location, f"view {view.name}")
-    check_deterministic(view)
-    return {reference.name.lower() for reference in find_references(view)}
+    expanded = map(ViewExpander(views, order_macros(macros), {}).expand, views)
+    bodies = [View(macro.name, select) for macro in macros for select in macro.selects]
+    return {reference.name.lower() for view in (*expanded, *bodies) for reference in find_references(view)}

@@ -43,7 +43,7 @@ class ViewDeployment:
         self.commands = commands
         self.session = session
         self.catalog = load_catalog(settings)
-        views = [view.declared for view in self.catalog.views]
+        views = {one.name: one for view in self.catalog.views for one in (*view.upstream, view.declared)}.values()
         self.reference = ViewReference(open_database(1 << 28), self.catalog.tables.values(), views)
 
     def publish(self, table: str, rows: Sequence[Mapping[str, Any]]) -> None:

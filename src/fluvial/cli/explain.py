@@ -38,6 +38,7 @@ def explain(
     Example: fluvial explain sensor_hour
     """
 
+    from fluvial.cli.explain_saved import describe_saved, format_saved
     from fluvial.cli.explain_views import describe_view, format_view
     from fluvial.settings import load_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
@@ -45,15 +46,21 @@ def explain(
     settings = load_settings()
     catalog = load_catalog(settings)
     try_user_code(catalog)
-    names = ",".join(pipelines or ())
-    views = catalog.select_views(names)
-    tables = catalog.select_tables(names)
-    graph = describe_graph(catalog, catalog.select(names), [table.topic for table in tables])
-    described = [describe_view(view, settings.worker) for view in views]
+    saved = describe_saved(catalog, pipelines or ())
+    saved_names = {*catalog.saved_views, *catalog.macros} - {
+        name.lower() for name in (*catalog.results, *catalog.tables)
+    }
+    names = ",".join(name for name in pipelines or () if name.lower() not in saved_names)
+    graph = []
+    described = []
+    if names or not pipelines:
+        graph = describe_graph(catalog, catalog.select(names), [table.topic for table in catalog.select_tables(names)])
+        described = [describe_view(view, settings.worker) for view in catalog.select_views(names)]
     if output == "json":
-        typer.echo(json.dumps([*graph, *described], indent=2))
+        typer.echo(json.dumps([*graph, *described, *saved], indent=2))
     else:
-        typer.echo("\n\n".join(map("\n".join, [*map(_topic_lines, graph), *map(format_view, described)])))
+        sections = [*map(_topic_lines, graph), *map(format_view, described), *map(format_saved, saved)]
+        typer.echo("\n\n".join(map("\n".join, sections)))
 
 
 def describe_graph(

@@ -10,7 +10,7 @@ from fluvial.formats.parsing.arguments import CheckedArguments, as_tuple_of
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.views.declare.definitions import SqlTable, View
+from fluvial.stream_apps.views.declare.definitions import Macro, SqlTable, View
 from fluvial.stream_apps.views.declare.functions import Function, as_functions
 
 
@@ -25,7 +25,8 @@ class Declaration(metaclass=CheckedArguments):
         schemas: Avro schemas of events as dicts, instead of files.
         lookups: lookups that no pipeline joins, such as those for SQL. The others are included automatically.
         tables: tables that are declared in SQL; see `from_sql`.
-        views: materialized views, likewise.
+        views: materialized views and saved queries, likewise.
+        macros: likewise.
         functions: those with `@fluvial.function`, which any view of the deployment can call.
     """
 
@@ -36,6 +37,7 @@ class Declaration(metaclass=CheckedArguments):
     lookups: tuple[Lookup, ...] = field(default=(), kw_only=True, repr=False)
     tables: tuple[SqlTable, ...] = field(default=(), kw_only=True, repr=False)
     views: tuple[View, ...] = field(default=(), kw_only=True, repr=False)
+    macros: tuple[Macro, ...] = field(default=(), kw_only=True, repr=False)
     functions: tuple[Function[..., Any], ...] = field(default=(), kw_only=True, repr=False)
 
     if TYPE_CHECKING:
@@ -50,6 +52,7 @@ class Declaration(metaclass=CheckedArguments):
             lookups: Lookup | Sequence[Lookup] = (),
             tables: Sequence[SqlTable] = (),
             views: Sequence[View] = (),
+            macros: Sequence[Macro] = (),
             functions: Function[..., Any] | Sequence[Function[..., Any]] = (),
         ) -> None: ...
 
@@ -71,11 +74,12 @@ class Declaration(metaclass=CheckedArguments):
         object.__setattr__(self, "schema_dir", Path(self.schema_dir))
         object.__setattr__(self, "tables", as_tuple_of(self.tables, SqlTable, "Declaration: tables"))
         object.__setattr__(self, "views", as_tuple_of(self.views, View, "Declaration: views"))
+        object.__setattr__(self, "macros", as_tuple_of(self.macros, Macro, "Declaration: macros"))
         object.__setattr__(self, "functions", as_functions(self.functions))
 
     @classmethod
     def from_sql(cls, text: str, file: str = "<sql>", *, functions: Sequence[Function[..., Any]] = ()) -> "Declaration":
-        """Return the tables and materialized views that a SQL text declares. Errors call the text ``file``.
+        """Return the tables, views and macros that a SQL text declares. Errors call the text ``file``.
 
         Views may read the tables of other declarations, so their queries are checked when all are planned together.
 
@@ -90,5 +94,5 @@ class Declaration(metaclass=CheckedArguments):
             raise PipelineError(
                 f"Declaration.from_sql needs statements, not {text!r:.80}", hint='use Path("views.sql").read_text()'
             )
-        tables, views = read_statements(text, file)
-        return cls(tables=tables, views=views, functions=functions)
+        tables, views, macros = read_statements(text, file)
+        return cls(tables=tables, views=views, macros=macros, functions=functions)

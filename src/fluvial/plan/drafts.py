@@ -19,7 +19,7 @@ from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline, Rekey
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.plan.record_keys import IsDeployed
 from fluvial.stream_apps.pipelines.plan.row_schemas import rekeyed_schema
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.declare.definitions import Macro, SavedView, SqlTable
 from fluvial.stream_apps.views.declare.functions import Function
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
@@ -54,6 +54,8 @@ class GraphDraft:
     tables: dict[str, SqlTable] = field(default_factory=dict)
     functions: dict[str, Function[..., Any]] = field(default_factory=dict)
     views: dict[str, PlannedView] = field(default_factory=dict)
+    saved_views: dict[str, SavedView] = field(default_factory=dict)
+    macros: dict[str, Macro] = field(default_factory=dict)
 
     @property
     def pipelines(self) -> tuple[PlannedPipeline, ...]:

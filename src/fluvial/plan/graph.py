@@ -22,7 +22,7 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedR
 from fluvial.stream_apps.pipelines.plan.record_keys import IsDeployed
 from fluvial.stream_apps.pipelines.plan.result_table import PipelineResult
 from fluvial.stream_apps.pipelines.plan.row_schemas import version_schema
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.declare.definitions import Macro, SavedView, SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.result_table import ViewResult
 
@@ -54,7 +54,8 @@ class Catalog:
         alerts: the alert rules.
         lookups: by name.
         tables: what views can read, by name.
-        views: the planned views.
+        views: the planned materialized views.
+        saved_views, macros: by their names in lower case.
         functions: the Python functions that SQL can call.
         notices: what services should say when they start.
 
@@ -89,6 +90,8 @@ class Catalog:
         self.alerts = tuple(graph.alerts.values())
         self.tables: Mapping[str, SqlTable] = graph.tables
         self.views = tuple(graph.views.values())
+        self.saved_views: Mapping[str, SavedView] = graph.saved_views
+        self.macros: Mapping[str, Macro] = graph.macros
         self.functions = tuple(graph.functions.values())
         self.notices = tuple(graph.notices)
         self._schemas = graph.schemas

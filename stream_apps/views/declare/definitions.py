@@ -1,4 +1,4 @@
-"""Declarations in SQL: tables that producers write, and materialized views over them."""
+"""Declarations in SQL: tables that producers write, views over them, and macros."""
 
 import re
 from dataclasses import dataclass, field
@@ -28,6 +28,10 @@ class Location:
         if "\n" not in text:
             return Location(self.file, self.line, self.column + len(text))
         return Location(self.file, self.line + text.count("\n"), len(text) - text.rindex("\n"))
+
+    def before(self, text: str) -> "Location":
+        """Return where a text of one line would begin that ends here."""
+        return Location(self.file, self.line, self.column - len(text))
 
     def at_byte(self, text: str, offset: int) -> "Location":
         """Return the location of a byte of a text that begins here. DuckDB's positions count bytes of UTF-8."""
@@ -151,9 +155,12 @@ class ViewAlert:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """A materialized view: a Cassandra table that equals ``select``.
+    """A materialized view, which is a Cassandra table that equals ``select``; or a saved query, which has no table.
 
     Attributes:
+        column_names: of a saved query, the names of its first columns.
+        written: the user's text, if planning has replaced ``select`` by plain SQL.
+        macros: those that planning has expanded in it.
         key: the columns by which its table is partitioned; None derives them.
         location: where ``select`` begins.
         time: the column by which its rows are ordered and expire; None derives it.
@@ -177,6 +184,15 @@ class View:
     order_location: Location = field(default=Location(), compare=False, repr=False)
     bucket: Literal["none", "day", "month", "year"] | None = None
     bucket_location: Location = field(default=Location(), compare=False, repr=False)
+    is_materialized: bool = field(default=True, kw_only=True)
+    column_names: tuple[str, ...] = field(default=(), kw_only=True)
+    written: str = field(default="", kw_only=True, compare=False, repr=False)
+    macros: "tuple[Macro, ...]" = field(default=(), kw_only=True, compare=False, repr=False)
+
+    @property
+    def text(self) -> str:
+        """Its query as the user has written it."""
+        return self.written or self.select
 
     @property
     def has_layout_options(self) -> bool:
@@ -184,3 +200,78 @@ class View:
         return bool(self.order or self.time or self.bucket)
 
     functions: "tuple[Function[..., Any], ...]" = field(default=(), compare=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class SavedView:
+    """A valid saved query.
+
+    Attributes:
+        declared: its ``select`` is plain SQL.
+        sources: the tables and views that it names, in lower case.
+        columns: none if it reads something that only readers have, such as the table of a pipeline.
+    """
+
+    declared: View
+    sources: tuple[str, ...]
+    columns: tuple[SqlColumn, ...]
+
+    @property
+    def name(self) -> str:
+        """Its name in SQL."""
+        return self.declared.name
+
+
+@dataclass(frozen=True, slots=True)
+class MacroParameter:
+    """A parameter of a macro. ``type`` may be empty, and ``default`` is empty or a ``SELECT`` of the value."""
+
+    name: str
+    type: str = ""
+    default: str = ""
+    default_location: Location = field(default=Location(), compare=False, repr=False)
+
+    def __str__(self) -> str:
+        default = self.default and f":= {self.default.removeprefix('SELECT (').removesuffix(')')}"
+        return " ".join(filter(None, (self.name, self.type, default)))
+
+
+@dataclass(frozen=True, slots=True)
+class MacroForm:
+    """Some parameters, and the body of a macro for them: ``select`` is that of a table macro, or selects the expression."""
+
+    parameters: tuple[MacroParameter, ...]
+    select: str
+    is_table: bool
+    location: Location = field(default=Location(), compare=False, repr=False)
+
+    @property
+    def argument_counts(self) -> range:
+        """How many arguments a call can have."""
+        return range(sum(not parameter.default for parameter in self.parameters), len(self.parameters) + 1)
+
+    @property
+    def signature(self) -> str:
+        """Its parameters in parentheses."""
+        return f"({', '.join(map(str, self.parameters))})"
+
+
+@dataclass(frozen=True, slots=True)
+class Macro:
+    """One of DuckDB's macros. ``definition`` is what follows its name in ``CREATE MACRO``."""
+
+    name: str
+    forms: tuple[MacroForm, ...]
+    definition: str = ""
+    location: Location = field(default=Location(), compare=False)
+
+    @property
+    def is_table(self) -> bool:
+        """Whether it is called in ``FROM``."""
+        return self.forms[0].is_table
+
+    @property
+    def selects(self) -> list[str]:
+        """The queries with its bodies and its defaults."""
+        defaults = [parameter.default for form in self.forms for parameter in form.parameters if parameter.default]
+        return [*(form.select for form in self.forms), *defaults]

@@ -18,12 +18,12 @@ _EXTERNAL = "read another system's topic with external = 'topic', format = 'json
 _NO_WATERMARK = "remove it, and name the time in WITH (time = '…'); no event is too late for a view"
 
 STATEMENT_HABITS = {
-    r"CREATE (OR REPLACE )?(TEMP\w* )?VIEW": "write CREATE MATERIALIZED VIEW, or WITH for a step that needs no table",
+    r"CREATE (OR REPLACE )?TEMP\w* (VIEW|MACRO|FUNCTION)": "remove TEMPORARY: all that a file declares stays",
+    r"CREATE (OR REPLACE )?RECURSIVE VIEW": "write CREATE VIEW name AS WITH RECURSIVE …",
     r"CREATE (OR REPLACE )?(STREAM|SOURCE)": "write CREATE TABLE name (…) WITH (key = '…', time = '…')",
     r"CREATE SINK": "remove it: each view is written to Cassandra",
     r"CREATE (OR REPLACE )?(CONSTRAINT )?(TRIGGER|RULE|PROCEDURE)": "remove it, and derive the rows in a view",
     r"CREATE POLICY": "remove it; API keys decide who reads and writes",
-    r"CREATE (OR REPLACE )?(MACRO|FUNCTION)": "write the expression into the view, or into a view that others read",
     r"INSERT|COPY|UPDATE|DELETE": "send rows with `fluvial import`, or derive them with CREATE MATERIALIZED VIEW",
     r"ALTER|DROP": "edit the CREATE statement, then run `fluvial plan`",
     r"REFRESH": "remove it: workers keep views up to date",

@@ -1,13 +1,14 @@
-"""Reads a text of ``CREATE TABLE`` and ``CREATE MATERIALIZED VIEW`` statements."""
+"""Reads a text of statements that create tables, views and macros."""
 
 import re
 from dataclasses import replace
 
 from fluvial.declare.durations import DAY_MS
-from fluvial.stream_apps.views.declare.definitions import Location, SqlTable, View, ViewAlert, check_name
+from fluvial.stream_apps.views.declare.definitions import Location, Macro, SqlTable, View, ViewAlert, check_name
 from fluvial.stream_apps.views.declare.grammar import check_syntax
 from fluvial.stream_apps.views.declare.habits import STATEMENT_HABITS, refuse_habit
 from fluvial.stream_apps.views.declare.layout_options import read_bucket, read_order
+from fluvial.stream_apps.views.declare.macros import NEXT_STATEMENTS, change_texts, read_macro
 from fluvial.stream_apps.views.declare.options import Option, read_options, suggest_name
 from fluvial.stream_apps.views.declare.table_statements import TableStatements
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
@@ -20,8 +21,8 @@ _SEVERITIES = ("info", "warning", "critical")
 _MAX_RETENTION_DAYS = 20 * 365
 
 
-def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View]]:
-    """Return the tables and views that a text declares. Errors call it ``file``.
+def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View], list[Macro]]:
+    """Return the tables, views and macros that a text declares. Errors call it ``file``.
 
     Raises:
         PipelineError: a statement is invalid, or there is none. It has all mistakes of the text.
@@ -29,6 +30,7 @@ def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View]]:
     cursor = Cursor(re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff")), Location(file))
     table_statements = TableStatements(cursor)
     views = []
+    macros = []
     while not cursor.is_at_end:
         if cursor.accept(";"):
             continue
@@ -40,13 +42,19 @@ def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View]]:
             cursor.accept("OR REPLACE")
             if cursor.accept("MATERIALIZED VIEW"):
                 views.append(_read_view(cursor, _read_name(cursor)))
+            elif cursor.accept("VIEW"):
+                views.append(_read_saved_view(cursor, _read_name(cursor)))
+            elif cursor.accept("MACRO") or cursor.accept("FUNCTION"):
+                macros.append(read_macro(cursor, _read_name(cursor)))
             else:
-                cursor.refuse_next("TABLE or MATERIALIZED VIEW", _HINT)
+                cursor.refuse_next("TABLE, MATERIALIZED VIEW, VIEW or MACRO", _HINT)
     tables = table_statements.finish()
     cursor.problems.raise_all()
-    if not tables and not views:
+    if not tables and not views and not macros:
         Location(file).refuse("nothing is declared", _HINT)
-    return tables, [replace(view, select=table_statements.expand_types(view.select)) for view in views]
+    expand_types = table_statements.expand_types
+    views = [replace(view, select=expand_types(view.select)) for view in views]
+    return tables, views, [change_texts(macro, expand_types) for macro in macros]
 
 
 def _read_name(cursor: Cursor) -> Token:
@@ -63,14 +71,10 @@ def _read_view(cursor: Cursor, name: Token) -> View:
         cursor.refuse_next('"AS"', "name the columns in the query: SELECT count(*) AS events")
     options = read_options(cursor, _VIEW_OPTIONS)
     cursor.expect("AS", f"write CREATE MATERIALIZED VIEW {name.text} AS SELECT …")
-    tokens = cursor.take_until("WITH (", "CREATE TABLE", "CREATE MATERIALIZED", "CREATE OR")
-    if not tokens:
-        cursor.refuse_next("a query", "write a SELECT after AS, and options before it")
-    select = cursor.text_of(tokens)
-    check_syntax(select, tokens[0].location, f"view {name.name}")
+    select, location = _read_query(cursor, name)
     options = options or read_options(cursor, _VIEW_OPTIONS)
     cursor.expect(";", "end the statement before this with a semicolon")
-    view = View(name.name, select, location=tokens[0].location, alert=_read_alert(options))
+    view = View(name.name, select, location=location, alert=_read_alert(options))
     if key := options.get("key"):
         view = replace(view, key=key.split_names(), key_location=key.location)
     if time := options.get("time"):
@@ -84,6 +88,40 @@ def _read_view(cursor: Cursor, name: Token) -> View:
     if retention := options.get("retention"):
         view = replace(view, retention_ms=_read_retention(retention, view), retention_location=retention.location)
     return view
+
+
+def _read_query(cursor: Cursor, name: Token) -> tuple[str, Location]:
+    tokens = cursor.take_until("WITH (", *NEXT_STATEMENTS)
+    if not tokens:
+        cursor.refuse_next("a query", "write a SELECT after AS, and options before it")
+    select = cursor.text_of(tokens)
+    check_syntax(select, tokens[0].location, f"view {name.name}")
+    return select, tokens[0].location
+
+
+def _read_saved_view(cursor: Cursor, name: Token) -> View:
+    hint = f"write CREATE VIEW {name.text} (a, b) AS SELECT …"
+    column_names: list[str] = []
+    if cursor.accept("("):
+        while not column_names or cursor.accept(","):
+            column = cursor.take_name(hint)
+            check_name(column.name, column.location)
+            if column.name.lower() in map(str.lower, column_names):
+                column.location.refuse(f"there are two columns {column.name}", "rename one")
+            column_names.append(column.name)
+        cursor.expect(")", hint)
+    _refuse_options(cursor)
+    cursor.expect("AS", hint)
+    select, location = _read_query(cursor, name)
+    _refuse_options(cursor)
+    cursor.expect(";", "end the statement before this with a semicolon")
+    return View(name.name, select, location=location, is_materialized=False, column_names=tuple(column_names))
+
+
+def _refuse_options(cursor: Cursor) -> None:
+    if cursor.is_at("WITH ("):
+        problem = "a saved query has no table, and so no options"
+        cursor.peek().location.refuse(problem, "remove them, or write CREATE MATERIALIZED VIEW")
 
 
 def _read_retention(option: Option, view: View) -> int:

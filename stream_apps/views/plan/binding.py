@@ -10,7 +10,7 @@ import duckdb
 
 from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
 from fluvial.formats.quoting import quote_name, quote_text
-from fluvial.stream_apps.views.declare.definitions import SqlTable, View
+from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.declare.functions import restore_names
 from fluvial.stream_apps.views.declare.habits import NAME_HABITS, QUERY_HABITS, match_habit
 from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
@@ -56,8 +56,7 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
     with install_functions(_database()).cursor() as cursor:
         define_functions(cursor, view.functions)
         for table in tables:
-            nulls = ", ".join(f"NULL::{column.type} AS {quote_name(column.name)}" for column in table.columns)
-            cursor.execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS SELECT {nulls}")
+            create_stand_in(cursor, table.name, table.columns)
         for other in upstream:
             cursor.execute(f"CREATE TEMP VIEW {quote_name(other.name)} AS {other.select}")
         check_constant_sizes(view, cursor)
@@ -77,6 +76,30 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
     if view.key is None:
         return view
     return replace(view, key=tuple(find_column(name, columns, view.key_location) for name in view.key))
+
+
+def bind_saved_view(view: View, cursor: Any) -> tuple[SqlColumn, ...]:
+    """Return the columns of a saved query. The cursor has all that it reads.
+
+    Raises:
+        PipelineError: the query is invalid.
+    """
+    check_constant_sizes(view, cursor)
+    try:
+        relation = cursor.sql(f"FROM ({view.select}\n)")
+    except duckdb.Error as error:
+        if is_depth_error(str(error)):
+            refuse_nesting(view.select, view.location, f"view {view.name}")
+        _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), {})
+    check_constants(view)
+    check_literals(view, _serialize_plan(cursor, view))
+    return tuple(SqlColumn(name, str(kind)) for name, kind in zip(relation.columns, relation.types, strict=True))
+
+
+def create_stand_in(cursor: Any, name: str, columns: Sequence[SqlColumn]) -> None:
+    """Let a cursor bind queries of a table with these columns."""
+    nulls = ", ".join(f"NULL::{column.type} AS {quote_name(column.name)}" for column in columns)
+    cursor.execute(f"CREATE TEMP VIEW {quote_name(name)} AS SELECT {nulls}")
 
 
 def _spell_out_clock(view: View, message: str) -> str:

@@ -13,8 +13,8 @@ from typing import Any, NoReturn
 
 import duckdb
 
+from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
-from fluvial.stream_apps.views.declare.grammar import check_syntax
 from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
 from fluvial.stream_apps.views.plan.references import locate, path_of
@@ -71,20 +71,37 @@ def refusing_oversized(view: View) -> Iterator[None]:
         view.location.refuse(f"view {view.name} cannot be planned: {reason}", "write this part in another way")
 
 
+@contextmanager
+def naming_reader(reader: View, source: View) -> Iterator[None]:
+    """Add to the errors of a saved query which materialized view reads it. The rules of that view apply to it."""
+    try:
+        yield
+    except PipelineError as error:
+        if source.is_materialized or not reader.is_materialized or "a cycle of views" in error.message:
+            raise
+        raise PipelineError(f"{error.message} (materialized view {reader.name} reads it)", hint=error.hint) from None
+
+
 class ComplexityChecker:
-    """Checks the syntax and the size of views, in any order."""
+    """Checks the size of expanded views, in any order, and that what workers compute is deterministic."""
 
     def __init__(self, tables: Iterable[SqlTable], views: Sequence[View]) -> None:
         self._table_columns = {column.name.lower() for table in tables for column in table.columns}
         self._views = {view.name.lower(): view for view in views}
         self._sizes: dict[str, _Size] = {}
+        self._is_for_workers = True
+
+    def check_saved(self, view: View) -> None:
+        """Check a saved query, after all materialized views. Unless these read it, it need not be deterministic."""
+        self._is_for_workers = False
+        self.check(view)
 
     def check(self, view: View) -> _Size:
         """Return the size of a view, or raise a `PipelineError`."""
         if view.name not in self._sizes:
             self._sizes[view.name] = _Size()  # for a cycle, which the resolver explains
-            check_syntax(view.select, view.location, f"view {view.name}")
-            check_deterministic(view)
+            if self._is_for_workers:
+                check_deterministic(view)
             self._sizes[view.name] = self._measure(view, parse_query(view.select), {})
         return self._sizes[view.name]
 
@@ -96,8 +113,10 @@ class ComplexityChecker:
             self._check_select(view, tree)
         if name := ".".join(path_of(tree)).lower():
             source = common_tables.get(name)
-            if source is None:
-                source = self.check(self._views[name]) if name in self._views else _Size(table_reads=1)
+            if source is None and name in self._views:
+                with naming_reader(view, self._views[name]):
+                    source = self.check(self._views[name])
+            source = source or _Size(table_reads=1)
             size = _Size(max(source.table_reads, 1), source.terms, source.layers + 1)
         for child in _list_children(tree):
             size += self._measure(view, child, common_tables)

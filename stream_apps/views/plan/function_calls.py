@@ -33,12 +33,16 @@ def accept_function(function: Function[..., Any]) -> None:
     Raises:
         PipelineError: its name is taken, or one of its types is invalid.
     """
-    name = function.name.lower()
-    if name in _list_built_in_names() or not _is_callable(name):
+    if is_built_in(function.name.lower()):
         function.location.refuse(f"{function.name} is already a function or keyword of SQL", "rename the function")
     for value_type in (*function.signature.parameters, function.signature.result):
         _check_type(function, value_type)
     register_function(function)
+
+
+def is_built_in(name: str) -> bool:
+    """Return whether a name in lower case is a function or keyword of views or of their readers."""
+    return name in _list_built_in_names() or name == "fill_gaps" or not _is_callable(name)
 
 
 @cache

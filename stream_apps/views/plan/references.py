@@ -56,6 +56,13 @@ def path_of(tree: Tree) -> tuple[str, ...]:
     if tree.get("type") == "BASE_TABLE":
         return tuple(tree["qualified_name"]["path"])
     if tree.get("type") == "TABLE_FUNCTION" and (events := macro_arguments(tree["function"]).get("events")):
-        # The macros split the name at its dots, even in quotes.
-        return tuple(".".join(events.get("column_names") or [events["literal"]["text"]]).split("."))
+        return split_table_name(events)
     return ()
+
+
+def split_table_name(argument: Tree) -> tuple[str, ...]:
+    """Return the parts of the name that an argument gives to ``query_table``; none if it is no name and no text."""
+    literal = argument.get("literal", {})
+    names = [literal["text"]] if literal.get("kind") == "STRING" else argument.get("column_names")
+    # It splits the name at its dots, even in quotes.
+    return tuple(".".join(names).split(".")) if names else ()

@@ -1,7 +1,7 @@
 """Refuses queries whose result is not decided by the rows of their tables. Workers would disagree about it."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import cache
 
 from fluvial.stream_apps.views.declare.definitions import View, check_name
@@ -23,22 +23,15 @@ _ENVIRONMENT = re.compile(
     r"current_\w+|(session_)?user|version|getvariable|getenv|in_search_path|txid_current|json_serialize_plan|(duckdb|pragma)_\w+"
 )
 _TABLE_FUNCTIONS = (*MACRO_PARAMETERS, "unnest", "range", "generate_series", "repeat", "json_each", "json_tree")
+_READERS_TABLE_FUNCTIONS = ("fill_gaps", "pg_timezone_names")
+_DATABASE = "the database that runs it"
 _LISTS = ("list", "array_agg")
 _SORTS = ("list_sort", "array_sort", "list_reverse_sort", "array_reverse_sort")
 _ORDER_DEPENDENT = {
     **dict.fromkeys(("first", "last", *_LISTS), "write {}(value ORDER BY …)"),
     **dict.fromkeys(("any_value", "arbitrary"), "write min(value), or {}(value ORDER BY …)"),
     **dict.fromkeys(("string_agg", "group_concat", "listagg"), "write {}(value, ',' ORDER BY …)"),
-    **dict.fromkeys(
-        (
-            "json_group_array",
-            "json_group_object",
-            "json_group_structure",
-            "variant_group_array",
-            "variant_group_object",
-        ),
-        "write to_json(list(value ORDER BY …))",
-    ),
+    "variant_group_object": "write {}(name, value ORDER BY …)",
 }
 _ORDERED_WINDOW_FUNCTIONS = ("row_number", "ntile", "lag", "lead", "first_value", "last_value", "nth_value", "fill")
 _HASH_HINT = "derive it from the row: hash(id) % 100 < 10 keeps a tenth, and md5(…) makes an id"
@@ -51,11 +44,11 @@ def check_deterministic(view: View) -> None:
     for token in tokens:
         check_name(token.name, token.location)
     check_clock_places(view)
-    parts = list(walk(parse_query(view.select)))
-    unordered = {id(child) for part in parts for child in _children_whose_order_is_lost(part)}
-    unordered |= set(map(id, find_single_row_queries(parse_query(view.select))))
-    for part in parts:
-        refusals = [*_check_source(part), *_check_call(part), *(() if id(part) in unordered else _check_order(part))]
+    query = parse_query(view.select)
+    unordered = find_irrelevant_orders(query)
+    for part in walk(query):
+        refusals = [*_check_sample(part), *_check_source(part), *_check_call(part)]
+        refusals += () if id(part) in unordered else _check_order(part)
         for culprit, problem, hint in refusals:
             location = locate(view, culprit)
             habit = find_habit(tokens, QUERY_HABITS)
@@ -64,13 +57,31 @@ def check_deterministic(view: View) -> None:
             )
 
 
+def check_readable(view: View, subject: str, table_macros: Collection[str]) -> None:
+    """Raise a `PipelineError` for the first part of a saved query or a macro that not even a reader's statement can have."""
+    for token in tokenize(view.select, view.location):
+        check_name(token.name, token.location)
+    for part in walk(parse_query(view.select)):
+        function = function_of(part.get("function", {}))
+        refusals = [] if function in (*table_macros, *_READERS_TABLE_FUNCTIONS) else [*_check_source(part)]
+        refusals += [one for one in _check_call(part) if part["class"] == "PARAMETER" or one[1].endswith(_DATABASE)]
+        for culprit, problem, hint in refusals:
+            locate(view, culprit).refuse(f"{subject}: {problem}", hint)
+
+
+def find_irrelevant_orders(query: Tree) -> set[int]:
+    """Return the `id` of each list and subquery in a tree whose order changes no result."""
+    parts = [child for part in walk(query) for child in _children_whose_order_is_lost(part)]
+    return set(map(id, (*parts, *find_single_row_queries(query))))
+
+
 @cache
 def explain_outside_state(function: str) -> tuple[str, str] | None:
     """Return what a function depends on besides its arguments, and the way out; None if there is nothing."""
     if _CLOCK.fullmatch(function):
         return "the clock", f"write it with now(), and {CLOCK_HINT}"
     if _ENVIRONMENT.fullmatch(function):
-        return "the database that runs it", "write the value into the view"
+        return _DATABASE, "write the value into the view"
     definition = _volatile_functions_and_macros().get(function, "")
     if definition is None or function == "reservoir_quantile":
         return "chance or other outside state", "use quantile_disc()" if "quantile" in function else _HASH_HINT
@@ -89,9 +100,12 @@ def _volatile_functions_and_macros() -> dict[str, str | None]:
     )
 
 
-def _check_source(part: Tree) -> Iterator[_Refusal]:
+def _check_sample(part: Tree) -> Iterator[_Refusal]:
     if part.get("sample"):
         yield part.get("from_table", part), "SAMPLE chooses rows by chance", _HASH_HINT
+
+
+def _check_source(part: Tree) -> Iterator[_Refusal]:
     if part.get("type") == "SHOW_REF":
         yield part, "DESCRIBE, SHOW and SUMMARIZE read the catalog", "run them with `fluvial sql`"
     if part.get("at_clause"):
@@ -101,6 +115,8 @@ def _check_source(part: Tree) -> Iterator[_Refusal]:
     function = function_of(part["function"])
     if function in ("query", "query_table"):
         yield part, f"{function}() hides which tables are read", "write the table or the query directly"
+    elif function == "fill_gaps":
+        yield part, "fill_gaps() is only for readers", "call it when you read, or in a saved query: CREATE VIEW"
     elif function not in _TABLE_FUNCTIONS:
         hint = f"{IMPORT_HINT}, or use one of {', '.join(_TABLE_FUNCTIONS)}"
         yield part, f"{function}() cannot be read by a view", hint
@@ -133,7 +149,8 @@ def _children_whose_order_is_lost(part: Tree) -> list[Tree]:
 
 
 def _check_order(part: Tree) -> Iterator[_Refusal]:
-    problem = "depends on the order of the rows, which have none"
+    """Yield what `open_orders` has left open, because any choice could differ from what the user means."""
+    problem = "depends on the order of the rows, which tables and subqueries don't keep"
     if part.get("ref_type") == "POSITIONAL":
         yield part["right"], f"POSITIONAL JOIN {problem}", "join on row_number() OVER (ORDER BY …)"
     modifiers = part.get("modifiers", ())

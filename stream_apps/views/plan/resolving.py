@@ -13,6 +13,7 @@ from fluvial.stream_apps.bridge import find_obstacle, refuse_lookup, translate_p
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 from fluvial.stream_apps.views.declare.options import suggest_name
 from fluvial.stream_apps.views.plan.binding import bind_view
+from fluvial.stream_apps.views.plan.complexity import naming_reader
 from fluvial.stream_apps.views.plan.references import Reference, find_references
 from fluvial.stream_apps.views.plan.refusals import IMPORT_HINT
 from fluvial.stream_apps.views.plan.topic_tables import sql_name, topic_table
@@ -27,6 +28,22 @@ class ResolvedView:
     view: View
     tables: tuple[SqlTable, ...]
     upstream: tuple[View, ...]
+
+
+def refuse_cycle(reference: Reference, readers: Sequence[str], name: str) -> NoReturn:
+    """Raise a `PipelineError` for a reference to one of some views, each of which reads the next."""
+    cycle = " reads ".join([*readers[readers.index(name) :], name])
+    reference.location.refuse(f"a cycle of views: {cycle}", "read a table, or use WITH RECURSIVE in one view")
+
+
+def list_source_columns(graph: GraphDraft) -> dict[str, list[str]]:
+    """Return the columns of all that views can read besides each other, by name. All names are in lower case."""
+    schemas = {topic.name: load_schema(topic.event) for topic in SHIPPED_TOPICS}
+    schemas |= {topic.removeprefix(graph.kafka.topic_prefix): graph.schemas[topic] for topic in graph.event_topics}
+    schemas |= {pipeline.name: graph.schemas[pipeline.result_topic] for pipeline in graph.pipelines}
+    columns = {sql_name(name): [one["name"] for one in schema["fields"]] for name, schema in schemas.items()}
+    columns |= {name: [column.name for column in table.columns] for name, table in graph.tables.items()}
+    return {name.lower(): [column.lower() for column in own] for name, own in columns.items()}
 
 
 class ViewResolver:
@@ -59,16 +76,14 @@ class ViewResolver:
         upstream: dict[str, View] = {}
         missing_hints: dict[str, str] = {}
         for reference in find_references(view):
-            source = self._find(reference)
+            source = self.find(reference)
             if isinstance(source, SqlTable):
                 tables[source.name] = source
                 continue
             if source.name in readers:
-                cycle = " reads ".join([*readers[readers.index(source.name) :], source.name])
-                reference.location.refuse(
-                    f"a cycle of views: {cycle}", "read a table, or use WITH RECURSIVE in one view"
-                )
-            other = self.resolve(source, readers)
+                refuse_cycle(reference, readers, source.name)
+            with naming_reader(view, source):
+                other = self.resolve(source, readers)
             tables |= {table.name: table for table in other.tables}
             upstream |= {one.name: one for one in (*other.upstream, other.view)}
             missing_hints |= self._missing_hints.get(source.name, {})
@@ -77,7 +92,8 @@ class ViewResolver:
         self._resolved[view.name] = ResolvedView(bound, tuple(tables.values()), tuple(upstream.values()))
         return self._resolved[view.name]
 
-    def _find(self, reference: Reference) -> SqlTable | View:
+    def find(self, reference: Reference) -> SqlTable | View:
+        """Return what a name means, or raise a `PipelineError`."""
         name = reference.name.lower()
         if len(reference.path) > 1:
             self._refuse_unknown(reference)

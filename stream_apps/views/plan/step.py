@@ -23,9 +23,10 @@ _SPACES = re.compile(r"""('[^']*'|"(?:[^"\\]|\\.)*")| """)
 def describe_view(view: PlannedView) -> dict[str, str]:
     """Return a text for each part of a view. Only `DIGEST` says whether it has changed: a new comment changes others too."""
     parts = {DIGEST: view.digest, "key": f"({', '.join(view.key)})"}
-    parts |= {
-        SELECT_OF + one.name: digest_text(ascii("".join(one.select.split()))) for one in (view.declared, *view.upstream)
-    }
+    views = (view.declared, *view.upstream)
+    texts = {one.name: ", ".join(one.column_names) + one.text for one in views}
+    texts |= {f"macro {macro.name}": macro.definition for one in views for macro in one.macros}
+    parts |= {SELECT_OF + name: digest_text(ascii("".join(text.split()))) for name, text in texts.items()}
     # The name by which a plan calls a function ends with its digest.
     parts |= {f"function {restore_names(name)}": name.rpartition("_")[2] for name in view.stored_function_names}
     parts |= {f"column {column.name}": column.type for column in view.columns}

@@ -83,8 +83,7 @@ def describe_declaration(settings: Settings, catalog: Catalog) -> DeclarationAns
     return DeclarationAnswer(
         tables=tables,
         views=[
-            DeclaredView(name=view.name, sql=view.declared.select, sql_types=dict(view.layout.columns))
-            for view in views
+            DeclaredView(name=view.name, sql=view.declared.text, sql_types=dict(view.layout.columns)) for view in views
         ],
         stored_tables=[
             DeclaredStoredTable(name=table.name, sql_types={column.name: column.type for column in table.columns})

@@ -126,7 +126,7 @@ def _nodes_of_view(view: PlannedView, catalog: Catalog) -> Iterator[GraphNode]:
         topic=view.result_topic,
         # Which version is deployed can change while the page is open.
         reads=list(dict.fromkeys([*view.topics.values(), *view.original.topics.values()])),
-        sql=view.declared.select,
+        sql=view.declared.text,
         steps=[
             PlanStep(
                 description=describe_node(view, node),

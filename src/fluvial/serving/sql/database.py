@@ -7,7 +7,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Self
@@ -26,9 +26,10 @@ from fluvial.serving.sql.errors import (
     TooMuchToReadError,
     UnknownTableError,
 )
-from fluvial.serving.sql.functions import check_no_function_is_missed
+from fluvial.serving.sql.functions import check_no_function_is_missed, refuse_calls
 from fluvial.serving.sql.gaps import FilledResultTable
 from fluvial.serving.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
+from fluvial.serving.sql.saved import Parse, SavedDefinitions
 from fluvial.serving.sql.sources import Permissions, Scan, Source, WholeTable
 from fluvial.serving.sql.statements import References, check_text, find_position, find_references, nested_too_deeply
 from fluvial.serving.sql.store import CassandraStore, Store
@@ -139,10 +140,13 @@ class Database:
         self._store = store or CassandraStore(session, settings.cassandra.keyspace)
         self._find_tables = partial(find_tables, self._store, settings, catalog)
         self._stored = StoredTables(settings, catalog)
+        self._saved = SavedDefinitions(catalog)
+        # By the name of a saved query and the columns of its tables.
+        self._saved_schemas: dict[tuple[str, tuple[pa.Schema, ...]], pa.Schema] = {}
         self._deployment = (settings, catalog)
         self._tables: tuple[float, Mapping[str, SqlTable]] = (-math.inf, {})
         self._sandboxes = SandboxPool(settings.sql.memory_mb, settings.sql.concurrency, functions)
-        self._declared_functions = catalog.functions
+        self._missing_functions = [function for function in catalog.functions if function not in functions]
 
     def __enter__(self) -> Self:
         return self
@@ -161,9 +165,29 @@ class Database:
             pass
 
     def schemas(self, permissions: Permissions | None = None) -> dict[str, pa.Schema]:
-        """Return the columns of the tables that a caller may read, by name. A ``HUGEINT`` is a ``BIGINT``, as in results."""
-        readable = self._readable(permissions or Permissions())
-        return {name: _describe_columns(table.source()) for name, table in readable.items() if table.is_listed()}
+        """Return the columns of all that a caller may read, by name. A ``HUGEINT`` is a ``BIGINT``, as in results."""
+        permissions = permissions or Permissions()
+        readable = self._readable(permissions)
+        schemas = {name: _describe_columns(table.source()) for name, table in readable.items() if table.is_listed()}
+        return dict(sorted((schemas | self._describe_saved(permissions)).items()))
+
+    def _describe_saved(self, permissions: Permissions) -> dict[str, pa.Schema]:
+        """Return the columns of the saved queries that a caller can read. One that fails must not break a list of tables."""
+        readable = self._readable(permissions)
+        deadline = Deadline(self.settings.timeout_seconds)
+        schemas = {}
+        for name in self._saved.view_names:
+            with suppress(StatementError):
+                with self._sandboxes.borrow() as sandbox:
+                    tables = sorted(self._saved.list_tables(name, partial(sandbox.parse, deadline=deadline)))
+                if not readable.keys() >= set(tables):
+                    continue
+                key = (name, tuple(readable[table].source().schema for table in tables))
+                if key not in self._saved_schemas:
+                    options = Options("UTC", permissions=permissions)
+                    self._saved_schemas[key] = self.collect(f"FROM {quote_name(name)} LIMIT 0", options)[0].schema
+                schemas[name] = self._saved_schemas[key]
+        return schemas
 
     def query(self, statement: str, *, zone: str | None = None, max_read: int | None = None) -> pa.Table:
         """Return the result of a statement; see `Options` for the arguments and `stream` for the errors."""
@@ -244,7 +268,10 @@ class Database:
     def _plan(
         self, sandbox: Sandbox, statement: str, options: Options, deadline: Deadline
     ) -> tuple[dict[str, Source], dict[str, Demand], str]:
-        references = find_references(statement, sandbox.parse(statement, deadline))
+        parse: Parse = partial(sandbox.parse, deadline=deadline)
+        references = find_references(statement, parse(statement), self._saved.table_macros)
+        listed = self._describe_saved(options.permissions) if references.lists_tables else ()
+        references, saved_ddl = self._saved.include(references, listed, self._readable(options.permissions), parse)
         sources = self._sources(statement, references, options)
         named = references.tables | {call.name for call in references.filled}
         tables = {name: source for name, source in sources.items() if name in named}
@@ -253,11 +280,14 @@ class Database:
             from fluvial.stream_apps.views.plan.database import WINDOW_MACROS  # loads DuckDB
 
             ddl += WINDOW_MACROS
+        if saved_ddl:
+            refuse_calls(references.functions, self._missing_functions)
+            ddl += saved_ddl
 
         def plan_in(zone: str) -> dict[str, Demand]:
             macros = "" if zone == "UTC" else LOCAL_TIME_MACROS
             planned = sandbox.plan(statement, duckdb_zone(zone), macros + ddl, deadline)
-            check_no_function_is_missed(planned, self._declared_functions)
+            check_no_function_is_missed(planned, self._missing_functions)
             return find_demands(statement, planned, sources)
 
         planned_zone = options.zone or likely_zone(tables)
@@ -277,7 +307,7 @@ class Database:
             if name in references.tables
         }
         filled = {call.table.lower() for call in references.filled}
-        for name in sorted((references.tables - references.own_tables - sources.keys()) | filled):
+        for name in sorted((references.required_tables - sources.keys()) | filled):
             if name not in readable:
                 raise self._missing(name, readable, find_position(statement, references.table_offsets.get(name)))
             if (raw_name := raw_permission(name)) in readable and readable[name].permission != raw_name:
@@ -292,7 +322,10 @@ class Database:
     def _readable(self, permissions: Permissions) -> dict[str, SqlTable]:
         if time.monotonic() >= self._tables[0]:
             # Statements that were written before tables were stored must keep their meaning.
-            self._tables = time.monotonic() + TABLES_SECONDS, self._stored.tables | self._find_tables()
+            existing = self._stored.tables | self._find_tables()
+            # A view that is no longer materialized may have left its table.
+            current = {name: table for name, table in existing.items() if name not in self._saved.view_names}
+            self._tables = time.monotonic() + TABLES_SECONDS, current
         tables = sorted(self._tables[1].items())
         return {name: table for name, table in tables if not table.permission or permissions.may_read(table.permission)}
 
@@ -302,7 +335,7 @@ class Database:
             if (permission := self._tables[1][name].permission or "").startswith(RAW_PREFIX):
                 hint = f"raw rows need a grant of their own: `fluvial keys add NAME --read {permission}`"
             return ForbiddenTableError(f"the API key has no read access to {name}", hint=hint, position=position)
-        if similar := difflib.get_close_matches(name, readable, n=1, cutoff=0.8):
+        if similar := difflib.get_close_matches(name, [*readable, *self._saved.view_names], n=1, cutoff=0.8):
             hint = f"did you mean {similar[0]}? SHOW TABLES lists all"
         return UnknownTableError(f"there is no table {name[:100]}", hint=hint, position=position)
 

@@ -40,9 +40,14 @@ def check_no_function_is_missed(planned: Node, declared: Collection[Function[...
         StatementError: it is.
     """
     if planned["error"] and planned.get("type") == "Scalar Function":
-        for function in declared:
-            if function.name.lower() == planned.get("name", "").lower():
-                raise StatementError(
-                    f"{function.name} is a Python function, which the API cannot run within its limits of time and memory",
-                    hint="call it in a materialized view and read that, or run the statement with `fluvial sql`",
-                )
+        refuse_calls({planned.get("name", "").lower()}, declared)
+
+
+def refuse_calls(names: Collection[str], missing: Collection[Function[..., Any]]) -> None:
+    """Raise a `StatementError` if one of some names in lower case is a function that the sandbox has not got."""
+    for function in missing:
+        if function.name.lower() in names:
+            raise StatementError(
+                f"{function.name} is a Python function, which the API cannot run within its limits of time and memory",
+                hint="call it in a materialized view and read that, or run the statement with `fluvial sql`",
+            )

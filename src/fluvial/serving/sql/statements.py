@@ -4,7 +4,7 @@ The syntax tree is DuckDB's own, so that what is checked is what runs. This is t
 useful messages: `fluvial.serving.sql.demands` checks the plan, and the sandbox has no access to anything.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -43,11 +43,12 @@ class References:
 
     Attributes:
         tables: the names in its FROM clauses.
-        own_tables: those that it defines by WITH.
+        own_tables: those that need not exist: it defines them by WITH, or gives them to a macro.
         filled: its calls of ``fill_gaps``.
         lists_tables: whether it uses SHOW TABLES or ``information_schema``.
         uses_windows: whether it calls one of `WINDOW_FUNCTIONS`.
         table_offsets: where the tables of its FROM clauses are named, for `find_position`.
+        functions: all that it calls.
     """
 
     tables: frozenset[str]
@@ -56,6 +57,12 @@ class References:
     lists_tables: bool
     uses_windows: bool = False
     table_offsets: Mapping[str, int | None] = field(default_factory=dict)
+    functions: frozenset[str] = frozenset()
+
+    @property
+    def required_tables(self) -> frozenset[str]:
+        """The tables that must exist."""
+        return self.tables - self.own_tables
 
 
 def check_text(statement: str) -> None:
@@ -72,7 +79,7 @@ def check_text(statement: str) -> None:
         raise StatementError("the statement contains a NUL or is not valid UTF-8", hint="remove the character")
 
 
-def find_references(statement: str, parsed: Node) -> References:
+def find_references(statement: str, parsed: Node, table_macros: Collection[str] = ()) -> References:
     """Return what a statement names; ``parsed`` is the result of DuckDB's ``json_serialize_sql``.
 
     Raises:
@@ -87,8 +94,12 @@ def find_references(statement: str, parsed: Node) -> References:
     filled = set()
     lists_tables = False
     windowed = set()
+    passed_names = set()
+    functions = set()
     for node in walk(parsed["statements"]):
         kind = node.get("type")
+        if "function_name" in node:
+            functions.add(node["function_name"].lower())
         if "cte_map" in node:
             if kind not in _READING_NODES:
                 raise _not_reading()
@@ -111,17 +122,21 @@ def find_references(statement: str, parsed: Node) -> References:
                 filled.add(_filled_table(node["function"]["arguments"]))
             elif name in WINDOW_FUNCTIONS:
                 windowed.add(_windowed_table(name, node["function"]["arguments"]))
+            elif name in table_macros:
+                passed_names |= {_name_of(one["expression"]).lower() for one in node["function"].get("arguments", ())}
             elif name not in TABLE_FUNCTIONS:
                 raise refused_function(name)
         elif kind == "FUNCTION" and node["function_name"].lower() in _REFUSED_FUNCTIONS:
             raise refused_function(node["function_name"])
+    tables = table_offsets.keys() | windowed
     return References(
-        frozenset(table_offsets.keys() | windowed),
-        frozenset(own_tables),
+        frozenset(tables | passed_names),
+        frozenset(own_tables | (passed_names - tables)),
         frozenset(filled),
         lists_tables,
         bool(windowed),
         table_offsets,
+        frozenset(functions),
     )
 
 
@@ -185,10 +200,14 @@ def _not_reading() -> StatementError:
 def _windowed_table(function: str, arguments: list[Node]) -> str:
     """Return the table that a call reads. It must be a plain name, because DuckDB parses it again."""
     table: Node = next((one["expression"] for one in arguments if one.get("name", "").lower() in ("", "events")), {})
-    name = ".".join(table.get("column_names", ())) or str(table.get("literal", {}).get("text", ""))
+    name = _name_of(table)
     if not name.isidentifier():
         raise StatementError(f"the first argument of {function} must name a table", hint="name a subquery with WITH")
     return name.lower()
+
+
+def _name_of(argument: Node) -> str:
+    return ".".join(argument.get("column_names", ())) or str(argument.get("literal", {}).get("text", ""))
 
 
 def _filled_table(arguments: list[Node]) -> FilledTable:

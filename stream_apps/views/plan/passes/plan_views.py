@@ -4,31 +4,53 @@ Input:  CREATE MATERIALIZED VIEW hours AS SELECT … FROM iot_readings …
 Output: graph.views["hours"], and graph.tables["iot_readings"] for the topic that it reads
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
+from typing import TYPE_CHECKING
 
 from fluvial.plan.drafts import GraphDraft
+from fluvial.stream_apps.views.declare.definitions import View
 from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_SCHEMA, SHUFFLE_SCHEMA, PlannedView
 from fluvial.stream_apps.views.plan.rereads import describe_rereads, describe_unkeyed_steps
 
+if TYPE_CHECKING:
+    from fluvial.stream_apps.views.plan.resolving import ViewResolver
+
 
 def plan_views(graph: GraphDraft) -> None:
-    """Fill ``views``, and add a notice for each that reads its history again."""
-    views = [view for declaration in graph.declarations for view in declaration.views]
-    if not views:
+    """Fill ``macros``, ``views`` and ``saved_views``."""
+    written = [view for declaration in graph.declarations for view in declaration.views]
+    macros = [macro for declaration in graph.declarations for macro in declaration.macros]
+    if not written and not macros:
         return
     # These load DuckDB, which pipelines do without.
     from fluvial.stream_apps.views.plan.complexity import ComplexityChecker, refusing_oversized
+    from fluvial.stream_apps.views.plan.expansion import ViewExpander, order_macros
+    from fluvial.stream_apps.views.plan.resolving import ViewResolver, list_source_columns
+    from fluvial.stream_apps.views.plan.saved_views import check_saved
+
+    graph.macros = order_macros(macros, graph.functions)
+    expander = ViewExpander(written, graph.macros, list_source_columns(graph) if macros else {})
+    views = [expander.expand(view) for view in written]
+    materialized = [view for view in views if view.is_materialized]
+    checker = ComplexityChecker(graph.tables.values(), views)
+    for view in sorted(views, key=lambda view: not view.is_materialized):
+        check = checker.check if view.is_materialized else checker.check_saved
+        with refusing_oversized(view):
+            check(view)
+    resolver = ViewResolver(graph, views)
+    _plan_materialized(graph, materialized, resolver)
+    graph.saved_views = check_saved(graph, views, resolver)
+
+
+def _plan_materialized(graph: GraphDraft, views: Sequence[View], resolver: "ViewResolver") -> None:
+    """Fill ``views``, and add a notice for each that reads its history again."""
+    from fluvial.stream_apps.views.plan.complexity import refusing_oversized
     from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes
     from fluvial.stream_apps.views.plan.planner import plan_view
-    from fluvial.stream_apps.views.plan.resolving import ViewResolver
 
-    checker = ComplexityChecker(graph.tables.values(), views)
-    for view in views:
-        with refusing_oversized(view):
-            checker.check(view)
-    resolver = ViewResolver(graph, views)
     by_name = {view.name: view for view in views}
 
     @cache

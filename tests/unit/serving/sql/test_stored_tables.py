@@ -16,7 +16,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.serving.api.access import ReadAccess, series_by_id
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.declaration import describe_declaration
-from fluvial.serving.sql import Database, ForbiddenTableError, Options, TooMuchToReadError
+from fluvial.serving.sql import Database, ForbiddenTableError, Options, StatementError, TooMuchToReadError
 from fluvial.serving.web.keys import Grant
 from fluvial.settings import Settings, SqlSettings
 from fluvial.stream_apps.views.plan.database import open_database
@@ -33,6 +33,15 @@ from support.sql_tables import sql_api
 from support.table_rows import AN_UUID, COLUMNS, MOMENT, ROWS, workspace
 from support.waiting import until
 
+SAVED = """
+CREATE MACRO scaled(x, factor := 2) AS x * factor;
+CREATE VIEW doubled (meter, seen, twice) AS SELECT device, seen, scaled(power) FROM readings;
+CREATE VIEW old AS SELECT meter, max(seen) < now() AS is_old, sum(1) AS n FROM doubled GROUP BY ALL;
+CREATE MACRO price_of(wanted) AS (SELECT max(price) FROM parts WHERE number = wanted);
+CREATE MACRO halves(source) AS TABLE FROM tumble(source, seen, INTERVAL 30 MINUTE);
+CREATE MACRO of_meter(wanted) AS TABLE FROM doubled WHERE meter = wanted;
+CREATE MACRO first_of(source) AS TABLE FROM query_table(source) ORDER BY ALL LIMIT 1;
+"""
 DECLARATIONS = f"""
 CREATE TABLE readings (device VARCHAR NOT NULL, seen TIMESTAMPTZ NOT NULL, power DOUBLE, note VARCHAR)
 WITH (key = 'device', time = 'seen', identity = 'device, seen');
@@ -40,6 +49,9 @@ CREATE TABLE Parts (maker UUID, made DATE, number SMALLINT, price INTEGER, PRIMA
 CREATE TABLE typed (id INTEGER PRIMARY KEY, {", ".join(f"{column.name} {column.type}" for column in COLUMNS)});
 CREATE TABLE invoices (id INTEGER PRIMARY KEY, total DECIMAL(12, 2), serial DECIMAL(38, 0), items HUGEINT);
 CREATE TABLE events_readings (id INTEGER PRIMARY KEY);
+{SAVED}
+CREATE VIEW broken AS SELECT no_such_column FROM series;
+CREATE VIEW all_types AS FROM typed;
 """
 PARTITIONS = 3
 HOURS = 6
@@ -79,6 +91,7 @@ def reference():
     reference = open_database(1 << 28)
     reference.register("readings", pa.Table.from_pylist(READINGS))
     reference.register("parts", pa.Table.from_pylist(PARTS[:3]))
+    reference.execute(SAVED)
     return reference
 
 
@@ -122,6 +135,17 @@ def opened_files(tables, monkeypatch):
         ("SELECT power FROM readings WHERE device COLLATE NOCASE = 'A/1'", PARTITIONS * HOURS),
         ("SELECT device FROM readings WHERE seen <= '2026-03-01 12:00:00.123456'", PARTITIONS),
         ("SELECT count(*) FROM session(readings, device, seen, INTERVAL 1 HOUR)", PARTITIONS * HOURS),
+        ("SELECT count(*) FROM tumble(readings, seen, INTERVAL 1 DAY) WHERE device = 'a/1'", HOURS),
+        (f"SELECT twice FROM Doubled WHERE meter = 'a/1' AND {HOUR}", 1),
+        ("SELECT meter, is_old FROM old", PARTITIONS * HOURS),
+        ("SELECT scaled(price_of(2), factor := 5)", 1),
+        ("SELECT twice FROM of_meter('a/1')", HOURS),
+        ("SELECT count(DISTINCT window_start) FROM halves(doubled)", PARTITIONS * HOURS),
+        ("SELECT price FROM first_of('parts')", 1),
+        (
+            "WITH readings AS (SELECT 1), old AS (SELECT 7 AS n) SELECT sum(twice * n) FROM doubled, old",
+            PARTITIONS * HOURS,
+        ),
         ("SELECT count(*) FROM parts", 1),
         (f"SELECT price FROM parts WHERE maker = '{AN_UUID}' AND made = '2026-03-01' AND number IN (1, 3, 9)", 1),
         (f"SELECT device, price FROM readings JOIN parts ON number = power WHERE {HOUR}", PARTITIONS + 1),
@@ -210,6 +234,40 @@ def test_raw_rows_need_their_own_grant(database, catalog, tables, grant, readabl
             database.collect("SELECT count(*) FROM readings", options)
     else:
         assert database.collect("SELECT count(*) AS n FROM readings", options)[0].to_pylist() == [{"n": rows}]
+
+
+def test_saved_queries_and_macros_read_with_the_grants_of_their_caller(database, catalog, tables):
+    def options_for(grant):
+        return Options(permissions=ReadAccess(grant, series_by_id(catalog, ""), lambda: grant).permissions)
+
+    tenant = options_for(Grant("tenant", prefix="a/", tables=("raw:all",)))
+    assert len(database.collect("FROM old", tenant)[0]) == len(DEVICES) // 2
+    other = options_for(Grant("other", tables=("all", "old", "doubled")))
+    for statement in ("FROM old", "DESCRIBE old", "FROM of_meter('a/1')", "SELECT price_of(1)"):
+        with pytest.raises(ForbiddenTableError, match="--read raw:"):
+            database.collect(statement, other)
+    with pytest.raises(StatementError, match="readings does not exist"):
+        database.collect("FROM first_of(readings)", other)
+    assert "old" not in database.collect("SHOW TABLES", other)[0]["name"].to_pylist()
+    assert "old" not in database.schemas(other.permissions)
+    assert database.collect("WITH old AS (SELECT 1 AS n) FROM old", other)[0].to_pylist() == [{"n": 1}]
+
+
+def test_saved_queries_are_listed_and_described_unless_they_fail(database, store, tables):
+    shown = database.query("SHOW TABLES")["name"].to_pylist()
+    assert {"old", "doubled", "all_types", "broken"}.intersection(shown) == {"old", "doubled", "all_types"}
+    assert database.query("DESCRIBE doubled")["column_name"].to_pylist() == ["meter", "seen", "twice"]
+    assert database.query("FROM all_types").schema == database.query("FROM typed").schema
+    with pytest.raises(StatementError, match="no_such_column"):
+        database.query("FROM broken")
+    with pytest.raises(StatementError, match="did you mean doubled"):
+        database.query("FROM doubld")
+    grants = {mysql.KEY: Grant("engineers", tables=("raw:all",))}
+    with mysql.serving(database, store, grants) as port, mysql.connect(port) as connection:
+        assert ("old",) in mysql.fetch(connection, "SHOW TABLES")
+        columns = [column[:2] for column in mysql.fetch(connection, "SHOW COLUMNS FROM old")]
+        assert columns[1:] == [("is_old", "tinyint(1)"), ("n", "bigint")]
+        assert list(mysql.fetch(connection, "SELECT scaled(`n`) FROM `old` LIMIT 1")) == [(2 * HOURS,)]
 
 
 def test_a_key_with_a_prefix_gets_only_the_raw_tables_that_it_names(tmp_path):

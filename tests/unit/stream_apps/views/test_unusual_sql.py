@@ -7,7 +7,6 @@ from decimal import Decimal
 import pytest
 
 from fluvial import Declaration
-from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.views.nodes import portions, recomputing
 from fluvial.stream_apps.views.rebuild.plan_versions import advise_rebuild
@@ -184,9 +183,9 @@ def test_subquery_with_two_rows_is_reported_once_for_many_outer_rows(condition, 
         "FROM shop, (SELECT count(*) FROM sales)",
     ],
 )
-def test_limit_of_several_rows_still_needs_an_order(select):
-    with pytest.raises(PipelineError, match="LIMIT depends on the order"):
-        Catalog([declare(f"{select} LIMIT 1")])
+def test_limit_of_several_rows_gets_an_order(select):
+    [view] = Catalog([declare(f"{select} LIMIT 1")]).views
+    assert view.declared.select.endswith(" ORDER BY COLUMNS(*) LIMIT 1")
 
 
 def test_only_a_deployed_plan_with_a_fault_gets_a_warning(caplog):

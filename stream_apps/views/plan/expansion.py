@@ -1,0 +1,110 @@
+"""Turns the text of each view into plain SQL, which is all that the planner, the audit and the readers know.
+
+It expands macros, applies the list of columns, and chooses open orders. A view that has none of these keeps its text.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from graphlib import CycleError, TopologicalSorter
+
+from fluvial.formats.quoting import quote_name
+from fluvial.stream_apps.views.declare.definitions import Macro, View
+from fluvial.stream_apps.views.declare.grammar import check_syntax
+from fluvial.stream_apps.views.plan.complexity import refusing_oversized
+from fluvial.stream_apps.views.plan.function_calls import is_built_in
+from fluvial.stream_apps.views.plan.macro_calls import MacroExpander, calls_macro
+from fluvial.stream_apps.views.plan.open_orders import choose_orders, has_open_order
+from fluvial.stream_apps.views.plan.origins import Origins, without_origins
+from fluvial.stream_apps.views.plan.scopes import Scope
+from fluvial.stream_apps.views.plan.syntax import Tree, parse_query, walk
+
+
+def order_macros(macros: Sequence[Macro], functions: Collection[str] = ()) -> dict[str, Macro]:
+    """Return macros by their names in lower case, each after those that it calls. ``functions`` are those in Python.
+
+    Raises:
+        PipelineError: a name is taken, or macros call each other in a cycle.
+    """
+    by_name: dict[str, Macro] = {}
+    for macro in macros:
+        name = macro.name.lower()
+        if name in by_name:
+            macro.location.refuse(
+                f"{macro.name} is also the name of the macro at {by_name[name].location}", "rename one"
+            )
+        if name in functions:
+            macro.location.refuse(f"{macro.name} is also the name of a Python function", "rename one")
+        if not name.isidentifier():
+            macro.location.refuse(
+                f"{macro.name!r} cannot be the name of a macro", "use letters, digits and underscores"
+            )
+        if is_built_in(name):
+            macro.location.refuse(f"{macro.name} is already a function or keyword of SQL", "rename the macro")
+        by_name[name] = macro
+    calls = {name: sorted(find_called_names(macro.selects) & by_name.keys()) for name, macro in by_name.items()}
+    try:
+        return {name: by_name[name] for name in TopologicalSorter(calls).static_order()}
+    except CycleError as error:
+        cycle = [by_name[name] for name in reversed(error.args[1])]
+        problem = f"a cycle of macros: {' calls '.join(macro.name for macro in cycle)}"
+        cycle[0].location.refuse(problem, "a macro is copied into its caller: use WITH RECURSIVE or list_reduce")
+
+
+def find_called_names(selects: Sequence[str]) -> set[str]:
+    """Return the functions that some queries call, in lower case."""
+    return {part.get("function_name", "").lower() for part in walk(list(map(parse_query, selects)))}
+
+
+class ViewExpander:
+    """Expands views in any order. ``macros`` are those of `order_macros`, and the names of columns are in lower case."""
+
+    def __init__(
+        self, views: Sequence[View], macros: Mapping[str, Macro], table_columns: Mapping[str, Sequence[str]]
+    ) -> None:
+        self._views = {view.name.lower(): view for view in views}
+        self._macros = macros
+        self._scope = Scope(self._find_query, table_columns)
+        # None while a view is being expanded. If it reads itself, the resolver explains the cycle.
+        self._expanded: dict[str, View | None] = {}
+
+    def expand(self, view: View) -> View:
+        """Return a view whose ``select`` is plain SQL.
+
+        Raises:
+            PipelineError: it has a syntax error, or calls a macro in a wrong way.
+        """
+        name = view.name.lower()
+        if (expanded := self._expanded.get(name)) is None:
+            self._expanded[name] = None
+            with refusing_oversized(view):
+                expanded = self._expanded[name] = self._rewrite(view)
+        return expanded
+
+    def _rewrite(self, view: View) -> View:
+        check_syntax(view.select, view.location, f"view {view.name}")
+        written = parse_query(view.select)
+        if not calls_macro(written, self._macros) and not has_open_order(written) and not view.column_names:
+            return view
+        origins = Origins()
+        original = origins.parse(view.select, view.location)
+        expander = MacroExpander(view, self._macros, origins)
+        query = choose_orders(expander.rewrite(original, self._scope), self._scope)
+        if view.column_names:
+            query = _rename_columns(query, view)
+        if query == original:
+            return view
+        select, location = origins.print(query, view.location)
+        macros = tuple(macro for macro in expander.used_macros.values() if macro.name.lower() in self._macros)
+        return replace(view, select=select, location=location, written=view.select, macros=macros)
+
+    def _find_query(self, name: str) -> Tree | None:
+        if name not in self._views or self._expanded.get(name, self._views[name]) is None:
+            return None
+        return parse_query(self.expand(self._views[name]).select)
+
+
+def _rename_columns(query: Tree, view: View) -> Tree:
+    names = ", ".join(map(quote_name, view.column_names))
+    outer = without_origins(parse_query(f"FROM (SELECT 1) AS {quote_name(view.name)}({names})"))
+    outer["from_table"]["subquery"]["node"] = query
+    return outer
