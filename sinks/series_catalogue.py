@@ -368,7 +368,7 @@ def rebuild_series(
 def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[list[_Series], int]:
     """Return the series of a time slice, and the number of its partitions."""
     if isinstance(table, ViewQueryTable):
-        return _read_view_series(session, table) if table.time else ([], 0)
+        return _read_view_series(session, table) if table.is_catalogued else ([], 0)
     if table.bucket is None:
         series = _latest_times(session, table)
         return series, len(series)
@@ -383,7 +383,7 @@ def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[lis
 
 
 def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], int]:
-    from fluvial.stream_apps.views.read.queries import RANK, scan_cells  # loads DuckDB
+    from fluvial.stream_apps.views.read.partitions import RANK, scan_cells  # loads DuckDB
 
     names = [name for name, _ in table.key]
     series: dict[_Key, _Series] = {}

@@ -34,6 +34,9 @@ CREATE MATERIALIZED VIEW rare AS SELECT item, sum(price) AS generation FROM sale
 CREATE MATERIALIZED VIEW undated AS
 SELECT shop, if(item = 'tea', event_time::DATE, NULL) AS day, count(*) FROM sales GROUP BY ALL;
 
+CREATE MATERIALIZED VIEW best AS
+SELECT item, sum(price) AS revenue, max(event_time) AS sold FROM sales GROUP BY ALL ORDER BY revenue DESC, item LIMIT 3;
+
 CREATE TABLE stock (id INTEGER PRIMARY KEY, shop VARCHAR, counted TIMESTAMPTZ, amount INTEGER);
 CREATE MATERIALIZED VIEW in_stock WITH (key = 'shop') AS
 SELECT shop, date_trunc('hour', counted) AS hour, id, sum(amount) AS amount FROM stock WHERE amount > 0 GROUP BY ALL;
@@ -83,13 +86,66 @@ def test_commands_and_library(views):
     assert "count_star()" in views.commands.run("plot", "undated", "a").out
     assert "no time column" in views.commands.run("plot", "rare", code=1).err
     assert "no time column" in views.commands.run("query", "rare", "--from", "-1h", code=1).err
-    assert "windows" in views.commands.run("query", "shop_hour", "a", "--from", "-1h", "--fill", "zero", code=1).err
 
     async def query():
         async with Fluvial(settings=views.settings) as app:
             return await app.query("rare", None)
 
     assert asyncio.run(query()).to_pylist() == [{"item": None, "generation": Decimal("5.20")}]
+
+
+def test_all_readers_have_the_order_and_the_time_of_a_view(views, api):
+    def print_items(*arguments):
+        return [
+            json.loads(line)["item"] for line in views.commands.run(*arguments, "--format", "json").out.splitlines()
+        ]
+
+    def request_items(**parameters):
+        page = api.get("/v1/query", params={"table": "best", "limit": 2, **parameters}).json()
+        return [row["item"] for row in page["rows"]] + (
+            request_items(**parameters | {"cursor": page["next"]}) if page["next"] else []
+        )
+
+    async def query_items():
+        async with Fluvial(settings=views.settings) as app:
+            return (await app.query("best"))["item"].to_pylist()
+
+    by_revenue = ["tea", None, "<b>jam"]
+    assert print_items("query", "best") == print_items("sql", "FROM best") == by_revenue
+    assert request_items() == asyncio.run(query_items()) == by_revenue
+    with mysql.connect(httpx.URL(views.settings.api.mysql_url).port) as connection:
+        assert mysql.fetch(connection, "SELECT item FROM best LIMIT 2") == [("tea",), (None,)]
+
+    assert print_items("query", "best", "--latest", "1") == [None]
+    assert request_items(order="newest") == [None, "tea", "<b>jam"]
+    assert request_items(**{"from": "2024-03-30T14:00:00Z", "to": "2024-03-30T16:00:00Z"}) == ["tea", "<b>jam"]
+    refusal = api.get("/v1/query?table=rare&order=newest&limit=1")
+    assert (refusal.status_code, refusal.json()["detail"]) == (400, "rare has no time column, so no row is the newest")
+
+    [described] = [table for table in api.get("/v1/tables").json()["tables"] if table["name"] == "best"]
+    assert (described["time"], described["needs_key"]) == ("sold", False)
+    assert described["order"] == [
+        {"column": "revenue", "is_descending": True},
+        {"column": "item", "is_descending": False},
+    ]
+
+
+def test_all_readers_fill_the_gaps_of_a_view(views, api):
+    begin, end = "2024-03-30T14:00:00Z", "2024-03-30T17:00:00Z"
+    options = ("--from", begin, "--to", end, "--fill", "linear", "--columns", "revenue,filled")
+    lines = csv_lines(views, "query", "shop_hour", "b", *options)
+    assert [line.partition(",")[2] for line in lines] == ["2.10,false", "3.10,true", "4.10,false"]
+    assert "needs the start" in views.commands.run("query", "shop_hour", "b", "--fill", "zero", code=1).err
+
+    request = {"table": "shop_hour", "key": "b", "from": begin, "to": end, "fill": "zero", "step": "30m", "limit": 4}
+    first = api.get("/v1/query", params=request).json()
+    second = api.get("/v1/query", params=request | {"cursor": first["next"]}).json()
+    assert [row["final"] for row in first["rows"] + second["rows"]] == [1, 0, 0, 0, 1, 0]
+    assert "between two steps" in api.get("/v1/query", params=request | {"key": "a", "step": "2h"}).json()["detail"]
+    assert api.get("/v1/query?table=shop_hour&key=b&fill=zero").status_code == 400
+
+    statement = f"SELECT count(*) FROM fill_gaps('shop_hour', 'null') WHERE \"timestamp\" BETWEEN '{begin}' AND '{end}'"
+    assert csv_lines(views, "sql", statement) == ["8"]
 
 
 def test_archives_have_the_valid_rows_and_the_events(views):
@@ -134,27 +190,6 @@ def test_live_rows_and_deletions_add_up_to_the_table(api, keys):
     stored = api.get(f"/v1/query?table=rare{keys}&columns=generation,fluvial_row").json()["rows"]
     assert rows == {row["fluvial_row"]: row["generation"] for row in stored}
     assert set(deleted) == {"tea"}
-
-
-def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
-    with chromium.new_context(base_url=str(api.base_url)) as context:
-        page = context.new_page()
-        errors = []
-        page.on("pageerror", lambda error: errors.append(str(error)))
-        page.goto("/")
-        expect(page.locator(".definition")).to_contain_text("sum(price) AS revenue")
-        expect(page.locator(".titleline .tags")).to_contain_text("no worker")
-        expect(page.locator(".plan li").first).to_contain_text("read ")
-        expect(page.locator(".result tbody tr")).to_have_count(4)
-        expect(page.locator("canvas")).to_have_count(2)
-        page.get_by_label("Zoom in").click()
-        expect(page.locator(".result tbody tr")).to_have_count(2)
-        page.locator("select[name=table]").select_option("rare")
-        expect(page.locator(".bars")).to_contain_text("<b>jam")
-        expect(page.locator(".live")).to_have_text("Live")
-        page.locator("nav a", has_text="Pipeline").click()
-        expect(page.locator(".node.view")).to_have_count(4)
-    assert errors == []
 
 
 def read_events(lines):
@@ -204,3 +239,25 @@ def test_snapshot_and_changes_have_what_the_sink_has_not_written(views, api):
         follow_stock("&key=b", "b", {1: 7, 5: 0, 7: 3})
         follow_stock("", "ab", {4: 0})
     assert views.read("in_stock")["amount"].to_pylist() == [1] * 8
+
+
+# It comes last: Playwright keeps an event loop until the module ends, in which no other test could publish.
+def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
+    with chromium.new_context(base_url=str(api.base_url)) as context:
+        page = context.new_page()
+        errors = []
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.goto("/")
+        expect(page.locator(".definition")).to_contain_text("sum(price) AS revenue")
+        expect(page.locator(".titleline .tags")).to_contain_text("no worker")
+        expect(page.locator(".plan li").first).to_contain_text("read ")
+        expect(page.locator(".result tbody tr")).to_have_count(4)
+        expect(page.locator("canvas")).to_have_count(2)
+        page.get_by_label("Zoom in").click()
+        expect(page.locator(".result tbody tr")).to_have_count(2)
+        page.locator("select[name=table]").select_option("rare")
+        expect(page.locator(".bars")).to_contain_text("<b>jam")
+        expect(page.locator(".live")).to_have_text("Live")
+        page.locator("nav a", has_text="Pipeline").click()
+        expect(page.locator(".node.view")).to_have_count(5)
+    assert errors == []

@@ -3,27 +3,21 @@
 import io
 import json
 from datetime import UTC, datetime
-from uuid import UUID
 
-import numpy as np
 import pyarrow as pa
 import pytest
-from cassandra.metadata import protect_name
 
-from fluvial.formats.quoting import quote_name, quote_text
+from fluvial.formats.quoting import quote_name
 from fluvial.plan.graph import Catalog
 from fluvial.serving.api import formats
 from fluvial.serving.output.tabular import write
 from fluvial.serving.query import QueryError, TimeRange, describe_table, plan, read, read_latest, read_pages, series
 from fluvial.serving.sql import Database, Options, Permissions, StatementError, TooMuchToReadError
-from fluvial.serving.sql.store import CassandraStore
 from fluvial.settings import Settings
 from fluvial.sinks.series_catalogue import rebuild_series
-from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.results.layout import ROW, ViewLayout, carrier_type
-from fluvial.stream_apps.views.results.rows import store_rows
-from support.servers import unique_keyspace
+from fluvial.stream_apps.views.results.layout import ROW, ViewLayout
+from support.stored_views import CountingStore, keyspace_with_catalogue, store_view
 from support.view_values import VALUES
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -58,66 +52,15 @@ def reference():
     return database
 
 
-def store_view(session, reference, name):
-    relation = reference.table(name)
-    layout = ViewLayout(name, tuple(zip(relation.columns, map(str, relation.types), strict=True)), *VIEWS[name][1:])
-    columns = ", ".join(f"{protect_name(column)} {kind}" for column, kind in layout.cql_types.items())
-    order = f" AND CLUSTERING ORDER BY ({layout.time} DESC)" if layout.time else ""
-    key = f"({', '.join(layout.partition_key)}), {', '.join(layout.clustering)}"
-    options = f"comment = {quote_text(layout.comment)}{order}"
-    session.execute(f"CREATE TABLE {name} ({columns}, PRIMARY KEY ({key})) WITH {options}", timeout=60)
-    carried = ", ".join(
-        f"{quote_name(column)}: {quote_name(column)}::{carrier_type(kind)}" for column, kind in layout.columns
-    )
-    values = reference.sql(f"SELECT {carried} FROM {name}").to_arrow_table()
-    names = ", ".join(map(protect_name, layout.cql_types))
-    insert = session.prepare(f"INSERT INTO {name} ({names}) VALUES ({', '.join('?' * len(layout.cql_types))})")
-    parsers = [{"varint": int, "uuid": UUID}.get(kind) for kind in layout.cql_types.values()]
-    cells = store_rows(layout, values, np.arange(len(values)) - 9, 0)
-    arrays = [column.cast(pa.int64()) if pa.types.is_timestamp(column.type) else column for column in cells.columns]
-    futures = [
-        session.execute_async(
-            insert, [parse(cell) if parse and cell else cell for parse, cell in zip(parsers, row, strict=True)]
-        )
-        for row in zip(*(array.to_pylist() for array in arrays), strict=True)
-    ]
-    for future in futures:
-        future.result()
-
-
 @pytest.fixture(scope="module")
 def session(cassandra, reference):
-    keyspace = unique_keyspace("readers")
-    with connected(cassandra, "write") as session:
-        replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}"
-        session.execute(f"CREATE KEYSPACE {keyspace} WITH replication = {replication}", timeout=60)
-        try:
-            session.set_keyspace(keyspace)
-            session.execute(
-                "CREATE TABLE series_catalogue (table_name text, shard int, series text, first_seen timestamp, "
-                "last_seen timestamp, PRIMARY KEY ((table_name, shard), series))",
-                timeout=60,
-            )
-            for name in VIEWS:
-                store_view(session, reference, name)
-            list(rebuild_series(cassandra.model_copy(update={"keyspace": keyspace})))
-            yield session
-        finally:
-            session.execute(f"DROP KEYSPACE {keyspace}", timeout=60)
-
-
-class CountingStore(CassandraStore):
-    rows_read = 0
-
-    def read(self, reading, partitions):
-        for batch in super().read(reading, partitions):
-            self.rows_read += len(batch)
-            yield batch
-
-    def scan(self, table, columns):
-        for cells, share in super().scan(table, columns):
-            self.rows_read += len(cells)
-            yield cells, share
+    with keyspace_with_catalogue(cassandra) as session:
+        for name, (_, *arguments) in VIEWS.items():
+            relation = reference.table(name)
+            columns = tuple(zip(relation.columns, map(str, relation.types), strict=True))
+            store_view(session, reference, ViewLayout(name, columns, *arguments))
+        list(rebuild_series(cassandra.model_copy(update={"keyspace": session.keyspace})))
+        yield session
 
 
 @pytest.fixture(scope="module")
@@ -206,6 +149,7 @@ LEAP_DAY = TimeRange(datetime(2024, 2, 28, 22, tzinfo=UTC), datetime(2024, 3, 1,
 def test_pages_of_a_query_have_each_row_once(session, reference, monkeypatch, name, keys, span, where, order):
     monkeypatch.setattr("fluvial.stream_apps.views.read.queries.PAGE_ROWS", 20)
     table = describe_table(session, session.keyspace, name)
+    order = order if table.time else None
     rows = read(session, plan(table, keys, span, columns=[*dict(table.columns), ROW], order=order))
     values = reference.from_arrow(rows.select(list(dict(table.columns))))
     assert texts(values) == texts(reference.sql(f"FROM {name} WHERE {where}"))
@@ -231,6 +175,10 @@ def test_only_views_with_a_time_have_ranges_and_latest_rows(session):
         plan(keyed, [], LEAP_DAY)
     with pytest.raises(QueryError, match="no time column"):
         read_latest(session, plan(keyed, []), 1)
+    with pytest.raises(QueryError, match="no time column, so no row is the newest"):
+        plan(keyed, [], order="newest", limit=4)
+    with pytest.raises(QueryError, match="it could be DATE or TIMESTAMP or"):
+        plan(describe_table(session, session.keyspace, "bag"), [], order="oldest")
 
 
 def test_series_are_listed_with_and_without_times(session, database):

@@ -63,7 +63,8 @@ def init(
     """Create and verify topics, schemas and tables.
 
     Missing objects are created, so the command can be repeated. Existing ones are only altered where Kafka would delete what
-    views need, such as the rows of a changing table. Other differences are reported with a fix; the exit code is then 1.
+    views need, such as the rows of a changing table, and in the comments that tell readers a view's order. Other differences
+    are reported with a fix; the exit code is then 1.
 
     `--rights show` prints kafka-acls commands and CQL statements, and needs no server.
 

@@ -177,6 +177,10 @@ FillOption = Annotated[
 MaxAgeOption = Annotated[
     str | None, typer.Option(help="With --fill previous or linear, leave longer gaps empty: 10m, 2h.")
 ]
+StepOption = Annotated[
+    str | None,
+    typer.Option(help="With --fill, the distance between the times of a view: 15m, 1 month. [default: from its query]"),
+]
 ColumnsOption = Annotated[str | None, typer.Option(help="Only these columns, comma separated.")]
 ResolutionOption = Annotated[
     Literal["auto"] | None,
@@ -197,13 +201,14 @@ class QueryRequest:
     end: str | None
     latest: int | None
     columns: tuple[str, ...]
-    order: Literal["newest", "oldest"] = "newest"
+    order: Literal["newest", "oldest"] | None = None
     limit: int = 0
     resolution: str | None = None
     max_points: int = MAX_POINTS
     zone: str | None = None
     fill: str | None = None
     max_age: str | None = None
+    step: str | None = None
 
     def __post_init__(self) -> None:
         """Reject contradictory options.
@@ -221,8 +226,9 @@ class QueryRequest:
             )
         if self.latest is not None and self.fill:
             raise QueryError("--fill cannot be combined with --latest", hint="use --from")
-        if self.max_age is not None and not self.fill:
-            raise QueryError("--max-age has no effect without --fill", hint="add --fill previous")
+        for option, value in (("--max-age", self.max_age), ("--step", self.step)):
+            if value is not None and not self.fill:
+                raise QueryError(f"{option} has no effect without --fill", hint="add --fill previous")
         if self.latest is not None and self.resolution:
             raise QueryError("--resolution cannot be combined with --latest", hint="specify the table, or use --from")
 
@@ -282,9 +288,12 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
     is_auto = request.resolution or (colon and resolution == "auto")
     shape = None if is_auto else describe_table(session, keyspace, request.table)
     if shape is not None and not shape.needs_range:
+        if request.fill and shape.time and not request.start:
+            raise QueryError("--fill needs the start of a time range", hint="add --from -1d")
         since = shape.localize(since, zone)
         until = shape.localize(until, zone)
-        span = TimeRange(since if request.start else ALL_TIME.begin, until if request.end else ALL_TIME.end)
+        has_end = request.end or (request.fill and shape.time)
+        span = TimeRange(since if request.start else ALL_TIME.begin, until if has_end else ALL_TIME.end)
     elif request.start is None and request.latest is None:
         example = " ".join([f"fluvial {request.command}", request.table, *(request.parts or ["KEY…"])])
         raise QueryError("a query needs a time range", hint=f"{example} --from -1h, or --latest 20")
@@ -294,8 +303,8 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
         shape = filled_table(shape)
     keys = [list(request.parts)] if request.parts or not request.keys else []
     keys += [list(parse_key(text)) for text in request.keys]
-    selected = list(dict.fromkeys(filter(None, [shape.time, *request.columns]))) if request.columns else []
-    if all(len(key) == len(shape.key) for key in keys) or not (shape.time or any(keys)):
+    selected = list(dict.fromkeys([*shape.implied_columns, *request.columns])) if request.columns else []
+    if all(len(key) == len(shape.key) for key in keys) or not (shape.needs_key or any(keys)):
         return plan(shape, keys, span, columns=selected, order=request.order, limit=request.limit)
     try:
         return plan(shape, [next(key for key in keys if len(key) != len(shape.key))], span)
@@ -318,10 +327,11 @@ def read_all(session: "Any", query: "Query", latest: int | None) -> "pa.Table":
 
 def report_no_rows(session: "Any", query: "Query", latest: int | None) -> None:
     """Print on stderr that there are no rows, and some existing keys."""
+    from fluvial.formats.quoting import part_text
     from fluvial.serving.query import iso, known_keys
     from fluvial.serving.query.plan import ALL_TIME
 
-    keys = ", ".join(" ".join(map(str, key)) for key in query.keys[:5])
+    keys = ", ".join(" ".join(map(part_text, key)) for key in query.keys[:5])
     begin, end = query.range.begin, query.range.end
     if latest or begin == ALL_TIME.begin:
         span = "" if end == ALL_TIME.end else f" before {iso(end)}"
@@ -329,7 +339,7 @@ def report_no_rows(session: "Any", query: "Query", latest: int | None) -> None:
         span = f" from {iso(begin)}" + ("" if end == ALL_TIME.end else f" to {iso(end)}")
     typer.echo(f"No rows of {query.table.name}{keys and ' for '}{keys}{span}.", err=True)
     some = known_keys(session, query.table)
-    if some and not {tuple(map(str, key)) for key in query.keys} & set(some):
+    if some and not {tuple(map(part_text, key)) for key in query.keys} & set(some):
         typer.echo("Keys that exist: " + ", ".join(" ".join(k) for k in some), err=True)
 
 

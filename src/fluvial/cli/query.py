@@ -21,6 +21,7 @@ from fluvial.cli.options import (
     PointsOption,
     QueryRequest,
     ResolutionOption,
+    StepOption,
     TableArgument,
     ToOption,
     ZoneOption,
@@ -94,13 +95,17 @@ def query(
     plot: Annotated[bool, typer.Option("--plot", help="Draw mean, min and max, or the column of --columns.")] = False,
     columns: ColumnsOption = None,
     limit: Annotated[int, typer.Option(min=0, help="Maximum number of rows; 0 is no limit.")] = 0,
-    order: Annotated[Literal["newest", "oldest"], typer.Option(help="Order of the rows.")] = "newest",
+    order: Annotated[
+        Literal["newest", "oldest"] | None,
+        typer.Option(help="Order of the rows. [default: that of a view which has one, otherwise newest]"),
+    ] = None,
     resolution: ResolutionOption = None,
     max_points: PointsOption = MAX_POINTS,
     output: OutputOption = None,
     zone: ZoneOption = None,
     fill: FillOption = None,
     max_age: MaxAgeOption = None,
+    step: StepOption = None,
     wait: WaitOption = False,
     timeout: Annotated[
         float | None, typer.Option(help="Time limit of --wait in seconds. [default: sql.timeout_seconds]")
@@ -109,7 +114,7 @@ def query(
     """Print results by key and time.
 
     The range includes its start and excludes its end. A table of latest events, such as sensor_latest, needs none,
-    and neither does a view. A view without a time column needs no key either.
+    and neither does a view. A view without time buckets needs no key either.
 
     Data go to stdout, everything else to stderr. csv, json, parquet and arrow are written while rows are read, so their
     number is not limited by memory. Their times are UTC unless --zone is given.
@@ -131,6 +136,7 @@ def query(
         zone=zone,
         fill=fill,
         max_age=max_age,
+        step=step,
     )
     form = fmt or format_of(output)
     check_output(form, output, sys.stdout.isatty())
@@ -224,6 +230,8 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
     request = with_table_zone(request, windows)
     with connected(settings.cassandra, "read") as session:
         found = plan_request(session, settings.cassandra.keyspace, request, datetime.now(UTC))
+        if plot and found.table.time not in ("", *found.columns):
+            found = replace(found, columns=(found.table.time, *found.columns))
         batches = _read_batches(session, found, request, windows.get(found.table.name))
         if fmt != "table" and not plot and not request.latest:
             schema = in_zone(schema_of(found).empty_table(), shown_zone).schema
@@ -235,12 +243,7 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
         if len(data) == 0:
             report_no_rows(session, found, request.latest)
     shown = data
-    if fmt == "table" and isinstance(found.table, ViewQueryTable):
-        if settings.worker.declarations and not plot and len(data) > 1:
-            from fluvial.cli.view_order import sort_as_declared
-
-            shown = sort_as_declared(data, found.table.layout, settings)
-    elif fmt == "table" and not request.columns:
+    if fmt == "table" and not request.columns and not isinstance(found.table, ViewQueryTable):
         shown = readable_columns(data, [name for name, _ in found.table.key] if len(found.keys) == 1 else [])
     shown = in_zone(shown, shown_zone)
     if output is not None:
@@ -265,7 +268,8 @@ def _read_batches(
     from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow
 
     table = query.table
-    fill = parse_fill(table, window if isinstance(window, AlignedWindow) else None, request.fill, request.max_age)
+    aligned = window if isinstance(window, AlignedWindow) else None
+    fill = parse_fill(table, aligned, request.fill, request.max_age, request.step)
     seen = seen_in_catalogue(lambda key: series(session, table.keyspace, table=table.name, prefix=key, limit=1))
     return (page.batch for page in FillingReader(fill, lambda stored: read_pages(session, stored), seen).pages(query))
 
@@ -399,6 +403,11 @@ def _series(data: "pa.Table", query: "Query") -> "list[tuple[str, pa.Table]]":
     t = query.table
     if has_text_keys := isinstance(t, ViewQueryTable):
         data = _as_plotted(data, t)
+        if t.key and not any(query.keys):
+            from fluvial.serving.output.plotting import PlotError
+
+            key = " ".join(name.upper() for name, _ in t.key)
+            raise PlotError(f"a chart of {t.name} needs a key", hint=f"fluvial plot {t.name} {key}")
     # Series with the same key, such as a site's sensors, are distinguished by the other clustering columns.
     others = [c for c in t.then if t.window_ms is not None and c in data.column_names]
     found = []

@@ -15,6 +15,7 @@ from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import Topic
 from fluvial.errors import FluvialError, PipelineError, ProvisioningError
 from fluvial.formats.parsing.timestamps import EARLIEST, parse_time
+from fluvial.formats.quoting import part_text
 from fluvial.library.events import EventData
 from fluvial.library.publishing import EventPublisher
 from fluvial.library.services import catch_up, run_services
@@ -189,20 +190,21 @@ class Fluvial:
         start: datetime | str | None = None,
         end: datetime | str = "now",
         columns: Sequence[str] = (),
-        order: Order = "oldest",
+        order: Order | None = None,
         limit: int = 0,
         wait: float | None = None,
     ) -> pa.Table:
         """Return the rows of some keys, key after key, whose windows start in a range.
 
         Args:
-            table: a pipeline, or the name of a table or view. A view needs no range and, without a time, no keys.
+            table: a pipeline, or the name of a table or view. A view needs no range and, without a bucket, no keys.
             keys: each is a value, or a tuple with a value per key field. A total over everything has none.
             start: a datetime with a zone, or a text such as ``"2026-03-01"`` (UTC) or ``"-6h"``. A table of `Latest`
                 needs none. Without it, ``order="newest"`` and a ``limit`` give the newest rows of any age.
             end: the end of the range, which does not belong to it.
             columns: the columns of the result; by default all.
-            order: whether the oldest or the newest row of a key comes first.
+            order: whether the oldest or the newest row of a key comes first. By default, a view with an ``ORDER BY`` or the
+                option ``order`` has that order, and in other tables the oldest comes first.
             limit: the greatest number of rows; 0: all.
             wait: first wait, for at most so many seconds, until a view has all events that are acknowledged now.
 
@@ -213,7 +215,10 @@ class Fluvial:
         now = datetime.now(UTC)
         span = None if start is None and end == "now" else _time_range(start, end, now)
         texts = [
-            [NULL_KEY if part is None else str(part) for part in (key if isinstance(key, list | tuple) else [key])]
+            [
+                NULL_KEY if part is None else part_text(part)
+                for part in (key if isinstance(key, list | tuple) else [key])
+            ]
             for key in keys
         ]
         selected = [columns] if isinstance(columns, str) else columns
@@ -221,7 +226,7 @@ class Fluvial:
         def read_rows() -> pa.Table:
             session = self._ensure_session()
             described = describe_table(session, self.settings.cassandra.keyspace, _name_of(table))
-            planned = plan(described, texts, span, columns=selected, order=order, limit=limit)
+            planned = plan(described, texts, span, columns=selected, order=order, limit=limit, default_order="oldest")
             if wait is not None:
                 wait_for_views(self.settings, self.catalog, [described.name], wait)
             return read(session, planned)

@@ -13,7 +13,8 @@ from fluvial.formats.columnar.records import I64, Column, EventColumns
 class TableSpec:
     """The table that the rows of a view or pipeline need: the CQL type of each column, and the keys in order.
 
-    ``note`` is a sentence that readers need in its comment. With ``owns_comment``, it is the whole comment.
+    ``note`` is a sentence that readers need in its comment. With ``owns_comment``, it is the whole comment,
+    apart from ``hints``: a further sentence for readers, which can change while the table keeps its rows.
     """
 
     name: str
@@ -22,6 +23,12 @@ class TableSpec:
     clustering: tuple[tuple[str, str], ...]
     note: str = ""
     owns_comment: bool = False
+    hints: str = ""
+
+    @property
+    def own_comment(self) -> str:
+        """The comment of a table that ``owns_comment``."""
+        return f"{self.note} {self.hints}".strip()
 
 
 class ResultTable(ABC):

@@ -2,6 +2,8 @@
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 from fluvial.declare.durations import DAY_MS
@@ -34,11 +36,14 @@ class ViewResult(ResultTable):
         self.time = layout.time if layout.time in layout.identifying_columns else ""
         self.source_topics = list(dict.fromkeys(view.route))
 
-    @property
+    @cached_property
     def spec(self) -> TableSpec:
+        from fluvial.stream_apps.views.plan.reading_hints import derive_hints  # loads DuckDB
+
         layout = self._layout
         order = layout.clustering_order
-        return TableSpec(self.name, layout.cql_types, layout.partition_key, order, layout.comment, owns_comment=True)
+        spec = TableSpec(self.name, layout.cql_types, layout.partition_key, order, layout.comment, owns_comment=True)
+        return replace(spec, hints=derive_hints(self._view).comment)
 
     def read_version(self, selected: Sequence[int | None]) -> tuple[int, int]:
         return generation_of(selected[0] or 0), offset_of(selected[0] or 0)

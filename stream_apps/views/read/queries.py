@@ -1,193 +1,261 @@
-"""Execute queries of views, whose tables may lack a time or a key, and may spread a time bucket over shards.
+"""Execute queries of views, in any layout. `read.ordering` decides whether a query must sort.
 
-Each row gets a `RANK`: its time, negated; or its token, if the whole table is read. Rank, Kafka partition and id then ascend
-in the order in which Cassandra stores the rows of a key. That order merges shards, and is what a `Position` continues.
+If Cassandra's order is the result, a `Position` has the `STORED_ORDER` of the last row, whose rank is its token in a scan
+of the table. Otherwise it has a value at which Cassandra can continue, and the last row's sort key in hexadecimal.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from datetime import date
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from fluvial.formats.parsing.timestamps import ms_from_datetime
-from fluvial.serving.query.cells import RawPage, decoded, time_bound
-from fluvial.serving.query.key_ranges import KeyRange
-from fluvial.serving.query.pages import AHEAD_WITH_LIMIT, BATCH_BYTES, Page
-from fluvial.serving.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
-from fluvial.serving.query.table_reader import PAGE_ROWS, CqlSelect, KeyRangeReader, read_ahead
-from fluvial.serving.query.tables import find_seen_hours
+from fluvial.formats.columnar.records import I64, Mask
+from fluvial.serving.query.cells import time_bound
+from fluvial.serving.query.key_ranges import ALL_TOKENS, INTEGER_DOMAINS, KeyRange
+from fluvial.serving.query.pages import AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS, Page
+from fluvial.serving.query.plan import ALL_TIME, DAY_MS, Query
+from fluvial.serving.query.table_reader import PAGE_ROWS, CqlSelect
 from fluvial.serving.query.view_table import ViewQueryTable
-from fluvial.stream_apps.views.results.layout import EXACT, FIRST_MS, LAST_MS, NULL_KEY, PARTITION, ROW_ID
+from fluvial.stream_apps.views.read.ordering import Sort, choose_sort, scans_table
+from fluvial.stream_apps.views.read.partitions import STORED_ORDER, PartitionReader, TimeSlice, scan_ranges, to_epoch_ms
+from fluvial.stream_apps.views.read.sorting import KEY_NUMBER, RANK, SORT_KEY, add_sort_keys, sort_groups
+from fluvial.stream_apps.views.results.layout import BUCKET_DTYPES, EXACT, FIRST_MS, LAST_MS, NULL_KEY
 from fluvial.stream_apps.views.results.values import key_cells, read_values
 
-RANK = "fluvial_rank"
-_KEY_NUMBER = "fluvial_key"
-# In the last row of a shard's page, the number of the shard; otherwise −1.
-_ENDED_SHARD = "fluvial_ended"
-_ORDER = (RANK, PARTITION, ROW_ID)
 # A page for a small limit has room for rows that are skipped.
 _LEAST_PAGE_ROWS = 100
+# The time of a row in epoch ms. A null is the first or the last possible time, as the order of the query needs it.
+_TIME_MS = "fluvial_time"
+_LAST_DAY_MS = LAST_MS + 1 - DAY_MS
+
+_Nulls = Literal["with", "without", "only"]
 
 
-def scan_cells(session: Any, table: QueryTable, columns: Sequence[str]) -> Iterator[pa.Table]:
-    """Yield some cells of all rows of a view, with their tokens as `RANK`, in pages that may be empty.
+def read_view(session: Any, query: Query, level: int | None, ahead: int, batch_rows: int) -> Iterator[Page]:
+    """Yield the rows of a query in order, about ``batch_rows`` at a time.
+
+    ``level`` is its consistency level, and ``ahead`` the number of concurrent requests.
 
     Raises:
         DRIVER_ERRORS: Cassandra does not answer.
+        QueryError: there is no room to sort the rows.
     """
-    return _scan(session, CqlSelect(table, columns), None)
+    assert isinstance(query.table, ViewQueryTable)
+    if sort := choose_sort(query.table.layout, query.table.hints, query):
+        return _SortingReader(session, query, level, ahead, sort).read_pages(batch_rows)
+    return _StoredOrderReader(session, query, level, ahead, None).read_pages(batch_rows)
 
 
-def _scan(session: Any, selection: CqlSelect, position: Sequence[int] | None) -> Iterator[pa.Table]:
-    table = selection.table
-    fetched = table.with_primary_key(selection.columns)
-    reader = KeyRangeReader(session, replace(selection, columns=fetched, expressions=[f"{table.cql_token} AS {RANK}"]))
-    ranges = [KeyRange()]
-    if position is not None:
-        token, *row = position
-        ranges = [*KeyRange().at_token(token).after_row(reader.clustering, row), KeyRange().after_token(token)]
-    for page in reader.read(*ranges):
-        yield _decode(table, page, [*fetched, RANK]).select([*selection.columns, RANK])
+class _ViewReader(ABC):
+    """Executes one query."""
 
-
-class ViewReader:
-    """Executes one query. ``level`` is its consistency level, and ``ahead`` the number of concurrent requests."""
-
-    def __init__(self, session: Any, query: Query, level: int | None, ahead: int) -> None:
+    def __init__(self, session: Any, query: Query, level: int | None, ahead: int, sort: Sort | None) -> None:
         assert isinstance(query.table, ViewQueryTable)
         self._session = session
         self._query = query
-        self._ahead = min(ahead, max(query.limit, AHEAD_WITH_LIMIT)) if query.limit else ahead
         self._layout = layout = query.table.layout
         self._keys = key_cells(layout, query.keys)
-        self._is_reversed = query.order == "oldest" and layout.time is not None
         needed = {*query.columns, *layout.key, *layout.clustering, EXACT}
-        self._fetched = [name for name in layout.cql_types if name in needed]
-        page_rows = min(PAGE_ROWS, max(query.limit or PAGE_ROWS, _LEAST_PAGE_ROWS))
-        self._selection = CqlSelect(query.table, self._fetched, order=query.order, page_rows=page_rows, level=level)
-        self._reader = KeyRangeReader(session, self._selection)
+        is_reversed = query.order == "oldest" and query.table.is_sorted_by_time
+        if sort:
+            needed |= {*layout.partition_key, query.table.time, *(key.column for key in sort.keys)}
+            is_reversed = sort.is_reversed
+        # So many rows are probably enough; 0 if all must be read.
+        self._wanted_rows = query.limit if sort is None or sort.has_groups else 0
+        page_rows = min(PAGE_ROWS, max(self._wanted_rows or PAGE_ROWS, _LEAST_PAGE_ROWS))
+        fetched = [name for name in layout.cql_types if name in needed]
+        self._selection = CqlSelect(query.table, fetched, page_rows=page_rows, level=level, is_reversed=is_reversed)
+        ahead = min(ahead, max(self._wanted_rows or ahead, AHEAD_WITH_LIMIT))
+        self._partitions = PartitionReader(session, query, self._selection, ahead)
 
     def read_pages(self, batch_rows: int) -> Iterator[Page]:
-        """Yield the rows in order, about ``batch_rows`` at a time.
-
-        Raises:
-            DRIVER_ERRORS: Cassandra does not answer.
-        """
         left = self._query.limit or None
-        selected = (self._select(number, cells) for number, cells in self._read_cells() if len(cells))
-        for cells in _gather(selected, min(batch_rows, left or batch_rows)):
+        for cells in _gather(self._read_ordered(), min(batch_rows, left or batch_rows)):
             cells = cells.slice(0, left)
-            last_row = tuple(cells[name][-1].as_py() for name in _ORDER)
             values = read_values(self._layout, cells, self._query.columns)
-            yield Page.of(values, cells[_KEY_NUMBER].to_numpy(), last_row)
+            yield Page.of(values, cells[KEY_NUMBER].to_numpy(), self._locate(cells.slice(len(cells) - 1)))
             if left is not None:
                 left -= len(cells)
                 if not left:
                     return
 
-    def _read_cells(self) -> Iterator[tuple[int, pa.Table]]:
-        """Yield ranked cells in order, with the number of their key."""
-        query = self._query
-        if self._layout.time is None and not self._keys[0]:
-            for cells in _scan(self._session, self._selection, query.after.row if query.after else None):
-                yield 0, cells
-        elif self._layout.shards:
-            for number, ranges in self._list_partitions():
-                shards = [self._read_shard(shard, ranges) for shard in range(self._layout.shards)]
-                for cells in self._merge(shards):
-                    yield number, cells
-        else:
-            pages = read_ahead(lambda request: self._reader.read(*request[1]), self._list_partitions(), self._ahead)
-            for (number, _), page in pages:
-                if page.rows:
-                    yield number, self._rank(page)
+    @abstractmethod
+    def _read_ordered(self) -> Iterator[pa.Table]:
+        """Yield the cells of the rows after the query's position, with `KEY_NUMBER`."""
 
-    def _list_partitions(self) -> Iterator[tuple[int, list[KeyRange]]]:
-        """Yield for each partition the number of its key, and the ranges after the query's position. They lack the shard."""
-        query = self._query
-        clustering = self._reader.clustering
-        for number in range(query.after.key if query.after else 0, len(self._keys)):
-            key = self._keys[number]
-            position = query.after.row if query.after and query.after.key == number else None
-            if self._layout.time is None:
-                yield number, KeyRange(key).after_row(clustering, position[1:]) if position else [KeyRange(key)]
-                continue
-            time_type = self._layout.cql_types[self._layout.time]
-            begin = ms_from_datetime(query.range.begin)
-            end = LAST_MS + 1 if query.range.end == ALL_TIME.end else ms_from_datetime(query.range.end)
-            last_row = None
-            if position:
-                time_ms = -position[0]
-                begin = time_ms if self._is_reversed else begin
-                end = end if self._is_reversed else time_ms + 1
-                last_row = (time_bound(time_ms, time_type), *position[1:]) if begin < end else None
-            for bucket in self._list_buckets(key, begin, end):
-                times = KeyRange((*key, bucket), begin=time_bound(begin, time_type), end=time_bound(end, time_type))
-                yield number, times.after_row(clustering, last_row) if last_row else [times]
-                last_row = None  # it can only be in the first bucket
+    @abstractmethod
+    def _locate(self, row: pa.Table) -> tuple[Any, ...]:
+        """Return the values of the position after one of these rows."""
 
-    def _list_buckets(self, key: tuple[Any, ...], begin: int, end: int) -> Iterator[date]:
-        ranges = [(begin, end)]
-        if self._query.is_open_ended:
-            ranges = [(FIRST_MS, FIRST_MS + 1), (LAST_MS, LAST_MS + 1)]
-            if hours := find_seen_hours(self._session, self._query.table, key):
-                # The sink may store a row before it has updated the last hour.
-                ranges.append((ms_from_datetime(hours[0]), ms_from_datetime(hours[1]) + DAY_MS))
-        unit = "datetime64[M]" if self._layout.bucket == "month" else "datetime64[D]"
-        numbers = np.zeros(0, np.int64)
-        for low, high in ranges:
-            first, last = np.array([max(low, begin), min(high, end) - 1], "datetime64[ms]").astype(unit).view(np.int64)
-            numbers = np.union1d(numbers, np.arange(first, last + 1))
-        buckets = numbers.astype(unit)
-        return (bucket.item() for bucket in (buckets if self._is_reversed else buckets[::-1]))
+    def _list_keys(self) -> Iterator[tuple[int, tuple[Any, ...], tuple[Any, ...] | None]]:
+        """Yield the number and the cells of each remaining key, and the position in it if there is one."""
+        after = self._query.after
+        for number in range(after.key if after else 0, len(self._keys)):
+            yield number, self._keys[number], after.row if after and after.key == number else None
 
-    def _read_shard(self, shard: int, ranges: Sequence[KeyRange]) -> Iterator[pa.Table]:
-        pages = self._reader.read(*(replace(part, partition=(shard, *(part.partition or ()))) for part in ranges))
-        return (self._rank(page) for page in pages if page.rows)
-
-    def _rank(self, page: RawPage) -> pa.Table:
-        cells = _decode(self._query.table, page, self._fetched)
-        ranks = np.zeros(len(cells), np.int64)
-        if self._layout.time:
-            ranks = -cells[self._layout.time].to_numpy().astype("datetime64[ms]").astype(np.int64)
-        return cells.append_column(RANK, pa.array(ranks))
-
-    def _merge(self, shards: Sequence[Iterator[pa.Table]]) -> Iterator[pa.Table]:
-        """Yield the rows of ordered shards in one order. No later page has a row before the earliest end of a page."""
-        order = [(name, "descending" if self._is_reversed else "ascending") for name in _ORDER]
-        pending: list[pa.Table] = []
-        due: Iterable[int] = range(len(shards))
-        while True:
-            for shard in due:
-                if (page := next(shards[shard], None)) is not None:
-                    marks = np.append(np.full(len(page) - 1, -1), shard)
-                    pending.append(page.append_column(_ENDED_SHARD, [marks]))
-            if not any(map(len, pending)):
-                return
-            rows = pa.concat_tables(pending).sort_by(order)
-            ended = rows[_ENDED_SHARD].to_numpy()
-            last = int(np.argmax(ended >= 0))
-            yield rows.slice(0, last + 1)
-            pending = [rows.slice(last + 1)]
-            due = [int(ended[last])]
-
-    def _select(self, number: int, cells: pa.Table) -> pa.Table:
+    def _select_key(self, number: int, cells: pa.Table) -> pa.Table:
         """Return the rows that have exactly the key with this number."""
         is_selected = np.ones(len(cells), np.bool_)
         for name, part in zip(self._layout.key, self._query.keys[number], strict=False):
             # Null shares its partition with false, or with the least value. Only as a text can it not be told from that.
             if part is False or (part == NULL_KEY and self._layout.cql_types[name] != "text"):
-                values = read_values(self._layout, cells.select([name, EXACT]), [name])[name]
-                is_selected &= np.asarray(values.is_null()) == (part == NULL_KEY)
-        return cells.append_column(_KEY_NUMBER, [np.full(len(cells), number)]).filter(pa.array(is_selected))
+                is_selected &= self._find_nulls(cells, name) == (part == NULL_KEY)
+        return cells.append_column(KEY_NUMBER, [np.full(len(cells), number)]).filter(pa.array(is_selected))
+
+    def _find_nulls(self, cells: pa.Table, name: str) -> Mask:
+        return np.asarray(read_values(self._layout, cells.select([name, EXACT]), [name])[name].is_null())
 
 
-def _decode(table: QueryTable, page: RawPage, columns: Sequence[str]) -> pa.Table:
-    cql_types = {**table.cell_types, RANK: "bigint"}
-    return pa.table(decoded([page], [(name, cql_types[name]) for name in columns]), names=list(columns))
+class _StoredOrderReader(_ViewReader):
+    """For tables that are sorted by nothing but their time, which descends."""
+
+    def _read_ordered(self) -> Iterator[pa.Table]:
+        if scans_table(self._layout, self._query):
+            pages = ((0, cells) for cells in scan_ranges(self._session, self._selection, self._list_tokens()))
+            return (self._select_key(number, cells) for number, cells in pages if len(cells))
+        return (self._select_key(number, cells) for number, cells in self._partitions.read(self._list_requests()))
+
+    def _locate(self, row: pa.Table) -> tuple[Any, ...]:
+        return tuple(row[name][0].as_py() for name in STORED_ORDER)
+
+    def _list_tokens(self) -> list[KeyRange]:
+        if self._query.after is None:
+            return [KeyRange()]
+        token, *row = self._query.after.row
+        return [*KeyRange().at_token(token).after_row(self._partitions.clustering, row), KeyRange().after_token(token)]
+
+    def _list_requests(self) -> Iterator[tuple[int, list[KeyRange]]]:
+        """Yield for each partition the number of its key, and the ranges after the query's position."""
+        time = self._layout.time
+        for number, key, position in self._list_keys():
+            times = TimeSlice.of(self._query)
+            last_row = position[1:] if position else None
+            if position and time:
+                times = times.continue_at(-position[0])
+                last_row = (time_bound(-position[0], self._layout.cql_types[time]), *position[1:])
+            for part in self._partitions.list_partitions(key, times):
+                yield number, part.after_row(self._partitions.clustering, last_row) if last_row else [part]
+                last_row = None  # it can only be in the first bucket
+
+
+class _SortingReader(_ViewReader):
+    """Reads at least the remaining groups, and lets sort keys decide which rows follow the position."""
+
+    def __init__(self, session: Any, query: Query, level: int | None, ahead: int, sort: Sort) -> None:
+        super().__init__(session, query, level, ahead, sort)
+        self._sort = sort
+        self._times = TimeSlice.of(query)
+        stores_null_as_last = (self._layout.time, "asc") in self._layout.order
+        last_ms = _LAST_DAY_MS if self._layout.cql_types.get(query.table.time) == "date" else LAST_MS
+        self._stored_null_ms = self._null_ms = last_ms if stores_null_as_last else FIRST_MS
+        if sort.follows_time:
+            time = sort.keys[0]
+            self._times = replace(self._times, is_ascending=not time.is_descending)
+            self._null_ms = last_ms if time.has_nulls_first == time.is_descending else FIRST_MS
+
+    def _read_ordered(self) -> Iterator[pa.Table]:
+        # One row more shows that the last wanted one has ended its group.
+        parts = _gather(
+            self._read_groups(), min(self._wanted_rows + 1, BATCH_ROWS) if self._wanted_rows else BATCH_ROWS
+        )
+        keyed = (add_sort_keys(self._layout, self._sort, part) for part in parts)
+        if self._query.after:
+            last_sort_key = bytes.fromhex(self._query.after.row[1])
+            keyed = (part.filter(pc.greater(part[SORT_KEY], last_sort_key)) for part in keyed)
+        return sort_groups(keyed, self._query.limit)
+
+    def _locate(self, row: pa.Table) -> tuple[Any, ...]:
+        seek = None
+        if self._sort.follows_time:
+            seek = row[_TIME_MS][0].as_py()
+        elif self._sort.group == "token":
+            seek = row[RANK][0].as_py()
+        elif self._sort.cells:
+            name = self._sort.cells[0].column
+            seek = _to_bound(row[name], self._layout.cql_types[name])
+        return seek, row[SORT_KEY][0].as_py().hex()
+
+    def _read_groups(self) -> Iterator[pa.Table]:
+        pages: Iterable[tuple[tuple[int, _Nulls], pa.Table]]
+        if scans_table(self._layout, self._query):
+            after = self._query.after
+            tokens = range(after.row[0], ALL_TOKENS.stop) if after and self._sort.group == "token" else ALL_TOKENS
+            scanned = scan_ranges(self._session, self._selection, [KeyRange(tokens=tokens)])
+            pages = (((0, "with"), cells) for cells in scanned if len(cells))
+        else:
+            pages = self._partitions.read(self._list_requests())
+        for (number, nulls), cells in pages:
+            cells = self._select_key(number, cells)
+            yield self._rank(self._select_times(cells, nulls) if self._query.table.time else cells)
+
+    def _list_requests(self) -> Iterator[tuple[tuple[int, _Nulls], list[KeyRange]]]:
+        for number, key, position in self._list_keys():
+            seek = position[0] if position else None
+            times = self._times.continue_at(seek) if seek is not None and self._sort.follows_time else self._times
+            for nulls, time_slice in self._divide_times(times):
+                for part in self._partitions.list_partitions(key, time_slice):
+                    yield (number, nulls), [self._seek(part, seek) if self._sort.cells and seek is not None else part]
+
+    def _divide_times(self, times: TimeSlice) -> list[tuple[_Nulls, TimeSlice]]:
+        """Return the slices to read. If the table has null times at the wrong end, they are read on their own."""
+        if self._null_ms == self._stored_null_ms:
+            return [("with", times)]
+        slices: list[tuple[_Nulls, TimeSlice]] = [("without", times)]
+        if self._query.range.begin == ALL_TIME.begin:
+            begin = min(self._stored_null_ms, _LAST_DAY_MS)
+            place = 0 if self._sort.keys[0].has_nulls_first else 1
+            slices.insert(place, ("only", replace(times, begin=begin, end=begin + DAY_MS)))
+        return slices
+
+    def _seek(self, part: KeyRange, bound: Any) -> KeyRange:
+        """Return the part of a partition from a cell of its first clustering column on."""
+        if not self._sort.cells[0].is_descending:
+            return replace(part, begin=bound)
+        if isinstance(bound, str):
+            return replace(part, end=bound + "\0")
+        if isinstance(bound, float):
+            return replace(part, end=math.nextafter(bound, math.inf))
+        is_greatest = bound + 1 not in INTEGER_DOMAINS[self._partitions.clustering[0].cql_type]
+        return part if is_greatest else replace(part, end=bound + 1)
+
+    def _select_times(self, cells: pa.Table, nulls: _Nulls) -> pa.Table:
+        """Return the rows in the query's range, with `_TIME_MS`. A null time is only in a range without a start."""
+        time = self._query.table.time
+        times = to_epoch_ms(cells[time])
+        is_null = (times <= FIRST_MS) | (times >= _LAST_DAY_MS)
+        if is_null.any():
+            is_null = self._find_nulls(cells, time)
+        is_in_range = ~is_null & (times >= self._times.begin) & (times < self._times.end)
+        is_null_wanted = nulls != "without" and self._query.range.begin == ALL_TIME.begin
+        is_selected = (is_in_range & (nulls != "only")) | (is_null & is_null_wanted)
+        return cells.append_column(_TIME_MS, [np.where(is_null, self._null_ms, times)]).filter(pa.array(is_selected))
+
+    def _rank(self, cells: pa.Table) -> pa.Table:
+        """Replace `RANK` by a number that ascends from group to group."""
+        if self._sort.group == "token":
+            return cells
+        ranks: I64 = np.zeros(len(cells), np.int64)
+        if self._sort.follows_time:
+            ranks = cells[_TIME_MS].to_numpy()
+            if self._sort.group == "bucket" and self._layout.bucket:
+                ranks = ranks.astype("datetime64[ms]").astype(BUCKET_DTYPES[self._layout.bucket]).view(np.int64)
+            ranks = ranks if self._times.is_ascending else -ranks
+        return cells.drop_columns(RANK).append_column(RANK, [ranks])
+
+
+def _to_bound(cell: pa.ChunkedArray, cql_type: str) -> Any:
+    """Return one cell as a bound of a `KeyRange`; None if reading must begin at the start of the partition."""
+    if cql_type in ("timestamp", "date"):
+        return time_bound(int(to_epoch_ms(cell)[0]), cql_type)
+    value = cell[0].as_py()
+    if cql_type in INTEGER_DOMAINS:
+        return int(value)
+    return value if cql_type == "text" or (cql_type == "double" and math.isfinite(value)) else None
 
 
 def _gather(parts: Iterable[pa.Table], batch_rows: int) -> Iterator[pa.Table]:

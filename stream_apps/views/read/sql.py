@@ -1,28 +1,45 @@
 """The tables of views in SQL. Conditions on their values become conditions on cells, and cells become values again."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.declare.durations import DAY_MS
 from fluvial.formats.columnar.arrow import arrow_type
-from fluvial.serving.query import QueryTable
-from fluvial.serving.query.plan import MAX_READS
+from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.formats.quoting import quote_name
+from fluvial.serving.query import Page, Query, QueryTable, TimeRange
+from fluvial.serving.query.plan import ALL_TIME, MAX_READS
 from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.serving.sql.archives import ArchivedTopic, NewestGenerationScan
-from fluvial.serving.sql.conditions import ALWAYS, MAX_MS, MIN_MS, Alternative, Condition, KeyTest, any_of, listed_keys
+from fluvial.serving.sql.conditions import (
+    ALWAYS,
+    MAX_MS,
+    MIN_MS,
+    Alternative,
+    Condition,
+    KeyTest,
+    any_of,
+    listed_keys,
+    time_hull,
+)
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.results import ResultScan, ResultSource
 from fluvial.serving.sql.series import Series, has_prefix
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.store import Store
+from fluvial.stream_apps.views.read.hints import SortKey
+from fluvial.stream_apps.views.read.ordering import choose_sort
+from fluvial.stream_apps.views.read.sorting import readable_type
 from fluvial.stream_apps.views.results.layout import (
     DELETED,
     EXACT,
     GENERATION,
     LAST_MS,
+    NULL_KEY,
     OFFSET,
     ROW,
     SHARD,
@@ -30,10 +47,13 @@ from fluvial.stream_apps.views.results.layout import (
     ViewLayout,
 )
 from fluvial.stream_apps.views.results.rows import store_keys
-from fluvial.stream_apps.views.results.values import read_values
+from fluvial.stream_apps.views.results.values import key_cells, read_values
 
 # The cell of a long key begins with at least so many of its characters.
 _STORED_CHARACTERS = 200
+# The length of the first and of the last possible bucket.
+_EDGE_BUCKET_DAYS = {"day": 1, "month": 31, "year": 365}
+_FIRST_ROWS = 2_048
 
 
 class ViewTable(ResultSource):
@@ -43,26 +63,66 @@ class ViewTable(ResultSource):
         assert isinstance(table, ViewQueryTable)
         super().__init__(store, table, None)
         self.layout = table.layout
-        # The text of a union or a variant does not say which type its value had.
-        self.sql_types = {
-            name: "VARCHAR" if "UNION(" in kind or "VARIANT" in kind else kind for name, kind in table.layout.columns
-        }
+        self.hints = table.hints
+        # Conditions on another time would not select partitions.
+        self.time = table.time if table.is_catalogued else None
+        self.sql_types = {name: readable_type(sql_type) for name, sql_type in table.layout.columns}
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """Find the partitions to read, or else plan to read the whole table."""
-        names = self.columns_for(demand, permissions)
-        condition = _condition_on_cells(self.layout, demand.condition, permissions.prefix)
-        is_selective = condition != ALWAYS and (self.time or listed_keys(condition, self.key) is not None)
+        condition = self.translate_condition(demand.condition, permissions.prefix)
+        keys = listed_keys(condition, self.key)
+        order = self._choose_order(demand, keys)
+        names = self.columns_for(replace(demand, columns=demand.columns | {key.column for key in order}), permissions)
+        if order and demand.stops_early and (query := self._plan_ordered_query(condition, keys, names)):
+            return _OrderedScan(self, query, permissions.prefix)
+        # Binary keys cannot be taken from the catalogue.
+        lists_series = self.time and "blob" not in dict(self.table.key).values()
         cells: Scan = _TableScan(self, [*names, EXACT])
-        if is_selective:
-            on_cells = Demand(frozenset({*names, EXACT}), condition, demand.stops_early)
+        if condition != ALWAYS and (lists_series or keys is not None):
+            on_cells = Demand(frozenset({*names, EXACT}), condition, demand.stops_early and not order)
             partitions = ResultScan(self, on_cells, Permissions(), advance)
             # Nearly all buckets of a series that spans centuries are empty.
             cells = partitions if partitions.most_buckets <= MAX_READS else cells
-        return _ValueScan(self.layout, cells, names, permissions.prefix)
+        scan = _ValueScan(self.layout, cells, names, permissions.prefix)
+        if order:
+            # DuckDB orders equal rows differently for each LIMIT, so pages would overlap.
+            ties = map(quote_name, names if demand.stops_early else ())
+            scan.order_by = ", ".join([*(key.sql for key in order), *ties])
+        return scan
 
     def spread_series(self, series: Series) -> Series:
         return spread_series(self.layout, series)
+
+    def translate_condition(self, condition: Condition, prefix: str) -> Condition:
+        return _condition_on_cells(self.layout, condition, prefix)
+
+    def parse_listed_keys(self, keys: Sequence[tuple[Any, ...]]) -> Sequence[tuple[Any, ...]]:
+        [nulls] = key_cells(self.layout, [[NULL_KEY] * len(self.key)])
+        return [
+            tuple(
+                NULL_KEY if part == null and part is not False else part for part, null in zip(key, nulls, strict=True)
+            )
+            for key in keys
+        ]
+
+    def _choose_order(self, demand: Demand, keys: Sequence[tuple[Any, ...]] | None) -> tuple[SortKey, ...]:
+        """SQL promises no order for a ranking. So a sample of its keys need not read all of them."""
+        is_sample = self.hints.is_ranking and demand.stops_early and keys is None
+        return self.table.own_order if demand.shows_order and not is_sample else ()
+
+    def _plan_ordered_query(
+        self, condition: Condition, keys: Sequence[tuple[Any, ...]] | None, names: Sequence[str]
+    ) -> Query | None:
+        """Return the query for the rows of a single key, if Cassandra has them in the view's order."""
+        if keys is None or len(keys) != 1 or not condition:
+            return None
+        span = TimeRange(*map(datetime_from_ms, time_hull(condition)))
+        if self.layout.bucket and span != ALL_TIME:  # there may be very many empty buckets
+            return None
+        query = Query(self.table, tuple(keys), span, tuple(names), prefers_view_order=True)
+        sort = choose_sort(self.layout, self.hints, query)
+        return query if sort and sort.has_groups else None
 
     def columns_for(self, demand: Demand, permissions: Permissions) -> list[str]:
         """Return the columns that must be read, at least one."""
@@ -119,7 +179,7 @@ def _test_cells(layout: ViewLayout, alternative: Alternative) -> Iterator[KeyTes
             yield KeyTest(name, "in", frozenset(cells[name].to_pylist()))
         elif sql_type == "VARCHAR" and (prefix := alternative.prefix_of(name)):
             yield KeyTest(name, "prefix", prefix[:_STORED_CHARACTERS])
-        elif layout.cql_types[name].endswith("int"):
+        elif layout.cql_types[name] in ("tinyint", "smallint", "int", "bigint"):
             yield from (test for test in alternative.tests if test.column == name)
 
 
@@ -147,6 +207,28 @@ class _TableScan(Scan):
             yield from cells.to_batches()
 
 
+class _OrderedScan(Scan):
+    """Reads a query for a statement with a LIMIT, which probably needs only its first rows."""
+
+    is_estimated = False
+
+    def __init__(self, source: ViewTable, query: Query, prefix: str) -> None:
+        self._source = source
+        self._query = query
+        self._prefix = prefix
+
+    def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        for page in self._read_pages():
+            advance(0)
+            yield _keep_readable(self._source.layout, page.batch, self._prefix)
+
+    def _read_pages(self) -> Iterator[Page]:
+        first_pages = list(self._source.store.pages(replace(self._query, limit=_FIRST_ROWS)))
+        yield from first_pages
+        if sum(len(page.batch) for page in first_pages) == _FIRST_ROWS:
+            yield from self._source.store.pages(replace(self._query, after=first_pages[-1].last))
+
+
 class _ValueScan(Scan):
     """Restores the values of the cells that another scan reads. Versions of archived rows pass through."""
 
@@ -166,7 +248,11 @@ class _ValueScan(Scan):
             rows = read_values(self._layout, pa.table(cells), self._names)
             for name in {GENERATION, OFFSET, DELETED}.intersection(cells.schema.names):
                 rows = rows.append_column(name, cells[name])
-            yield rows.filter(has_prefix(rows[self._layout.key[0]], self._prefix)) if self._prefix else rows
+            yield _keep_readable(self._layout, rows, self._prefix)
+
+
+def _keep_readable(layout: ViewLayout, rows: pa.RecordBatch, prefix: str) -> pa.RecordBatch:
+    return rows.filter(has_prefix(rows[layout.key[0]], prefix)) if prefix else rows
 
 
 def spread_series(layout: ViewLayout, series: Series) -> Series:
@@ -175,7 +261,11 @@ def spread_series(layout: ViewLayout, series: Series) -> Series:
     The first and the last possible bucket are ranges of their own: they have null and infinite times, which the hours in the
     catalogue do not cover.
     """
-    bucket_ms = (31 if layout.bucket == "month" else 1) * DAY_MS
+    end = np.where(series.end == MAX_MS, LAST_MS + 1, series.end)
+    if layout.bucket is None:
+        keys = pa.table({SHARD: np.zeros(len(series), np.int64)}) if layout.shards else series.keys
+        return replace(series, keys=keys, end=end)
+    bucket_ms = _EDGE_BUCKET_DAYS[layout.bucket] * DAY_MS
     edges = np.array([MIN_MS, MIN_MS + bucket_ms, LAST_MS + 1 - bucket_ms, LAST_MS + 1])
     number, part, shard = np.indices((len(series), 3, layout.shards or 1)).reshape(3, -1)
     is_middle = part == 1
@@ -184,5 +274,5 @@ def spread_series(layout: ViewLayout, series: Series) -> Series:
         np.where(is_middle, np.maximum(series.first[number], edges[1]), edges[part]),
         np.where(is_middle, np.minimum(series.after[number], edges[2]), edges[part + 1]),
         series.begin[number],
-        np.where(series.end == MAX_MS, LAST_MS + 1, series.end)[number],
+        end[number],
     )

@@ -4,7 +4,7 @@ from fluvial.stream_apps.views.results.layout import FIRST_MS, LAST_MS, NULL_KEY
 
 # A longer value is shortened: Cassandra allows 64 KiB for the partition key, and as much for the clustering columns.
 MAX_KEY_BYTES = 1024
-_BEYOND_ALL_NUMBERS = 10**39
+BEYOND_ALL_NUMBERS = 10**39
 # The least and the greatest cell, which stand for null. They may equal real values, because the id tells the rows apart.
 _EXTREME_CELLS = {
     "text": ("''", "chr(1114111)"),
@@ -15,7 +15,7 @@ _EXTREME_CELLS = {
     "uuid": ("'00000000-0000-0000-0000-000000000000'", "'ffffffff-ffff-ffff-ffff-ffffffffffff'"),
     "float": ("'-inf'::FLOAT", "'nan'::FLOAT"),
     "double": ("'-inf'::DOUBLE", "'nan'::DOUBLE"),
-    **dict.fromkeys(("decimal", "varint"), (f"'-{_BEYOND_ALL_NUMBERS}'", f"'{_BEYOND_ALL_NUMBERS}'")),
+    **dict.fromkeys(("decimal", "varint"), (f"'-{BEYOND_ALL_NUMBERS}'", f"'{BEYOND_ALL_NUMBERS}'")),
     **{
         name: (f"({-(1 << bits)})::BIGINT", f"{(1 << bits) - 1}::BIGINT")
         for name, bits in (("tinyint", 7), ("smallint", 15), ("int", 31), ("bigint", 63))

@@ -126,7 +126,7 @@ def _store_columns(layout: ViewLayout, values: pa.Table) -> dict[str, Any]:
     elif all(_are_ordinary_times(layout, name, values[name]) for name in names):
         cells |= _store_microseconds(layout, values.select(names))
     else:
-        converted = _run(_write_store_query(layout, tuple(names)), values.select(names).columns)
+        converted = run_query(_write_store_query(layout, tuple(names)), values.select(names).columns)
         cells |= zip([*names, EXACT], converted, strict=True)
     return {name: _as_cells(column, layout.cql_types[name]) for name, column in cells.items()}
 
@@ -226,7 +226,7 @@ def restore_rows(layout: ViewLayout, cells: pa.Table) -> pa.Table:
     if not names:
         return cells.select([])
     columns = [cells[name].cast(pa.int64()) if layout.cql_types[name] == "timestamp" else cells[name] for name in names]
-    return pa.table(_run(_write_restore_query(layout, names), [*columns, cells[EXACT]]), names=list(names))
+    return pa.table(run_query(_write_restore_query(layout, names), [*columns, cells[EXACT]]), names=list(names))
 
 
 @cache
@@ -292,15 +292,15 @@ def find_expired(layout: ViewLayout, rows: pa.Table, now_ms: int) -> Mask:
     if not layout.retention_ms or layout.time is None:
         return np.zeros(len(rows), np.bool_)
     query = f"FROM input SELECT {write_expired_condition(layout, 'c0', now_ms)}"
-    return np.asarray(_run(query, [rows[layout.time]])[0], np.bool_)
+    return np.asarray(run_query(query, [rows[layout.time]])[0], np.bool_)
 
 
 def print_values(values: Any) -> pa.Array:
     """Return a column of any type as DuckDB prints it."""
-    return _run("SELECT c0::VARCHAR FROM input", [values])[0].cast(pa.string()).combine_chunks()
+    return run_query("SELECT c0::VARCHAR FROM input", [values])[0].cast(pa.string()).combine_chunks()
 
 
-def _run(query: str, columns: Sequence[Any]) -> list[pa.ChunkedArray]:
+def run_query(query: str, columns: Sequence[Any]) -> list[pa.ChunkedArray]:
     """Return the result of a query over ``input``, whose columns are ``c0``, ``c1`` and so on."""
     if not hasattr(_threads, "cursor"):
         _threads.cursor = _open_database().cursor()

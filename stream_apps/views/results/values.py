@@ -8,8 +8,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.formats.columnar.arrow import KeyTextError, arrow_type
-from fluvial.stream_apps.views.results.layout import NULL_KEY, ROW, ViewLayout
-from fluvial.stream_apps.views.results.rows import restore_rows, store_keys
+from fluvial.formats.quoting import part_text
+from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT, NULL_KEY, ROW, ViewLayout
+from fluvial.stream_apps.views.results.rows import print_values, restore_rows, store_keys
 
 
 @cache
@@ -40,6 +41,7 @@ def _identify_rows(layout: ViewLayout, cells: pa.Table) -> pa.ChunkedArray:
     parts = []
     for name in (*layout.key, *layout.clustering):
         column = cells[name].cast(pa.int64()) if layout.cql_types[name] == "timestamp" else cells[name]
+        column = print_values(column) if layout.cql_types[name] == "blob" else column
         parts.append(pc.replace_substring(pc.replace_substring(column.cast(pa.string()), "%", "%25"), ",", "%2C"))
     return pc.binary_join_element_wise(*parts, ",")
 
@@ -53,7 +55,7 @@ def key_cells(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[A
     if not any(keys):
         return [()] * len(keys)
     texts = {
-        name: [None if key[number] == NULL_KEY else str(key[number]) for key in keys]
+        name: [None if key[number] == NULL_KEY else part_text(key[number]) for key in keys]
         for number, name in enumerate(layout.key)
     }
     try:
@@ -61,3 +63,13 @@ def key_cells(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[A
     except UnicodeEncodeError as error:
         raise KeyTextError(f"{error.object!r} is not a valid key", hint="write it in UTF-8") from None
     return list(zip(*cells.to_pydict().values(), strict=True))
+
+
+def key_values(layout: ViewLayout, key: Sequence[Any]) -> list[pa.Scalar]:
+    """Return the values that the cells of a key stand for. A part may be `NULL_KEY`."""
+    cells = {
+        name: pa.array([None if part == NULL_KEY else part], arrow_type(layout.cql_types[name]))
+        for name, part in zip(layout.key, key, strict=True)
+    }
+    values = read_values(layout, pa.table(cells | {EXACT: [ALL_EXACT]}), layout.key) if cells else {}
+    return [values[name][0] for name in layout.key]

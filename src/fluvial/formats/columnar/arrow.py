@@ -99,6 +99,11 @@ def arrow_array(values: Sequence[Any], cql_type: str) -> pa.Array:
     return pa.array([None if v is None else str(v) for v in values], pa.string())
 
 
+def can_parse_key(cql_type: str) -> bool:
+    """Return whether `key_value` knows a type."""
+    return cql_type in _PARSERS
+
+
 def key_value(text: str, cql_type: str, name: str) -> Any:
     """Parse the value of a key column.
 

@@ -78,7 +78,7 @@ def alter_table(session: CqlSession, keyspace: str, spec: TableSpec, generation:
     ]
     stored = stored_table(session, keyspace, spec.name)
     if stored is not None and not change.replaced_because and spec.note not in stored.note:
-        comment = protect_value(spec.note if spec.owns_comment else f"{stored.note} {spec.note}".strip())
+        comment = protect_value(spec.own_comment if spec.owns_comment else f"{stored.note} {spec.note}".strip())
         statements.append(f"ALTER TABLE {table} WITH comment = {comment}")
     for statement in statements:
         try:

@@ -38,8 +38,8 @@ def provision(
 ) -> ProvisioningReport:
     """Create everything that the declared pipelines need; report what was created, is correct or differs.
 
-    Repeatable; existing objects are not changed, except by `raise_retentions`. Run it from one place at a time, because
-    Cassandra does not order concurrent schema changes.
+    Repeatable; existing objects are not changed, except by `raise_retentions` and `ensure_table`. Run it from one place at
+    a time, because Cassandra does not order concurrent schema changes.
 
     Raises:
         ProvisioningError: Kafka is unavailable, or a server rejects a request.

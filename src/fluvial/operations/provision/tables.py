@@ -221,7 +221,7 @@ def create_statement(spec: TableSpec) -> str:
     order = ", ".join(f"{protect_name(name)} {direction.upper()}" for name, direction in spec.clustering)
     # Time-window compaction would group rows by their write timestamps, which are offsets.
     compaction = "{'class': 'UnifiedCompactionStrategy', 'scaling_parameters': 'T4'}"
-    comment = spec.note if spec.owns_comment else f"Rows of the pipeline {spec.name}. {spec.note}".strip()
+    comment = spec.own_comment if spec.owns_comment else f"Rows of the pipeline {spec.name}. {spec.note}".strip()
     return (
         f"CREATE TABLE IF NOT EXISTS {protect_name(spec.name)} (\n    "
         + ",\n    ".join([*columns, f"PRIMARY KEY ({primary_key})"])
@@ -232,20 +232,30 @@ def create_statement(spec: TableSpec) -> str:
 
 
 def ensure_table(session: CqlSession, keyspace: str, spec: TableSpec) -> Finding:
-    """Create a table from its declaration if it is missing, and compare it otherwise.
+    """Create a table from its declaration if it is missing. Otherwise compare it, and update the hints in its comment.
 
     Raises:
         ProvisioningError: Cassandra rejects the statement.
     """
-    if stored_table(session, keyspace, spec.name) is not None:
-        return verify_table(session, keyspace, spec)
+    stored = stored_table(session, keyspace, spec.name)
+    if stored is None:
+        finding = Finding("table", spec.name, "created")
+        statement = create_statement(spec)
+    else:
+        finding = verify_table(session, keyspace, spec)
+        if finding.state == "differs" or not spec.owns_comment or stored.note == spec.own_comment:
+            return finding
+        finding = Finding(
+            "table", spec.name, "altered", notes=("its comment has the view's order and time for readers",)
+        )
+        statement = f"ALTER TABLE {protect_name(spec.name)} WITH comment = {protect_value(spec.own_comment)}"
     try:
-        create(session, create_statement(spec))
+        create(session, statement)
     except Exception as e:
         raise ProvisioningError(
             f"table {spec.name}: {type(e).__name__}: {e}", hint="correct the declaration and run `fluvial init` again"
         ) from e
-    return Finding("table", spec.name, "created")
+    return finding
 
 
 def stored_table(session: CqlSession, keyspace: str, table: str) -> TableSpec | None:

@@ -18,14 +18,25 @@ class Named(BaseModel):
     type: str = Field(examples=["double"])
 
 
+class SortedColumn(BaseModel):
+    """A column of a view's order."""
+
+    column: str
+    is_descending: bool
+
+
 class TableAnswer(BaseModel):
-    """A table; `window_ms` is null if its rows are not windows of a fixed length, `bucket` if it has latest events."""
+    """A table; `window_ms` is null if its rows are not windows of a fixed length, `bucket` if it is not divided by time."""
 
     name: str
     key: list[Named]
     bucket: str | None
-    time: str | None = Field(description="null in a view without a time, which has no bucket either")
+    time: str | None = Field(description="the column of `from`, `to` and `order`; null in a view without a time")
     columns: list[Named]
+    needs_key: bool = Field(description="whether a query must have a `key`")
+    order: list[SortedColumn] = Field(
+        description="that of a view's rows in a query without `order`; if empty, the time"
+    )
     window_ms: int | None
     final: bool
 

@@ -139,7 +139,7 @@ class RowsParameters(Parameters):
         [],
         examples=[["sensor-0007,temperature"]],
         description="a key: its parts, comma separated, with commas and percent signs percent-encoded; repeat for more keys. "
-        "Required, except for tables of totals",
+        "Required if /v1/tables says `needs_key`",
     )
     from_: str | None = Field(
         None,
@@ -153,7 +153,10 @@ class RowsParameters(Parameters):
     columns: str | None = Field(
         None, max_length=2_000, description="columns, comma separated; default: all. The time is always included"
     )
-    order: Literal["oldest", "newest"] = Field("oldest", description="which rows of each key come first")
+    order: Literal["oldest", "newest"] | None = Field(
+        None,
+        description="which rows of each key come first; default: the order of a view that has one, otherwise oldest",
+    )
     limit: int | None = Field(None, ge=1, le=2**31 - 1, description="maximum number of rows")
     cursor: str | None = _CURSOR
     zone: str | None = ZONE
@@ -165,6 +168,12 @@ class RowsParameters(Parameters):
         max_length=32,
         examples=["10m"],
         description="for previous and linear: gaps that are longer, counted from the start of the previous row, stay null",
+    )
+    step: str | None = Field(
+        None,
+        max_length=32,
+        examples=["1h"],
+        description="for fill in a view: the distance between its times, if that does not follow from its query",
     )
     max_points: int = Field(2_000, ge=1, le=1_000_000, description="for :auto: maximum number of rows per key")
     wait: float | None = WAIT
@@ -224,7 +233,7 @@ class RowsRequest:
     keys: tuple[tuple[str, ...], ...]
     span: TimeRange | None
     columns: tuple[str, ...]
-    order: Literal["oldest", "newest"]
+    order: Literal["oldest", "newest"] | None
     limit: int
     cursor: str | None
     max_points: int
@@ -232,13 +241,14 @@ class RowsRequest:
     zone: str | None = None
     fill: Method | None = None
     max_age: str | None = None
+    step: str | None = None
 
     @property
     def canonical(self) -> str:
         """The text that identifies the query in a cursor."""
         points = self.max_points if self.table.endswith(AUTO) else 0
         span = self.span and (iso(self.span.begin), iso(self.span.end))
-        filling = [self.fill, self.max_age] if self.fill else []
+        filling = [self.fill, self.max_age, self.step] if self.fill else []
         return json.dumps([self.table, self.keys, span, self.columns, self.order, points, *filling])
 
 
@@ -256,8 +266,9 @@ def rows_request(
             "too-much", f"limit is {limit:,}; a response in this format has at most {limits.rows:,} rows", where="limit",
             hint="follow `next`, or use ndjson, csv or arrow, which are streamed",
         )  # fmt: skip
-    if parameters.max_age is not None and parameters.fill is None:
-        raise ApiError("bad-parameter", "max_age has no effect without fill", where="max_age", hint="add fill=previous")
+    for name, value in (("max_age", parameters.max_age), ("step", parameters.step)):
+        if value is not None and parameters.fill is None:
+            raise ApiError("bad-parameter", f"{name} has no effect without fill", where=name, hint="add fill=previous")
     zone = parameters.zone if parameters.zone is not None or window is None else window.time_zone
     return RowsRequest(
         parameters.table,
@@ -272,6 +283,7 @@ def rows_request(
         parameters.zone,
         parameters.fill,
         parameters.max_age,
+        parameters.step,
     )
 
 

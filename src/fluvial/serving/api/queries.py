@@ -26,6 +26,7 @@ from fluvial.declare.calendars import load_zone
 from fluvial.errors import FluvialError
 from fluvial.formats.columnar.arrow import KeyTextError
 from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.formats.quoting import part_text
 from fluvial.serving.api.access import ReadAccess
 from fluvial.serving.api.formats import MEDIA_TYPES, Format, dumps, join_texts, json_columns, json_rows
 from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
@@ -33,7 +34,14 @@ from fluvial.serving.api.problems import ApiError
 from fluvial.serving.api.reader import ApiReader
 from fluvial.serving.output.tabular import in_zone
 from fluvial.serving.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, plan
-from fluvial.serving.query.fill import Fill, FillingReader, filled_table, parse_fill, seen_in_catalogue
+from fluvial.serving.query.fill import (
+    Fill,
+    FillingReader,
+    IrregularRowsError,
+    filled_table,
+    parse_fill,
+    seen_in_catalogue,
+)
 from fluvial.serving.query.plan import NoAnswerError, QueryTooLargeError
 from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow, Window
 
@@ -75,7 +83,7 @@ class PlannedQuery:
 
     def key_texts(self, number: int) -> tuple[str, ...]:
         """The parts of a key, as text."""
-        return tuple(str(part) for part in self.query.keys[number])
+        return tuple(map(part_text, self.query.keys[number]))
 
 
 def plan_query(
@@ -96,14 +104,15 @@ def plan_query(
     if request.span is None and table.needs_range and not asks_for_newest:
         raise missing_bound("from")
     table, fill = _filled(table, request, (windows or {}).get(table.name))
+    if request.span is None and fill:
+        raise missing_bound("from")
     _check_columns(table, request)
     after = None if place is None else _position(place)
     names = [name for name, _ in table.key]
     keyed = names if len(request.keys) > 1 or not request.columns else []
-    requested_columns = request.columns or tuple(name for name, _ in table.columns if name != table.bucket_column)
-    columns = tuple(
-        dict.fromkeys(filter(None, (*keyed, table.time, *requested_columns)) if request.columns else requested_columns)
-    )
+    columns = tuple(name for name, _ in table.visible_columns)
+    if request.columns:
+        columns = tuple(dict.fromkeys((*keyed, *table.implied_columns, *request.columns)))
     known = {name for name, _ in table.columns}
     read = (*columns, *(c for c in _SETTLED if c in known))
     span = request.span
@@ -112,7 +121,7 @@ def plan_query(
     try:
         query = plan(
             table, request.keys, span, columns=tuple(dict.fromkeys(read)), order=request.order,
-            limit=request.limit, after=after,
+            limit=request.limit, after=after, default_order="oldest",
         )  # fmt: skip
     except KeyTextError as e:
         raise ApiError("bad-key", e.message[:300], where="key", hint=e.hint) from None
@@ -129,7 +138,7 @@ def _filled(table: QueryTable, request: RowsRequest, window: Window | None) -> t
         return table, None
     aligned = window if isinstance(window, AlignedWindow) else None
     try:
-        return filled_table(table), parse_fill(table, aligned, request.fill, request.max_age)
+        return filled_table(table), parse_fill(table, aligned, request.fill, request.max_age, request.step)
     except FluvialError as e:
         where = "fill" if isinstance(e, QueryError) else "max_age"
         raise ApiError("bad-parameter", e.message[:300], where=where, hint=e.hint) from None
@@ -157,6 +166,8 @@ def pages(reader: ApiReader, query: Query, consistency: str | None, fill: Fill |
         else:
             seen = seen_in_catalogue(lambda key: reader.series(query.table.name, key, None, 1, consistency))
             yield from FillingReader(fill, lambda stored: reader.pages(stored, consistency), seen).pages(query)
+    except IrregularRowsError as e:
+        raise ApiError("bad-parameter", e.message[:300], where="fill", hint=e.hint) from None
     except QueryError as e:
         raise unavailable(e, query.table.name, consistency) from e
 
@@ -276,7 +287,7 @@ def _table(reader: ApiReader, request: RowsRequest, chosen: str | None, access: 
 
 
 def _check_columns(table: QueryTable, request: RowsRequest) -> None:
-    if table.key and table.time and not request.keys:
+    if table.needs_key and not request.keys:
         parts = ",".join(name for name, _ in table.key)
         raise ApiError("bad-parameter", f"key is required for {table.name}", where="key", hint=f"use key={parts}")
     check_keys(table.name, tuple(name for name, _ in table.key), request.keys)

@@ -115,7 +115,9 @@ def _shown(table: QueryTable) -> dict[str, Any]:
         "key": [{"name": name, "type": kind} for name, kind in table.key],
         "bucket": table.bucket,
         "time": table.time or None,
-        "columns": [{"name": name, "type": kind} for name, kind in table.columns if name != table.bucket_column],
+        "columns": [{"name": name, "type": kind} for name, kind in table.visible_columns],
+        "needs_key": table.needs_key,
+        "order": [{"column": key.column, "is_descending": key.is_descending} for key in table.own_order],
         "window_ms": table.window_ms,
         "final": table.final,
     }
@@ -159,7 +161,7 @@ rows_router = APIRouter(responses=PROBLEMS, route_class=ModelRoute)
 async def query(
     parameters: Annotated[RowsParameters, Query()], request: Request, api: CurrentApi, access: Caller
 ) -> Response:
-    """Rows of some keys with from ≤ time < to, key by key. A view needs no range and, if it has no time, no key.
+    """Rows of some keys with from ≤ time < to, key by key. A view needs no range and, without a bucket, no key.
 
     JSON responses have at most `limit` rows, and the cursor of the next response in `next`; ndjson, csv and arrow are
     streamed and contain all rows, unless there is a limit. A response has an ETag if all of its rows are final.

@@ -7,10 +7,12 @@ own. tests/contract/test_query_internals.py verifies what this relies on.
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from importlib import import_module
 from typing import Any
+from uuid import UUID
 
 import numpy as np
 import pyarrow as pa
@@ -37,6 +39,7 @@ _WIDTHS = {
     "boolean": 1,
 }
 _TEXTS = frozenset({"text", "varchar", "ascii", "blob"})
+_TEXT_PARSERS: dict[str, Callable[[str], Any]] = {"uuid": UUID, "varint": int, "decimal": Decimal}
 # A date is days since the epoch plus 2**31; read as a signed int32 it is off by as much.
 _DATE_OFFSET = 1 << 31
 
@@ -111,6 +114,12 @@ def decoded(pages: Sequence[RawPage], columns: Sequence[tuple[str, str]]) -> lis
 def time_bound(time_ms: int, cql_type: str) -> int:
     """Return the least timestamp or date that is not before a time, as a number that the driver sends unchanged."""
     return -(-time_ms // DAY_MS) + _DATE_OFFSET if cql_type == "date" else time_ms
+
+
+def to_driver(cell: Any, cql_type: str) -> Any:
+    """Return a cell as a parameter of a statement. Arrow has some types as text, which the driver does not accept."""
+    parse = _TEXT_PARSERS.get(cql_type)
+    return parse(cell) if parse and isinstance(cell, str) else cell
 
 
 def load() -> None:

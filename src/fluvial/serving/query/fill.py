@@ -12,12 +12,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.arrow import UTC_MS, arrow_array
+from fluvial.formats.columnar.arrow import UTC_MS
 from fluvial.formats.columnar.records import I64
-from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_duration_ms
+from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_from_ms, ms_from_datetime, parse_duration_ms
 from fluvial.serving.query.pages import Page
-from fluvial.serving.query.plan import ALL_TIME, Position, Query, QueryError, QueryTable, TimeRange, key_text
+from fluvial.serving.query.plan import ALL_TIME, DAY_MS, Position, Query, QueryError, QueryTable, TimeRange, key_text
 from fluvial.serving.query.reader import schema_of
+from fluvial.serving.query.time_steps import StepWindows, parse_step
+from fluvial.serving.query.view_table import ViewQueryTable
+from fluvial.stream_apps.views.results.layout import CATALOGUED_MS
 
 Method = Literal["null", "zero", "previous", "linear"]
 METHODS: tuple[Method, ...] = get_args(Method)
@@ -38,8 +41,12 @@ _ORIGIN = frozenset({"duplicates", "generation", "source_partition", "source_off
 SeenRange = Callable[[str], tuple[int, int]]
 
 
+class IrregularRowsError(QueryError):
+    """The stored rows of a key are not one for each of some windows."""
+
+
 class Windows(Protocol):
-    """Windows that are the same for all keys: `fluvial.stream_apps.pipelines.declare.windows.AlignedWindow`."""
+    """Windows that are the same for all keys: the ``AlignedWindow`` of a pipeline, or the `StepWindows` of a view."""
 
     @property
     def step_ms(self) -> int:
@@ -62,34 +69,66 @@ class Fill:
         window: the windows of the table.
         max_age_ms: the greatest distance from the start of the previous row: to that of the filled row for ``previous``, to that
             of the next row for ``linear``. Beyond it, values are null.
+        has_window_end: whether the column ``window_end`` follows from the windows.
     """
 
     method: Method
     window: Windows
     max_age_ms: int | None = None
+    has_window_end: bool = True
 
 
-def parse_fill(table: QueryTable, window: Windows | None, method: str, max_age: str | None) -> Fill:
-    """Check the options of gap filling against a table; ``window`` is None unless it has regular, declared windows.
+def parse_fill(
+    table: QueryTable, window: Windows | None, method: str, max_age: str | None, step: str | None = None
+) -> Fill:
+    """Check the options of gap filling against a table; ``window`` is None unless a pipeline declares regular windows.
+
+    ``step`` is the distance between the times of a view, instead of the one that follows from its query.
 
     Raises:
         QueryError, TimeFormatError: they do not fit.
     """
     if method not in METHODS:
         raise QueryError(f"{method[:40]!r} is not a way to fill gaps", hint=f"use {', '.join(METHODS)}")
+    has_window_end = True
+    if isinstance(table, ViewQueryTable):
+        window = _find_view_windows(table, step)
+        has_window_end = bool(window.step.window_ms)
+    else:
+        window = _check_pipeline(table, window, step)
+    if max_age is not None and method not in ("previous", "linear"):
+        raise QueryError(f"a greatest age has no effect on the method {method}", hint="use previous or linear")
+    return Fill(method, window, None if max_age is None else parse_duration_ms(max_age), has_window_end)
+
+
+def _check_pipeline(table: QueryTable, window: Windows | None, step: str | None) -> Windows:
     if window is None or table.bucket is None:
         raise QueryError(
             f"{table.name} has no gaps to fill: no pipeline with tumbling, hopping or calendar windows declares it",
-            hint="choose such a table, or check worker.declarations",
+            hint="choose such a table or a view, or check worker.declarations",
         )
     if table.then:
         raise QueryError(
             f"gaps of {table.name} cannot be filled: a key has several rows per window, by {' and '.join(table.then)}",
             hint="choose a table with one row per key and window",
         )
-    if max_age is not None and method not in ("previous", "linear"):
-        raise QueryError(f"a greatest age has no effect on the method {method}", hint="use previous or linear")
-    return Fill(method, window, None if max_age is None else parse_duration_ms(max_age))
+    if step is not None:
+        raise QueryError(f"{table.name} is a pipeline, whose windows are its step", hint="leave the step out")
+    return window
+
+
+def _find_view_windows(table: ViewQueryTable, step_text: str | None) -> StepWindows:
+    if not table.time:
+        raise table.refuse_time("it has no gaps to fill")
+    step = table.hints.step if step_text is None else parse_step(step_text, table.hints.step)
+    if step is None:
+        raise QueryError(
+            f"gaps of {table.name} cannot be filled: the step between its values of {table.time} is unknown",
+            hint="give one: step := '1h' in fill_gaps, --step 1h, or step=1h over HTTP",
+        )
+    if dict(table.layout.columns)[table.time] == "DATE" and step.length_ms % DAY_MS:
+        raise QueryError(f"{table.time} of {table.name} is a date, so its step must be whole days", hint="use 1d")
+    return StepWindows(step)
 
 
 def filled_table(table: QueryTable) -> QueryTable:
@@ -98,9 +137,10 @@ def filled_table(table: QueryTable) -> QueryTable:
     Raises:
         QueryError: it has a column of that name.
     """
-    if FILLED in dict(table.columns):
+    if any(name.lower() == FILLED for name, _ in table.columns):
         raise QueryError(f"gaps of {table.name} cannot be filled: it has a column {FILLED}", hint="rename the column")
-    return replace(table, columns=(*(c for c in table.columns if c[0] != table.bucket), (FILLED, "boolean")))
+    table = replace(table, columns=(*table.visible_columns, (FILLED, "boolean")))
+    return replace(table, filled_column=FILLED) if isinstance(table, ViewQueryTable) else table
 
 
 def seen_in_catalogue(list_series: Callable[[str], pa.Table]) -> SeenRange:
@@ -128,6 +168,7 @@ class FillingReader:
 
         Raises:
             QueryError: Cassandra does not answer.
+            IrregularRowsError: a key of a view has several rows with one time, or a time between two steps.
         """
         left = query.limit or None
         for numbers, starts in self._pieces(query):
@@ -164,11 +205,16 @@ class FillingReader:
 
     def _fill_keys(self, query: Query, numbers: range, starts: I64) -> Iterator[pa.RecordBatch]:
         table, method = query.table, self._fill.method
-        generated = {FILLED, "window_end", *table.partition_columns}
+        generated = {FILLED, *(["window_end"] if self._fill.has_window_end else [])}
+        if not isinstance(table, ViewQueryTable):  # only the rows of a view have the whole text of a long key
+            generated.update(table.partition_columns)
         columns = tuple(dict.fromkeys([table.time, *(name for name in query.columns if name not in generated)]))
         margin = MARGIN_WINDOWS * self._fill.window.step_ms
-        begin = max(int(starts[0]) - (margin if method in ("previous", "linear") else 0), _MIN_MS)
-        end = min(int(starts[-1]) + 1 + (margin if method == "linear" else 0), _MAX_MS)
+        begin = max(int(starts[0]) - (margin if method in ("previous", "linear") else 0), _MIN_MS + 1)
+        # Up to the next window, so that no row of a view lies unseen between two pieces.
+        following = int(self._fill.window.next_start(starts[-1:] + 1)[0])
+        end = max(min(following, ms_from_datetime(query.range.end)), int(starts[-1]) + 1)
+        end = min(end + (margin if method == "linear" else 0), _MAX_MS - 1)
         stored = Query(table, query.keys[numbers.start : numbers.stop], _span(begin, end), columns, "oldest")
         batches: list[list[pa.RecordBatch]] = [[] for _ in numbers]
         for page in self._read_pages(stored):
@@ -188,7 +234,9 @@ class FillingReader:
         needs_previous = fill.method in ("previous", "linear") and not (times <= starts[0]).any()
         needs_next = fill.method == "linear" and not (times >= starts[-1]).any()
         if needs_previous or needs_next:
-            first, after = self._seen_range(key_text(stored.keys[0]))
+            first, after = CATALOGUED_MS.start, CATALOGUED_MS.stop
+            if stored.table.bucket:
+                first, after = self._seen_range(key_text(stored.table.normalize_keys(stored.keys)[0]))
             age = _MAX_MS - _MIN_MS if fill.max_age_ms is None else fill.max_age_ms
             if needs_previous:
                 earlier = max(first, int(starts[0]) - age), min(after, ms_from_datetime(stored.range.begin))
@@ -200,14 +248,16 @@ class FillingReader:
 
     def _nearest(self, query: Query, begin: int, end: int) -> list[pa.RecordBatch]:
         """Return the first row of a range in the order of a query, if there is one."""
-        edges = range(begin, end, SEARCH_MS)
+        edges = range(begin, end, SEARCH_MS if query.table.bucket else _MAX_MS - _MIN_MS)
         for edge in edges if query.order == "oldest" else reversed(edges):
-            for page in self._read_pages(replace(query, range=_span(edge, min(edge + SEARCH_MS, end)), limit=1)):
+            for page in self._read_pages(replace(query, range=_span(edge, min(edge + edges.step, end)), limit=1)):
                 return [page.batch]
         return []
 
     def _fill_series(self, query: Query, key: tuple[Any, ...], rows: pa.Table, starts: I64) -> pa.RecordBatch:
         fill, table = self._fill, query.table
+        if isinstance(table, ViewQueryTable):
+            self._check_regular(table, key, rows)
         # Two rows of nulls stand for those that do not exist, so that every window has a previous and a next row.
         times = np.concatenate([[2 * _MIN_MS], _times(rows, table.time), [2 * _MAX_MS]])
         previous = np.searchsorted(times, starts, side="right") - 1
@@ -222,10 +272,11 @@ class FillingReader:
 
         def values(field: pa.Field) -> pa.Array:
             stored = take(field.name, previous, ~is_gap)
-            is_number = pa.types.is_floating(field.type) or pa.types.is_integer(field.type)
-            if field.name == "final":
+            is_decimal = pa.types.is_decimal(field.type)
+            is_number = pa.types.is_floating(field.type) or pa.types.is_integer(field.type) or is_decimal
+            if table.final and field.name == "final":
                 return pc.fill_null(stored, fill_value=False)
-            if field.name in _ORIGIN:
+            if table.final and field.name in _ORIGIN:
                 return stored
             if fill.method == "previous":
                 return take(field.name, previous, ~is_gap | is_recent)
@@ -234,21 +285,39 @@ class FillingReader:
             if fill.method == "linear" and is_number:
                 low, high = (take(field.name, previous + i, is_recent).cast(pa.float64(), safe=False) for i in (0, 1))
                 between = pc.add(low, pc.multiply(pc.subtract(high, low), share))
-                between = pc.round(between) if pa.types.is_integer(field.type) else between
+                if not pa.types.is_floating(field.type):
+                    between = pc.round(between, field.type.scale if is_decimal else 0)
                 return pc.if_else(is_gap, between.cast(field.type, safe=False), stored)
             return stored
 
-        columns = {
-            table.time: pa.array(starts, UTC_MS),
-            "window_end": pa.array(fill.window.end_of(starts), UTC_MS),
-            FILLED: pa.array(is_gap),
-        }
-        for (name, kind), part in zip(table.key, key, strict=True):
-            columns[name] = pa.repeat(arrow_array([part], kind)[0], len(starts))
         schema = schema_of(query)
+        bounds = {table.time: starts}
+        if fill.has_window_end:
+            bounds["window_end"] = fill.window.end_of(starts)
+        columns = {FILLED: pa.array(is_gap)}
+        for name in bounds.keys() & schema.names:
+            columns[name] = pa.array(bounds[name], UTC_MS).cast(schema.field(name).type)
+        for (name, _), part in zip(table.key, table.restore_key(key), strict=True):
+            columns[name] = pa.repeat(rows[name][0] if len(rows) and name in rows.schema.names else part, len(starts))
         return pa.RecordBatch.from_arrays(
             [columns[f.name] if f.name in columns else values(f) for f in schema], schema=schema
         )
+
+    def _check_regular(self, table: QueryTable, key: tuple[Any, ...], rows: pa.Table) -> None:
+        """Refuse rows that filling would drop."""
+        times = _times(rows, table.time)
+        problem = f"gaps of {table.name} cannot be filled: {f'the key {key_text(key)}' if key else 'it'} has"
+        has_microseconds = rows[table.time].cast(pa.timestamp("us")).cast(pa.int64()).to_numpy() != times * 1000
+        if len(irregular := times[has_microseconds | (self._fill.window.next_start(times) != times)]):
+            raise IrregularRowsError(
+                f"{problem} a row at {iso_from_ms(int(irregular[0]))}, between two steps",
+                hint="give a step that fits all rows, or round the time in the view with time_bucket",
+            )
+        if len(repeated := times[1:][np.diff(times) == 0]):
+            raise IrregularRowsError(
+                f"{problem} several rows at {iso_from_ms(int(repeated[0]))}",
+                hint="declare the view WITH (key = '…'), naming all columns that tell its series apart",
+            )
 
 
 def _span(begin: int, end: int) -> TimeRange:
@@ -256,5 +325,5 @@ def _span(begin: int, end: int) -> TimeRange:
 
 
 def _times(rows: pa.Table, column: str) -> I64:
-    times: I64 = rows[column].cast(pa.int64()).to_numpy()
+    times: I64 = rows[column].to_numpy().astype("datetime64[ms]").view(np.int64)
     return times

@@ -19,9 +19,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.errors import FluvialError
-from fluvial.formats.columnar.arrow import arrow_type, key_value
+from fluvial.formats.columnar.arrow import arrow_array, arrow_type, key_value
 from fluvial.formats.parsing.timestamps import EARLIEST, iso
+from fluvial.formats.quoting import part_text
 from fluvial.storage.cassandra.names import protect_name
+from fluvial.stream_apps.views.read.hints import SortKey
 
 QUANTILES = frozenset({"p50", "p95", "p99"})
 _BOUNDS = ("min", "max")
@@ -108,7 +110,7 @@ class QueryTable:
     keyspace: str
     name: str
     key: tuple[tuple[str, str], ...]
-    bucket: Literal["day", "month"] | None
+    bucket: Literal["day", "month", "year"] | None
     time: str
     columns: tuple[tuple[str, str], ...]
     then: tuple[str, ...] = ()
@@ -119,6 +121,16 @@ class QueryTable:
     def bucket_column(self) -> str | None:
         """The column that has its bucket."""
         return self.bucket
+
+    @property
+    def visible_columns(self) -> tuple[tuple[str, str], ...]:
+        """``columns`` without a bucket that only divides the table."""
+        return tuple(column for column in self.columns if column[0] != self.bucket)
+
+    @property
+    def implied_columns(self) -> tuple[str, ...]:
+        """The columns that a result has even if its request names others."""
+        return (self.time,)
 
     @property
     def cell_types(self) -> Mapping[str, str]:
@@ -169,6 +181,31 @@ class QueryTable:
         return self.then if self.bucket is None else (self.time, *self.then)
 
     @property
+    def descending_columns(self) -> tuple[str, ...]:
+        """The clustering columns that descend."""
+        return (self.time,)
+
+    @property
+    def is_sorted_by_time(self) -> bool:
+        """Whether Cassandra can select a time range of a partition."""
+        return self.clustering_columns[:1] == (self.time,)
+
+    @property
+    def is_catalogued(self) -> bool:
+        """Whether the catalogue of series has its keys."""
+        return True
+
+    @property
+    def own_order(self) -> tuple[SortKey, ...]:
+        """The order of a view's rows in a query that names none. Without one, they come by time."""
+        return ()
+
+    @property
+    def needs_key(self) -> bool:
+        """Whether a query must name keys."""
+        return bool(self.key)
+
+    @property
     def final(self) -> bool:
         """Whether its rows have a ``final`` column."""
         return any(name == "final" for name, _ in self.columns)
@@ -182,6 +219,16 @@ class QueryTable:
     def query_hint(self) -> str:
         """What follows the key in an example of ``fluvial query``."""
         return " --from -1h" if self.time else ""
+
+    def refuse_time(self, consequence: str) -> QueryError:
+        """Return the error for a request that needs the time of a table without one."""
+        return QueryError(
+            f"{self.name} has no time column, so {consequence}", hint="leave that out, or filter and sort with SQL"
+        )
+
+    def count_position_values(self, query: "Query") -> int:
+        """Return the length of `Position.row` in a query."""
+        return 1 + len(self.then)
 
     def is_open_ended(self, query: "Query") -> bool:
         """See `Query.is_open_ended`."""
@@ -200,6 +247,10 @@ class QueryTable:
         """Return keys so that those with the same meaning, such as 1.5 and 1.50, have the same `key_text`."""
         return keys
 
+    def restore_key(self, key: tuple[Any, ...]) -> list[pa.Scalar]:
+        """Return the parts of a parsed key as rows have them."""
+        return [arrow_array([part], kind)[0] for part, (_, kind) in zip(key, self.key, strict=True)]
+
 
 @dataclass(frozen=True, slots=True)
 class TimeRange:
@@ -217,7 +268,7 @@ ALL_TIME = TimeRange(EARLIEST, datetime(9999, 12, 31, tzinfo=UTC))
 class Position:
     """A position between two rows of a query: the number of the key, and the clustering values of the last row.
 
-    ``row`` starts with the time or, in a view, with a number that orders its rows. Reading continues with the rows after it.
+    ``row`` starts with the time, but in a view it has other values that order its rows. Reading continues with the rows after it.
     """
 
     key: int
@@ -228,7 +279,8 @@ class Position:
 class Query:
     """Some keys' rows in a time range, key after key, at most ``limit`` rows in total (0: all).
 
-    ``columns`` are those of the result; ``after`` skips all rows up to this position.
+    ``columns`` are those of the result; ``after`` skips all rows up to this position. With ``prefers_view_order``, nobody has
+    asked for ``order``, which then only applies to a table without an order of its own.
     """
 
     table: QueryTable
@@ -238,6 +290,7 @@ class Query:
     order: Order = "newest"
     limit: int = 0
     after: Position | None = None
+    prefers_view_order: bool = False
 
     @property
     def is_open_ended(self) -> bool:
@@ -278,27 +331,32 @@ def plan(
     span: TimeRange | None = None,
     *,
     columns: Sequence[str] = (),
-    order: Order = "newest",
+    order: Order | None = None,
     limit: int = 0,
     after: Position | None = None,
+    default_order: Order = "newest",
 ) -> Query:
     """Check a query against a table. Without ``columns``, the result has all of them. Duplicate keys are removed.
 
     With several keys, the result always starts with the columns of the key. A table of latest events needs no ``span``,
-    and neither does a query for the newest rows with a ``limit``. A view never needs one; if it has no time, it needs no
-    key either, and all of its rows are read in no particular order. A null part of its key is written ``(null)``.
+    and neither does a query for the newest rows with a ``limit``. A view never needs one, and only with buckets does it
+    need a key. A null part of its key is written ``(null)``.
+
+    Without an ``order``, the rows of a view come in its own order, and all others in the ``default_order``.
 
     Raises:
         QueryError: no key, too many keys, the wrong number of parts in one, an unknown column, a range that is empty, too long
-            or without a time zone, or a position that is not in the query.
+            or without a time zone, a range or an order without a time column, or a position that is not in the query.
         KeyTextError: a key's text does not fit its column's type.
     """
     names = [name for name, _ in table.key]
     if not names and all(tuple(key) in ((), ("",)) for key in keys):  # a total has one series, whose text is empty
         keys = [()]
-    is_whole_table = not table.time and not any(keys)
+    is_whole_table = not table.needs_key and not any(keys)
     if not table.time and span not in (None, ALL_TIME):
-        raise QueryError(f"{table.name} has no time column", hint="leave the time range out, or filter it with SQL")
+        raise table.refuse_time("it has no time range")
+    if not table.time and order:
+        raise table.refuse_time(f"no row is the {order}")
     if not keys and not is_whole_table:
         raise QueryError(f"no key of {table.name} is given", hint=f"a key is {' and '.join(names)}")
     if len(keys) > MAX_KEYS:
@@ -308,7 +366,7 @@ def plan(
     unknown = [c for c in columns if c not in table.arrow_types]
     if unknown:
         raise QueryError(f"{table.name} has no column {', '.join(unknown)}", hint=f"its columns are {', '.join(known)}")
-    if span is None and table.needs_range and not (order == "newest" and limit):
+    if span is None and table.needs_range and not ((order or default_order) == "newest" and limit):
         raise QueryError(
             f"a query of {table.name} needs a time range",
             hint='give its start and its end, or order="newest" and a limit',
@@ -320,12 +378,12 @@ def plan(
         )
     if limit < 0:
         raise QueryError(f"invalid limit: {limit} rows", hint="use 0 for all rows")
-    if after is not None and (not 0 <= after.key < len(values) or len(after.row) != 1 + len(table.then)):
-        raise QueryError(f"{after} is not a position in this query of {table.name}", hint="start again without it")
     selected = tuple(columns) or tuple(known)
     if columns and len(values) > 1:
         selected = (*names, *selected)
-    query = Query(table, values, span, tuple(dict.fromkeys(selected)), order, limit, after)
+    query = Query(table, values, span, tuple(dict.fromkeys(selected)), order or default_order, limit, after, not order)
+    if after is not None and (not 0 <= after.key < len(values) or len(after.row) != table.count_position_values(query)):
+        raise QueryError(f"{after} is not a position in this query of {table.name}", hint="start again without it")
     if not query.is_open_ended:
         buckets_of(query)
     return query
@@ -354,7 +412,7 @@ def buckets_of(query: Query) -> list[date]:
 
 def key_text(key: Sequence[Any]) -> str:
     """Join the parts of a key by commas; commas and percent signs in them are percent-encoded."""
-    return ",".join(str(part).replace("%", "%25").replace(",", "%2C") for part in key)
+    return ",".join(part_text(part).replace("%", "%25").replace(",", "%2C") for part in key)
 
 
 def parse_key(text: str) -> tuple[str, ...]:
@@ -376,8 +434,18 @@ def _whole_ms(moment: datetime) -> datetime:
     return moment.astimezone(UTC) + timedelta(microseconds=-moment.microsecond % 1000)
 
 
-def parse_parts(table: QueryTable, key: Sequence[str], null_text: str | None = None) -> tuple[Any, ...]:
-    """Return one key for `QueryTable.parse_keys`. Parts that equal ``null_text`` stay as they are."""
+def parse_parts(table: QueryTable, key: Sequence[str]) -> tuple[Any, ...]:
+    """Return one key for `QueryTable.parse_keys`."""
+    check_part_count(table, key)
+    return tuple(key_value(text, kind, name) for text, (name, kind) in zip(key, table.key, strict=True))
+
+
+def check_part_count(table: QueryTable, key: Sequence[Any]) -> None:
+    """Check a key's number of parts.
+
+    Raises:
+        QueryError: the table's key has another.
+    """
     names = [name for name, _ in table.key]
     if len(key) != len(names):
         arguments = " ".join([table.name, *(name.upper() for name in names)])
@@ -386,13 +454,12 @@ def parse_parts(table: QueryTable, key: Sequence[str], null_text: str | None = N
             f"{table.name} is read by {' and '.join(names) or keyless}, given {_plural(len(key), 'key')}",
             hint=f"fluvial query {arguments}{table.query_hint}",
         )
-    return tuple(
-        text if text == null_text else key_value(text, kind, name)
-        for text, (name, kind) in zip(key, table.key, strict=True)
-    )
 
 
 def _buckets(first: date, last: date, bucket: str) -> Iterator[date]:
+    if bucket == "year":
+        yield from (date(year, 1, 1) for year in range(first.year, last.year + 1))
+        return
     at = first if bucket == "day" else first.replace(day=1)
     while at <= last:
         yield at

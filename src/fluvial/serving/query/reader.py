@@ -71,9 +71,9 @@ def read_pages(
     left = query.limit or None
     try:
         if isinstance(query.table, ViewQueryTable):
-            from fluvial.stream_apps.views.read.queries import ViewReader  # loads DuckDB
+            from fluvial.stream_apps.views.read.queries import read_view  # loads DuckDB
 
-            yield from ViewReader(session, query, level, ahead).read_pages(batch_rows)
+            yield from read_view(session, query, level, ahead, batch_rows)
             return
         for parts in _gathered(_parts(session, query, level, ahead), min(batch_rows, left or batch_rows)):
             page = _page(query, parts, left)
@@ -110,13 +110,16 @@ def read(session: Any, query: Query) -> pa.Table:
 def read_latest(session: Any, query: Query, count: int) -> pa.Table:
     """Return each key's newest ``count`` rows before the end of the query's range, in order; the query's limit is ignored.
 
+    If a query of a view has no keys, they are the newest of all its rows.
+
     Raises:
         QueryError: Cassandra does not answer.
     """
     end = query.range.end
     if not query.table.time:
-        raise QueryError(f"{query.table.name} has no time column, so no row is the latest", hint="use a limit instead")
-    if query.table.bucket is None:
+        raise query.table.refuse_time("no row is the latest")
+    query = replace(query, prefers_view_order=False)
+    if query.table.bucket is None and query.table.has_recent_rows:
         return _newest_of_latest(session, replace(query, range=TimeRange(EARLIEST, end), limit=0, after=None), count)
     recent, begin = (end - min(timedelta(days=days), end - EARLIEST) for days in (RECENT_DAYS, LATEST_DAYS))
     if not query.table.has_recent_rows:

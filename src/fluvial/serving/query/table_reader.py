@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from cassandra import OperationTimedOut, ReadFailure, ReadTimeout
 from cassandra.metadata import Murmur3Token
 
-from fluvial.serving.query.cells import RawPage, execute_raw
+from fluvial.serving.query.cells import RawPage, execute_raw, to_driver
 from fluvial.serving.query.key_ranges import ALL_TOKENS, INTEGER_DOMAINS, ClusteringColumn, KeyRange
 from fluvial.serving.query.plan import Order, QueryTable
 from fluvial.storage.cassandra import ANSWER_SECONDS, prepare_cached
@@ -43,6 +43,7 @@ class CqlSelect:
         columns: they must identify a row: all clustering columns, and those of the partition key that vary in a range.
         expressions: further selectors in CQL, which follow the columns.
         order: that of the time within a named partition; None is the stored one.
+        is_reversed: without an ``order``, whether a named partition is read against its clustering order.
         limit: at most so many rows of a range will be used. More may arrive.
         level: the consistency level; None is that of the session.
         is_distinct: one row for each partition of a range of tokens. ``columns`` are then the partition key.
@@ -58,6 +59,7 @@ class CqlSelect:
     level: int | None = None
     is_distinct: bool = False
     recovers: bool = True
+    is_reversed: bool = False
 
     @property
     def fetch_size(self) -> int:
@@ -73,11 +75,13 @@ class KeyRangeReader:
         self._session = session
         self._selection = selection
         self._selectors = ", ".join([*map(protect_name, selection.columns), *selection.expressions])
-        self._partition_names = [protect_name(name) for name in table.partition_columns]
+        self._partition_columns = [(protect_name(name), table.cell_types[name]) for name in table.partition_columns]
         self._timeouts = 0
-        is_reversed = selection.order == "oldest" and table.bucket is not None
+        is_reversed = selection.is_reversed or (selection.order == "oldest" and table.bucket is not None)
         self.clustering = [
-            ClusteringColumn(name, table.cell_types[name], is_descending=(name == table.time) != is_reversed)
+            ClusteringColumn(
+                name, table.cell_types[name], is_descending=(name in table.descending_columns) != is_reversed
+            )
             for name in table.clustering_columns
         ]
 
@@ -208,8 +212,9 @@ class KeyRangeReader:
         cql = f"SELECT {distinct}{self._selectors} FROM {table.cql_name}"  # noqa: S608 (quoted)
         if conditions:
             cql += f" WHERE {' AND '.join(conditions)}"
-        if selection.order and table.bucket:
-            cql += f" ORDER BY {protect_name(table.time)} {'DESC' if selection.order == 'newest' else 'ASC'}"
+        if selection.is_reversed or (selection.order and table.bucket):
+            first = self.clustering[0]
+            cql += f" ORDER BY {protect_name(first.name)} {'DESC' if first.is_descending else 'ASC'}"
         if selection.is_distinct and key_range.is_sliced:
             cql += " PER PARTITION LIMIT 1"
         if selection.limit:
@@ -227,8 +232,8 @@ class KeyRangeReader:
     def _list_conditions(self, key_range: KeyRange) -> Iterator[tuple[str, Any]]:
         """Yield the conditions of a range in CQL, each with its parameter."""
         if key_range.partition is not None:
-            for name, value in zip(self._partition_names, key_range.partition, strict=True):
-                yield f"{name} {'IN' if isinstance(value, list) else '='} ?", value
+            for (name, cql_type), value in zip(self._partition_columns, key_range.partition, strict=True):
+                yield f"{name} {'IN' if isinstance(value, list) else '='} ?", to_driver(value, cql_type)
         elif key_range.tokens != ALL_TOKENS:
             yield f"{self._selection.table.cql_token} >= ?", key_range.tokens.start
             yield f"{self._selection.table.cql_token} <= ?", key_range.tokens.stop - 1

@@ -14,14 +14,17 @@ import pyarrow as pa
 from cassandra import ReadFailure
 from cassandra.metadata import Murmur3Token
 
-from fluvial.formats.columnar.arrow import UTC_MS, key_value
+from fluvial.formats.columnar.arrow import UTC_MS, can_parse_key, key_value
+from fluvial.formats.quoting import part_text
 from fluvial.formats.table_comments import OWN_NAMES
+from fluvial.serving.query.cells import to_driver
 from fluvial.serving.query.key_ranges import KeyRange
 from fluvial.serving.query.plan import NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
 from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader, list_partitions
 from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.storage.cassandra import DRIVER_ERRORS, prepare_cached
 from fluvial.storage.cassandra.names import protect_name
+from fluvial.stream_apps.views.read.hints import ReadingHints
 from fluvial.stream_apps.views.results.layout import PARTITION, ROW_ID, ViewLayout
 
 KNOWN_PARTITIONS = 1_000
@@ -104,7 +107,7 @@ def known_keys(session: Any, table: QueryTable, count: int = 5) -> list[tuple[st
     """Return some existing keys, for an error message; none if Cassandra does not answer."""
     try:
         rows = list_partitions(session, table, KNOWN_PARTITIONS)
-        return list(dict.fromkeys(tuple(str(v) for v in row[: len(table.key)]) for row in rows))[:count]
+        return list(dict.fromkeys(tuple(map(part_text, from_driver(row[: len(table.key)]))) for row in rows))[:count]
     except DRIVER_ERRORS:
         return []
 
@@ -125,18 +128,20 @@ def _resolution(table: QueryTable, base: str) -> int | None:
     return table.window_ms if table.name.rpartition("_")[0] == base else None
 
 
-def describe_view(keyspace: str, name: str, layout: ViewLayout) -> ViewQueryTable:
+def describe_view(keyspace: str, name: str, layout: ViewLayout, hints: ReadingHints | None = None) -> ViewQueryTable:
     """Return a table that has the rows of a view."""
+    hints = hints or ReadingHints.from_layout(layout)
     key = tuple((column, layout.cql_types[column]) for column in layout.key)
     columns = tuple((column, layout.cql_types[column]) for column, _ in layout.columns)
     return ViewQueryTable(
-        keyspace, name, key, layout.bucket, layout.time or "", columns, (PARTITION, ROW_ID), layout=layout
+        keyspace, name, key, layout.bucket, hints.time or "", columns, (PARTITION, ROW_ID), layout=layout, hints=hints
     )
 
 
 def _described(keyspace: str, found: Any) -> QueryTable | None:
-    if layout := ViewLayout.from_comment(found.options.get("comment") or ""):
-        return describe_view(keyspace, found.name, layout)
+    comment = found.options.get("comment") or ""
+    if layout := ViewLayout.from_comment(comment):
+        return describe_view(keyspace, found.name, layout, ReadingHints.from_comment(comment, layout))
     types = {c.name: c.cql_type for c in found.columns.values()}
     key = [c.name for c in found.partition_key]
     clustering = [c.name for c in found.clustering_key]
@@ -160,7 +165,7 @@ def _described(keyspace: str, found: Any) -> QueryTable | None:
         time,
         tuple(columns),
         tuple(then),
-        () if OWN_NAMES in (found.options.get("comment") or "") else _aggregates(types, {*key, *clustering}),
+        () if OWN_NAMES in comment else _aggregates(types, {*key, *clustering}),
     )
 
 
@@ -192,7 +197,7 @@ def series(
 
     ``prefix`` is the start of the text form; ``after`` is the text form of the last known series, for the next page.
     ``first_seen`` and ``last_seen`` are the starts of the hours in which the series' first and last windows start. The series
-    of a view without a time have no hours, and come in Cassandra's order.
+    of a view without a time in its primary key have no hours, and come in Cassandra's order.
 
     Raises:
         QueryError: there is no catalogue, or Cassandra does not answer.
@@ -232,7 +237,7 @@ def all_series(
     except UnicodeEncodeError:
         raise QueryError(f"{low!r} is not a valid key", hint="write it in UTF-8") from None
     try:
-        if described and not described.time:
+        if described and not described.is_catalogued:
             yield from ((text, None, None) for text in _scan_keys(session, described, after) if text.startswith(prefix))
             return
         pending = []
@@ -259,7 +264,7 @@ def all_series(
 
 
 def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[str]:
-    """Yield the keys of a view without a time. The catalogue lacks them: it would double their writes, and keep deleted ones."""
+    """Yield the keys of a view that the catalogue lacks, because it would double their writes, and keep deleted ones."""
     if not table.key:
         yield from ("" for _ in list_partitions(session, table, 1) if after is None)
         return
@@ -268,13 +273,31 @@ def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[s
         parts = parse_key(after)
         if len(parts) != len(table.key):
             raise QueryError(f"{after!r} is not a key of {table.name}", hint="continue after a listed key")
-        start = [key_value(text, kind, name) for text, (name, kind) in zip(parts, table.key, strict=True)]
+        start = [_parse_cell(text, kind, name) for text, (name, kind) in zip(parts, table.key, strict=True)]
         # The driver encodes the key for a statement, which need not be sent.
         where = " AND ".join(f"{protect_name(name)} = ?" for name in table.partition_columns)
         statement = prepare_cached(session, f"SELECT {ROW_ID} FROM {table.cql_name} WHERE {where}")  # noqa: S608 (quoted)
         key_range = key_range.after_token(Murmur3Token.hash_fn(statement.bind(start).routing_key))
     selection = CqlSelect(table, table.partition_columns, page_rows=_PAGE_ROWS, is_distinct=True)
-    yield from map(key_text, KeyRangeReader(session, selection).read_rows(key_range))
+    for row in KeyRangeReader(session, selection).read_rows(key_range):
+        yield key_text(from_driver(row))
+
+
+def _parse_cell(text: str, cql_type: str, name: str) -> Any:
+    """Return a part of a listed key for the driver."""
+    if can_parse_key(cql_type):
+        return key_value(text, cql_type, name)
+    try:
+        if cql_type == "blob":
+            return text.encode("ascii").decode("unicode_escape").encode("latin-1")
+        return to_driver({"timestamp": datetime.fromisoformat, "float": float}.get(cql_type, str)(text), cql_type)
+    except (ValueError, ArithmeticError):
+        raise QueryError(f"{name}: {text!r} is not a valid {cql_type}", hint="continue after a listed key") from None
+
+
+def from_driver(key: Sequence[Any]) -> list[Any]:
+    """Return the cells of a key as the catalogue names them. The driver's times have no zone."""
+    return [part.replace(tzinfo=UTC) if isinstance(part, datetime) else part for part in key]
 
 
 def find_seen_hours(session: Any, table: QueryTable, key: Sequence[Any]) -> tuple[datetime, datetime] | None:

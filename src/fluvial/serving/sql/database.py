@@ -354,8 +354,12 @@ class _Reader:
             name: sources[name].scan(demand, options.permissions, lambda _: deadline.check())
             for name, demand in demands.items()
         }
-        # How much of these is read depends on their rows. A view may need all of them for its first row.
-        self._open_ended = {name for name, demand in demands.items() if demand.stops_early and not sources[name].view}
+        # How much of these is read depends on their rows. A view or a sort may need all of them for its first row.
+        self._open_ended = {
+            name
+            for name, demand in demands.items()
+            if demand.stops_early and not sources[name].view and not self._scans[name].order_by
+        }
 
     def check_estimate(self) -> None:
         """Refuse a statement that would read too much."""
@@ -375,7 +379,7 @@ class _Reader:
 
     def run(self, sandbox: Sandbox, statement: str) -> Any:
         """Return a generator of the parts of the result."""
-        selects = {name: _select_rows(self._sources[name], f"{name} rows") for name in self._scans}
+        selects = {name: _select_rows(self._sources[name], scan, f"{name} rows") for name, scan in self._scans.items()}
         names = {f"{name} rows" if select else name: name for name, select in selects.items()}
         views = "".join(
             f"CREATE TEMPORARY VIEW {quote_name(name)} AS {select};" for name, select in selects.items() if select
@@ -467,13 +471,14 @@ def _create_table(name: str, source: Source) -> str:
     return f"CREATE TABLE {quote_name(name)} ({', '.join(columns)});"
 
 
-def _select_rows(source: Source, registered: str) -> str | None:
+def _select_rows(source: Source, scan: Scan, registered: str) -> str | None:
     """Return the query that makes a table of the rows that are read for it; None if they need none."""
     select = source.view and source.view.format(rows=quote_name(registered))
     if not source.sql_types:
         return select
     casts = ", ".join(f"{quote_name(name)}::{kind} AS {quote_name(name)}" for name, kind in source.sql_types.items())
-    return f"FROM {f'({select})' if select else quote_name(registered)} SELECT * REPLACE ({casts})"
+    select = f"FROM {f'({select})' if select else quote_name(registered)} SELECT * REPLACE ({casts})"
+    return f"FROM ({select}) ORDER BY {scan.order_by}" if scan.order_by else select
 
 
 def _rounded(number: float, rounding: Any) -> int:

@@ -40,6 +40,9 @@ _TEXT_FUNCTIONS = {"prefix": "prefix", "starts_with": "prefix", "suffix": "suffi
 _KEY_TYPES = frozenset(
     {"VARCHAR", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "UTINYINT", "USMALLINT", "UINTEGER", "BOOLEAN"}
 )
+_ORDERED_AGGREGATES = frozenset(
+    {"first", "last", "any_value", "arbitrary", "list", "array_agg", "string_agg", "group_concat", "listagg"}
+)
 _EPOCH = date(1970, 1, 1)
 _INSTANT = "TIMESTAMP WITH TIME ZONE"
 # Microseconds per unit of a constant's value.
@@ -70,11 +73,17 @@ class Indexed(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """What a statement needs of a table. ``stops_early``: a LIMIT ends each scan when it has enough rows."""
+    """What a statement needs of a table.
+
+    Attributes:
+        stops_early: a LIMIT ends each scan when it has enough rows.
+        shows_order: the order in which the table has its rows can influence the result.
+    """
 
     columns: frozenset[str]
     condition: Condition
     stops_early: bool = False
+    shows_order: bool = False
 
 
 def find_demands(statement: str, planned: Node, tables: Mapping[str, Indexed]) -> dict[str, Demand]:
@@ -98,6 +107,7 @@ def find_demands(statement: str, planned: Node, tables: Mapping[str, Indexed]) -
             frozenset().union(*(demand.columns for demand in demands)),
             any_of(demand.condition for demand in demands),
             all(demand.stops_early for demand in demands),
+            any(demand.shows_order for demand in demands),
         )
         for name, demands in scans.items()
     }
@@ -125,7 +135,15 @@ def _demand(scan: Node, parents: Sequence[Node], table: Indexed) -> Demand:
         conditions += map(_Translator(table, output).expression, parents[0]["expressions"])
     above = next((p for p in parents if p["type"] not in ("LOGICAL_FILTER", "LOGICAL_PROJECTION")), {})
     stops_early = above.get("type") == "LOGICAL_LIMIT" and above["limit_val"]["type"] == "CONSTANT_VALUE"
-    return Demand(frozenset(filter(None, columns)), all_of(conditions), stops_early)
+    return Demand(frozenset(filter(None, columns)), all_of(conditions), stops_early, _shows_order(above))
+
+
+def _shows_order(operator: Node) -> bool:
+    """Return whether the order of an operator's input can matter. An empty one stands for the result."""
+    kind = operator.get("type", "")
+    if kind == "LOGICAL_AGGREGATE_AND_GROUP_BY":
+        return any(call["qname"]["path"][-1] in _ORDERED_AGGREGATES for call in operator["expressions"])
+    return kind not in ("LOGICAL_ORDER_BY", "LOGICAL_TOP_N", "LOGICAL_DISTINCT") and not kind.endswith("_JOIN")
 
 
 @dataclass(frozen=True, slots=True)

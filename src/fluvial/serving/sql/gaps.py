@@ -18,6 +18,7 @@ from fluvial.serving.sql.results import ResultSource, table_schema
 from fluvial.serving.sql.series import Series, catalogued_series, series_filter
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.statements import FilledTable
+from fluvial.serving.sql.store import SERIES_SCHEMA
 from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow
 
 
@@ -31,16 +32,17 @@ class FilledResultTable(Source):
             StatementError: the table has no regular windows, or the method or the age is invalid.
         """
         if not isinstance(stored, ResultSource):
-            raise StatementError(f"fill_gaps: {call.table} is not a result table", hint="name the table of a pipeline")
+            raise StatementError(f"fill_gaps: {call.table} is not a result table", hint="name a view or a pipeline")
         window = stored.window if isinstance(stored.window, AlignedWindow) else None
         try:
-            self.fill = parse_fill(stored.table, window, call.method, call.max_age or None)
+            self.fill = parse_fill(stored.table, window, call.method, call.max_age or None, call.step or None)
+            self.table = filled_table(stored.table)
         except FluvialError as error:
             raise StatementError(f"fill_gaps: {error.message}", hint=error.hint) from None
         self.stored = stored
-        self.table = filled_table(stored.table)
         self.schema = table_schema(self.table)
-        self.key, self.time, self.zone = stored.key, stored.time, stored.zone
+        self.sql_types = stored.sql_types
+        self.key, self.time, self.zone = stored.key, stored.table.time, stored.zone
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """Find the series, including those without rows in the range."""
@@ -50,11 +52,12 @@ class FilledResultTable(Source):
                 hint=f"add WHERE {self.time} >= '2026-03-01' AND {self.time} < '2026-03-02'",
             )
         table, prefix = self.stored.table, permissions.prefix
-        shards = []
-        for shard in self.stored.store.series(table, series_filter(table, demand.condition, prefix)):
+        condition = self.stored.translate_condition(demand.condition, prefix)
+        shards = [SERIES_SCHEMA.empty_table()]
+        for shard in self.stored.store.series(table, series_filter(table, condition, prefix)):
             advance(0)
             shards.append(shard)
-        return _FilledScan(self, demand, catalogued_series(table, pa.concat_tables(shards), demand.condition, prefix))
+        return _FilledScan(self, demand, catalogued_series(table, pa.concat_tables(shards), condition, prefix))
 
 
 class _FilledScan(Scan):
@@ -75,10 +78,11 @@ class _FilledScan(Scan):
             return seen[key]
 
         reader = FillingReader(self._source.fill, self._source.stored.store.pages, seen_range)
+        parsed_keys = self._source.stored.parse_listed_keys(keys)
         ranges = sorted(zip(series.begin.tolist(), series.end.tolist(), range(len(keys)), strict=True))
         for (begin, end), members in groupby(ranges, lambda entry: entry[:2]):
             span = TimeRange(datetime_from_ms(begin), datetime_from_ms(end))
             query = Query(self._source.table, (), span, self._columns, "oldest")
-            for page in reader.pages(replace(query, keys=tuple(keys[i] for _, _, i in members))):
+            for page in reader.pages(replace(query, keys=tuple(parsed_keys[i] for _, _, i in members))):
                 advance(page.batch.num_rows / self.most_rows)
                 yield page.batch

@@ -1,8 +1,9 @@
 """Result tables and alerts in SQL: from a demand to the partitions that have its rows."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import date
 from functools import cached_property
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -13,12 +14,13 @@ from fluvial.serving.alerts.stored import TABLE as ALERTS
 from fluvial.serving.query import QueryTable
 from fluvial.serving.query.plan import limited, limits
 from fluvial.serving.query.tables import SHARDS
-from fluvial.serving.sql.conditions import listed_keys
+from fluvial.serving.sql.conditions import Condition, listed_keys
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.series import Series, catalogued_series, listed_series, series_filter
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.store import Partitions, Reading, Store
 from fluvial.stream_apps.pipelines.declare.windows import Window
+from fluvial.stream_apps.views.results.layout import BUCKET_DTYPES
 
 # Up to this number of buckets per key, reading them all is quicker than asking the catalogue which ones exist.
 FEW_BUCKETS = 8
@@ -32,7 +34,7 @@ ROWS_PER_EMPTY_PARTITION = 10
 def table_schema(table: QueryTable) -> pa.Schema:
     """Return the columns of a table without its bucket."""
     types = table.arrow_types
-    return pa.schema([(name, types[name]) for name, _ in table.columns if name != table.bucket_column])
+    return pa.schema([(name, types[name]) for name, _ in table.visible_columns])
 
 
 class ResultSource(Source):
@@ -55,15 +57,23 @@ class ResultSource(Source):
         """Return each series once for each range of partitions that can have its rows."""
         return series
 
+    def translate_condition(self, condition: Condition, prefix: str) -> Condition:
+        """Return a condition on the stored cells, for a caller with this prefix."""
+        return condition
+
+    def parse_listed_keys(self, keys: Sequence[tuple[Any, ...]]) -> Sequence[tuple[Any, ...]]:
+        """Return the stored keys of some series as a query has them."""
+        return keys
+
 
 class _Reads:
     """The partitions of some series: of each, ``counts`` buckets from the bucket number ``first``."""
 
     def __init__(self, source: ResultSource, series: Series) -> None:
         self._table = table = source.table
-        self._unit = "datetime64[M]" if table.bucket == "month" else "datetime64[D]"
+        self._unit = BUCKET_DTYPES[table.bucket or "day"]
+        series = source.spread_series(series)
         if table.bucket is not None:
-            series = source.spread_series(series)
             series = series.filter(np.maximum(series.begin, series.first) < np.minimum(series.end, series.after))
         self.series = series
         # The catalogue only chooses buckets. A bucket is read for the whole range, in case its entry is being written.

@@ -47,8 +47,8 @@ DISABLED_OPTIMIZERS = (
     "scalar_fn_pushdown",
 )
 # The name of the table is `fluvial.serving.sql.statements.FilledTable.name`.
-FILL_GAPS = """CREATE MACRO fill_gaps(table_name, method, max_age := '') AS TABLE
-    FROM query_table('"' || table_name || ' ' || method || ' ' || max_age || '"')"""
+FILL_GAPS = """CREATE MACRO fill_gaps(table_name, method, max_age := '', step := '') AS TABLE
+    FROM query_table('"' || table_name || ' ' || method || ' ' || max_age || ' ' || step || '"')"""
 _INTEGERS = {f"{sign}{size}" for sign in ("", "U") for size in ("TINYINT", "SMALLINT", "INTEGER", "BIGINT")}
 _PLAIN_ITEMS = {*_INTEGERS, "BOOLEAN", "FLOAT", "DOUBLE", "VARCHAR"}
 _PLAIN = {*_PLAIN_ITEMS, *(f"{item}[]" for item in _PLAIN_ITEMS), "DATE", "TIMESTAMP", "TIMESTAMP WITH TIME ZONE"}

@@ -39,11 +39,13 @@ class Scan(ABC):
         most_rows: a number of rows that is known without reading any, and is not exceeded.
         is_estimated: whether its size is known beforehand. Otherwise its rows count against the limit as they are read.
         warnings: what the caller must know about the rows.
+        order_by: the items of an ``ORDER BY`` by which the statement must sort them first. Their source needs ``sql_types``.
     """
 
     most_rows: float = 0
     is_estimated = True
     warnings: tuple[str, ...] = ()
+    order_by = ""
 
     def estimate_rows(self) -> float:
         """Return about how many rows are read. It may read a sample."""

@@ -30,11 +30,12 @@ class FilledTable:
     table: str
     method: str
     max_age: str = ""
+    step: str = ""
 
     @property
     def name(self) -> str:
         """The name of the table that the call reads."""
-        return f"{self.table} {self.method} {self.max_age}".lower()
+        return f"{self.table} {self.method} {self.max_age} {self.step}".lower()
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,8 +214,12 @@ def _name_of(argument: Node) -> str:
 def _filled_table(arguments: list[Node]) -> FilledTable:
     literals = [argument["expression"].get("literal", {}) for argument in arguments]
     names = [argument.get("name", "").lower() for argument in arguments]
-    if names not in (["", ""], ["", "", ""], ["", "", "max_age"]) or any(x.get("kind") != "STRING" for x in literals):
+    options = ["max_age", *names[3:]] if names[2:3] == [""] else names[2:]
+    has_valid_names = names[:2] == ["", ""] and sorted(options) in ([], ["max_age"], ["step"], ["max_age", "step"])
+    if not has_valid_names or any(literal.get("kind") != "STRING" for literal in literals):
         raise StatementError(
-            "fill_gaps takes a table, a method and optionally max_age, all in single quotes", hint=_FILL_EXAMPLE
+            "fill_gaps takes a table, a method and optionally max_age and step, all in single quotes",
+            hint=_FILL_EXAMPLE,
         )
-    return FilledTable(*(literal["text"] for literal in literals))
+    table, method, *texts = (literal["text"] for literal in literals)
+    return FilledTable(table, method, **dict(zip(options, texts, strict=True)))

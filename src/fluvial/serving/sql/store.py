@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.arrow import UTC_MS, arrow_array
 from fluvial.serving.query import Page, Query, QueryError, QueryTable, describe_tables, key_text, read_pages
-from fluvial.serving.query.cells import RawPage, decoded, execute_raw, time_bound
+from fluvial.serving.query.cells import RawPage, decoded, execute_raw, time_bound, to_driver
 from fluvial.serving.query.key_ranges import FIRST_TOKEN, KeyRange
 from fluvial.serving.query.pages import AHEAD, AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS
 from fluvial.serving.query.table_reader import (
@@ -26,9 +26,10 @@ from fluvial.serving.query.table_reader import (
     list_partitions,
     read_ahead,
 )
-from fluvial.serving.query.tables import CATALOGUE, SHARDS, all_series, catalogues_of, no_answer
+from fluvial.serving.query.tables import CATALOGUE, SHARDS, all_series, catalogues_of, from_driver, no_answer
 from fluvial.storage.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
 from fluvial.storage.cassandra.names import protect_name
+from fluvial.stream_apps.views.results.layout import BUCKET_DTYPES
 
 SERIES_SCHEMA = pa.schema([("key", pa.string()), ("first_seen", UTC_MS), ("last_seen", UTC_MS)])
 # Small partitions are requested together, up to about this number of rows: a request costs as much as fifty rows.
@@ -110,7 +111,7 @@ class CassandraStore:
 
     def scan(self, table: QueryTable, columns: Sequence[str]) -> Iterator[tuple[pa.Table, float]]:
         """Yield some cells of all rows of a view, in the order of their tokens."""
-        from fluvial.stream_apps.views.read.queries import RANK, scan_cells  # loads DuckDB
+        from fluvial.stream_apps.views.read.partitions import RANK, scan_cells  # loads DuckDB
 
         share = 0.0
         with _answered(table.name):
@@ -121,7 +122,7 @@ class CassandraStore:
 
     def series(self, table: QueryTable, selection: SeriesFilter) -> Iterator[pa.Table]:
         """Yield series from the catalogue, shard by shard; from the table itself if the catalogue has none of it."""
-        if not table.time:
+        if not table.is_catalogued:
             scanned = all_series(self._session, self._keyspace, table=table.name)
             while entries := [{"key": text} for text, _, _ in islice(scanned, PAGE_ROWS)]:
                 yield pa.Table.from_pylist(entries, SERIES_SCHEMA)
@@ -156,7 +157,9 @@ class CassandraStore:
         """Yield the rows of some partitions, of which `AHEAD` requests are read at a time."""
         table = reading.table
         needed = dict.fromkeys((*reading.columns, *table.clustering_columns))
-        regular = [name for name in needed if name not in table.partition_columns] or [table.time]
+        # The bucket is only needed if it is a column of a view.
+        known = {name for name in table.partition_columns if name != table.bucket_column}
+        regular = [name for name in needed if name not in known] or [table.time]
         read_partitions = read_rows = 0
 
         def requests() -> Iterator[tuple[Partitions, Sequence[tuple[Any, ...]]]]:
@@ -232,11 +235,11 @@ class CassandraStore:
             raise QueryError(
                 f"{table.name} is not in the catalogue of series", hint=f"fluvial series {table.name} --rebuild"
             )
-        keys = [key_text(partition[: len(table.key)]) for partition in partitions]
+        keys = [key_text(from_driver(partition[: len(table.key)])) for partition in partitions]
         if table.bucket is None:
             return pa.table([keys, [None] * len(keys), [None] * len(keys)], schema=SERIES_SCHEMA)
         first = np.array([partition[-1].date() for partition in partitions], "datetime64[D]")
-        following = first.astype("datetime64[M]" if table.bucket == "month" else "datetime64[D]") + 1
+        following = first.astype(BUCKET_DTYPES[table.bucket]) + 1
         hours = (first.astype("datetime64[h]"), following.astype("datetime64[h]") - 1)
         times = [pa.array(hour.astype("datetime64[ms]"), UTC_MS) for hour in hours]
         return pa.table([keys, *times], schema=SERIES_SCHEMA)
@@ -257,11 +260,13 @@ def _shard_of(text: str) -> int:
 def _key_range(table: QueryTable, group: Partitions, keys: Sequence[tuple[Any, ...]]) -> KeyRange:
     values = list(keys[0])
     if len(keys) > 1:
-        values[group.varying] = sorted({key[group.varying] for key in keys})
-    if group.bucket is None:
-        return KeyRange(tuple(values))
+        cql_type = table.cell_types[table.partition_columns[group.varying]]
+        values[group.varying] = sorted({to_driver(key[group.varying], cql_type) for key in keys})
+    partition = (*values, *filter(None, [group.bucket]))
+    if not table.is_sorted_by_time:
+        return KeyRange(partition)
     begin, end = (time_bound(ms, table.cell_types[table.time]) for ms in (group.begin, group.end))
-    return KeyRange((*values, group.bucket), begin=begin, end=end)
+    return KeyRange(partition, begin=begin, end=end)
 
 
 def _decode(

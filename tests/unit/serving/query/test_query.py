@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from fluvial.formats.columnar.arrow import KeyTextError
 from fluvial.serving.query import QueryError, QueryTable, TimeRange, iso, key_text, parse_key, plan, resolve
 from fluvial.serving.query.plan import buckets_of
-from fluvial.serving.query.view_table import ViewQueryTable
+from fluvial.serving.query.tables import describe_view
 from fluvial.stream_apps.views.results.layout import ViewLayout
 
 DAYS = QueryTable(
@@ -35,8 +35,7 @@ moments = st.datetimes(datetime(1970, 1, 2), datetime(2100, 1, 1), timezones=st.
 
 def test_view_without_its_key_points_to_sql() -> None:
     layout = ViewLayout("cohorts", (("week", "BIGINT"), ("cohort", "DATE")), ("week",), "cohort", "month", 0)
-    columns = (("week", "bigint"), ("cohort", "date"))
-    table = ViewQueryTable("fluvial", "cohorts", columns[:1], "month", "cohort", columns, layout=layout)
+    table = describe_view("fluvial", "cohorts", layout)
     with pytest.raises(QueryError) as refusal:
         plan(table, [[]])
     assert refusal.value.hint == 'fluvial query cohorts WEEK, or for all rows: fluvial sql "FROM cohorts"'

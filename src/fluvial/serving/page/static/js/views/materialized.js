@@ -152,7 +152,7 @@ class MaterializedView {
 
   async read(signal) {
     const keys = this.request.key.length ? this.request.key : [null];
-    const answers = await Promise.all(keys.map((key) => getJson("/v1/query", { ...this.request, key, order: "newest", limit: ROWS_PER_KEY }, signal)));
+    const answers = await Promise.all(keys.map((key) => getJson("/v1/query", { ...this.request, key, order: this.table.time ? "newest" : null, limit: ROWS_PER_KEY }, signal)));
     signal.throwIfAborted();
     return answers;
   }

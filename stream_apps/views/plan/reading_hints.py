@@ -1,0 +1,49 @@
+"""Derives the hints for the readers of a view from its plan. See `fluvial.stream_apps.views.read.hints`."""
+
+from collections.abc import Sequence
+
+from fluvial.stream_apps.views.plan.declared_layout import resolve_order
+from fluvial.stream_apps.views.plan.display_order import find_order_by, find_ranking
+from fluvial.stream_apps.views.plan.nodes import Recompute, Scan
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.syntax import parse_query
+from fluvial.stream_apps.views.plan.time_step import find_time_step
+from fluvial.stream_apps.views.read.hints import ReadingHints, SortKey, list_times, to_sort_keys
+
+
+def derive_hints(view: PlannedView) -> ReadingHints:
+    """Return the time, the order and the step of a view. Its option ``order`` counts before its query."""
+    view = view.original
+    query = parse_query(view.declared.select)
+    columns = [column.name for column in view.columns]
+    declared_order = resolve_order(view.declared, dict(view.layout.columns))
+    order = to_sort_keys(declared_order) or find_order_by(query, columns)
+    ranking = [] if order or _keeps_only_first_rank(view) else find_ranking(query, columns)
+    time = view.layout.time or _find_time(view, order or ranking)
+    step = find_time_step(view, time) if time else None
+    return ReadingHints(time, tuple(order or ranking), bool(ranking), step)
+
+
+def _keeps_only_first_rank(view: PlannedView) -> bool:
+    """Such a ranking chooses a row or removes repetitions. Nobody expects its order, and sorting would cost reads."""
+    return {node.rank_limit for node in view.nodes if isinstance(node, Recompute) and node.rank_limit} == {1}
+
+
+def _find_time(view: PlannedView, order: Sequence[SortKey]) -> str | None:
+    """Return the only time of a view. Of several: that of its order, the start of its windows, or the time of its events."""
+    times = list_times(view.layout)
+    outputs = dict(zip((column.name for column in view.columns), view.outputs, strict=True))
+    event_columns = {
+        column
+        for node in view.nodes
+        if isinstance(node, Scan)
+        for column, field in node.fields.items()
+        if field == view.tables[node.table].time
+    }
+    choices = (
+        times,
+        [key.column for key in order if key.column in times][:1],
+        [name for name in times if name == "window_start"],
+        [name for name in times if outputs[name] in event_columns],
+    )
+    return next((names[0] for names in choices if len(names) == 1), None)
