@@ -1,4 +1,4 @@
-"""Changing tables from files, other producers and external topics, through to Cassandra."""
+"""Changing tables from files, statements, other producers and external topics, through to Cassandra."""
 
 import json
 from datetime import UTC, datetime
@@ -52,4 +52,15 @@ def test_imports_copies_and_tombstones_reach_the_views(cluster_settings, tmp_pat
         assert views.read("by_tag").to_pylist() == [{"tag": "hot", "total": Decimal("12345678901234567890.01")}]
         newest = datetime(2024, 3, 1, microsecond=2, tzinfo=UTC)
         assert views.read("last_scan").to_pylist() == [{"item": "tea", "newest": newest, "total": Decimal("0.28")}]
+
+        script = """
+        INSERT INTO lines SELECT 5, item, total FROM last_scan;
+        DELETE FROM lines WHERE price > 100;
+        SELECT 'orders=' || string_agg("order", ',' ORDER BY "order") FROM lines;
+        """
+        printed = views.commands.run("sql", script).out.splitlines()
+        assert printed[:2] == ["1 row inserted into lines", "1 row deleted from lines"]
+        assert printed[-1].strip() == "orders=3,5"
+        views.catch_up()
+        assert views.read("by_tag").to_pylist() == [{"tag": "hot", "total": Decimal("0.28")}]
     admin.delete_topics([source])[source].result()

@@ -1,24 +1,29 @@
-"""``fluvial sql``: one statement, or a prompt."""
+"""``fluvial sql``: statements, or a prompt."""
 
+import re
 import sys
-from dataclasses import replace
-from pathlib import Path
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import cache
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluvial.cli.console import print_error, progress
+from fluvial.cli.console import print_error
 from fluvial.cli.options import ZoneOption
-from fluvial.cli.query import Format, FormatOption, OutputOption, WaitOption, check_output, format_of, write_stream
+from fluvial.cli.query import FormatOption, OutputOption, WaitOption, check_output, format_of
 from fluvial.cli.settings import settings_for
 from fluvial.errors import FluvialError
 
 if TYPE_CHECKING:
-    from fluvial.serving.sql import Database, Options
+    from fluvial.cli.sql_scripts import ScriptRunner
+    from fluvial.cli.sql_session import SqlSession
 
 PROMPT, CONTINUATION = "sql> ", "...> "
-# Aligning columns needs all rows as text in memory.
-MAX_ALIGNED_ROWS = 100_000
+# Any other text is one query at most, and so can do without loading DuckDB into this process.
+_MAY_BE_SCRIPT = re.compile(
+    r";\s*\S|\b(insert|delete|update|merge|truncate|copy|create|alter|drop|begin|commit|rollback)\b", re.IGNORECASE
+)
 
 
 def register(app: typer.Typer) -> None:
@@ -28,7 +33,8 @@ def register(app: typer.Typer) -> None:
 
 def sql(
     statement: Annotated[
-        str | None, typer.Argument(help="A SELECT in DuckDB's dialect. [default: a prompt, or what is piped in]")
+        str | None,
+        typer.Argument(help="SELECT, INSERT or DELETE in DuckDB's dialect. [default: a prompt, or what is piped in]"),
     ] = None,
     fmt: FormatOption = None,
     output: OutputOption = None,
@@ -43,14 +49,18 @@ def sql(
 ) -> None:
     """Run SQL over tables, results, alerts, lookups and archives.
 
-    Statements can only read. Their conditions on keys and time decide what is read. SHOW TABLES lists the
-    tables, and DESCRIBE their columns. At the prompt, end each statement with a semicolon, and leave with Ctrl-D.
+    Conditions on keys and time decide what is read. SHOW TABLES lists the tables, and DESCRIBE their columns.
+    INSERT writes to a table, and DELETE to one with a primary key. Several statements run in order, until one fails.
+    At the prompt, end each statement with a semicolon, and leave with Ctrl-D.
 
     Example: fluvial sql "SELECT sensor_id, max(max) FROM sensor_hour WHERE window_start > now() - INTERVAL 7 DAY GROUP BY 1"
+    Example: fluvial sql "INSERT INTO readings VALUES ('m1', now(), 2.5)"
     """
 
+    from fluvial.cli.sql_session import SqlSession
     from fluvial.serving.output.tabular import BINARY
     from fluvial.serving.sql import Options, StatementError, connect
+    from fluvial.stream_apps.loading import load_catalog
 
     settings = settings_for({"sql.timeout_seconds": timeout})
     form = fmt or format_of(output)
@@ -65,19 +75,38 @@ def sql(
         "--max-read {}",
         types="exact" if form in BINARY else "plain",
         zone_option="--zone {}",
+        warn=lambda text: typer.echo(f"Warning: {text}", err=True),
         wait_seconds=settings.sql.timeout_seconds if wait else None,
     )
-    with connect(settings) as database:
+    catalog = load_catalog(settings)
+    with connect(settings, catalog) as database, ExitStack() as connections:
+        run = _build_runner(SqlSession(settings, catalog, database, options, form, output), connections)
         if statement is None:
-            prompt(database, options, form)
+            prompt(run)
         else:
-            print_result(database, statement, options, form, output)
+            run(statement)
 
 
-def prompt(database: "Database", options: "Options", fmt: Format) -> None:
+def _build_runner(session: "SqlSession", connections: ExitStack) -> Callable[[str], None]:
+    """Return a function that runs the statements of a text."""
+
+    @cache
+    def open_script_runner() -> "ScriptRunner":
+        from fluvial.cli.sql_scripts import ScriptRunner
+
+        return ScriptRunner(session, connections)
+
+    def run(text: str) -> None:
+        if _MAY_BE_SCRIPT.search(text):
+            open_script_runner().run(text)
+        else:
+            session.print_result(text)
+
+    return run
+
+
+def prompt(run: Callable[[str], None]) -> None:
     """Run statements from the terminal until its end. An error or Ctrl-C only ends the current one."""
-    from contextlib import suppress
-
     with suppress(ImportError):
         import readline  # noqa: F401 (gives `input` line editing and a history)
 
@@ -90,7 +119,7 @@ def prompt(database: "Database", options: "Options", fmt: Format) -> None:
             while "".join(lines).strip() and not lines[-1].rstrip().endswith(";"):
                 lines.append(input(CONTINUATION))
             if "".join(lines).strip("; \t"):
-                print_result(database, "\n".join(lines), options, fmt, None)
+                run("\n".join(lines))
         except FluvialError as error:
             print_error(error.message, error.hint)
         except KeyboardInterrupt:
@@ -98,34 +127,3 @@ def prompt(database: "Database", options: "Options", fmt: Format) -> None:
         except EOFError:
             typer.echo(err=True)
             return
-
-
-def print_result(database: "Database", statement: str, options: "Options", fmt: Format, output: Path | None) -> None:
-    """Run a statement and write its rows.
-
-    Raises:
-        FluvialError: it fails, or has too many rows for an aligned table.
-    """
-    from contextlib import ExitStack
-
-    from fluvial.serving.output.tabular import atomic_file, write
-    from fluvial.serving.sql import LimitError
-
-    options = replace(options, warn=lambda text: typer.echo(f"Warning: {text}", err=True))
-    with ExitStack() as stack:
-        # A progress bar would be drawn between the rows that a terminal gets.
-        if fmt == "table" or output is not None or not sys.stdout.isatty():
-            options = replace(options, report=stack.enter_context(progress()))
-        if fmt != "table":
-            with database.stream(statement, options) as result:
-                write_stream(result.batches, result.schema, fmt, output)
-        else:
-            rows, _ = database.collect(statement, options, MAX_ALIGNED_ROWS + 1)
-    if fmt == "table":
-        if len(rows) > MAX_ALIGNED_ROWS:
-            raise LimitError(
-                f"the result has more than {MAX_ALIGNED_ROWS:,} rows", hint="add a LIMIT, or use --format csv"
-            )
-        with ExitStack() as stack:
-            write(rows, fmt, sys.stdout.buffer if output is None else stack.enter_context(atomic_file(output)))
-    sys.stdout.buffer.flush()

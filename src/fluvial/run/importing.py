@@ -121,7 +121,7 @@ async def import_files(
         worker_check, clock = None, BrokerClock()
         if into.declared:
             clock = await broker_clock(publisher, into.topic)
-            worker_check = _worker_check(settings, catalog, into.topic, clock)
+            worker_check = build_worker_check(settings, catalog, into.topic, clock)
         started = time.monotonic()
         preparation = EventEncoder(plan, encoder, privacy=privacy, check=worker_check)
         in_order = await asyncio.to_thread(_check_if_ordered, into, plan, sources, completing)
@@ -170,7 +170,7 @@ async def dry_run(
     worker_check = None
     if into.declared:
         clock = await asyncio.to_thread(_dry_run_clock, settings.kafka, into.topic)
-        worker_check = _worker_check(settings, catalog, into.topic, clock)
+        worker_check = build_worker_check(settings, catalog, into.topic, clock)
     started = time.monotonic()
     encoder = Encoder(into.schema, NO_SCHEMA_ID)
     preparation = EventEncoder(plan, encoder, privacy=privacy, check=worker_check)
@@ -218,7 +218,9 @@ def _accepts_connections(kafka: KafkaSettings) -> bool:
     return False
 
 
-def _worker_check(settings: Settings, catalog: Catalog, topic: str, clock_ms: Callable[[], int]) -> ImportCheck | None:
+def build_worker_check(
+    settings: Settings, catalog: Catalog, topic: str, clock_ms: Callable[[], int]
+) -> ImportCheck | None:
     """Return the check of a topic: with the pipelines of `worker.pipelines`, or with all if none reads it.
 
     None: it is no table, and no pipeline reads it.

@@ -194,7 +194,9 @@ def refused_function(name: str) -> StatementError:
 
 def _not_reading() -> StatementError:
     return StatementError(
-        "statements can only read", hint="send one SELECT, SHOW TABLES or DESCRIBE; a PIVOT needs its values in IN (…)"
+        "statements can only read",
+        hint="send one SELECT, SHOW TABLES or DESCRIBE; a PIVOT needs its values in IN (…); "
+        "only the command `fluvial sql` runs INSERT and DELETE",
     )
 
 

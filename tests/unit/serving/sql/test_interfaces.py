@@ -152,7 +152,7 @@ async def test_a_statement_ends_when_its_client_disconnects(app, database):
 
 @pytest.fixture
 def commands(database, monkeypatch, tmp_path):
-    monkeypatch.setattr("fluvial.serving.sql.connect", lambda _: nullcontext(database))
+    monkeypatch.setattr("fluvial.serving.sql.connect", lambda *_: nullcontext(database))
     return Commands(environment(Settings()), tmp_path)
 
 

@@ -1,0 +1,80 @@
+"""``fluvial sql`` for a text that may write, or may have several statements."""
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+import typer
+
+from fluvial.cli.sql_session import SqlSession
+from fluvial.diagnostics.counts import count_of
+from fluvial.errors import FluvialError
+from fluvial.run.writing.scripts import Delete, Insert, ScriptQuery, Statement, read_script
+from fluvial.serving.output.tabular import BINARY
+from fluvial.serving.sql import StatementError
+
+if TYPE_CHECKING:
+    from fluvial.run.writing.table_writer import TableWriter
+
+
+class ScriptRunner:
+    """Runs the statements of texts in their order. ``connections`` closes what it opens."""
+
+    def __init__(self, session: SqlSession, connections: ExitStack) -> None:
+        self._session = session
+        self._connections = connections
+
+    def run(self, text: str) -> None:
+        """Run the statements up to the first that fails.
+
+        Raises:
+            FluvialError: one fails. If the form of any is wrong, none has run.
+        """
+        statements = read_script(text, self._session.catalog)
+        self._check_output(statements)
+        for number, statement in enumerate(statements, start=1):
+            try:
+                if isinstance(statement, ScriptQuery):
+                    # With all of the text, errors have the right line.
+                    self._session.print_result(text if len(statements) == 1 else statement.text)
+                else:
+                    self._write(statement)
+            except FluvialError as error:
+                if len(statements) > 1:
+                    error.message = f"statement {number}, from line {statement.location.line}: {error.message}"
+                raise
+        self._wait_for_views(statements)
+
+    @cached_property
+    def _writer(self) -> "TableWriter":
+        from fluvial.run.writing.table_writer import TableWriter  # takes seconds to import
+
+        session = self._session
+        return self._connections.enter_context(TableWriter(session.settings, session.catalog, session.database))
+
+    def _check_output(self, statements: Sequence[Statement]) -> None:
+        queries = sum(isinstance(statement, ScriptQuery) for statement in statements)
+        if self._session.output is not None and queries != 1:
+            raise StatementError(f"--output takes the rows of one query, not of {queries}", hint="remove --output")
+        if self._session.format in BINARY and queries > 1:
+            raise StatementError(f"{self._session.format} holds the rows of one query", hint="run one at a time")
+
+    def _write(self, statement: Insert | Delete) -> None:
+        session = self._session
+        rows = count_of(self._writer.write(statement, session.options), "row")
+        action = "inserted into" if isinstance(statement, Insert) else "deleted from"
+        # Programs read the other formats.
+        typer.echo(f"{rows} {action} {statement.table.name}", err=session.format != "table")
+
+    def _wait_for_views(self, statements: Sequence[Statement]) -> None:
+        """With --wait, return only when the views of the written tables have the changes."""
+        session = self._session
+        if session.options.wait_seconds is None:
+            return
+        from fluvial.serving.freshness import wait_for_views  # loads the clients of Kafka
+
+        tables = {statement.table.name for statement in statements if not isinstance(statement, ScriptQuery)}
+        views = session.catalog.select_views(session.settings.worker.pipelines)
+        if names := [view.name for view in views if tables & view.tables.keys()]:
+            wait_for_views(session.settings, session.catalog, names, session.options.wait_seconds)
