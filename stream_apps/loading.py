@@ -105,6 +105,8 @@ def _build_catalog(
             loaded = load(name)
             if not _is_given(loaded, name, given):
                 declarations.append(loaded)
+            elif loaded.functions:  # the given declaration need not list those of its file
+                declarations.append(Declaration(functions=loaded.functions))
     problems.raise_all()
     has_shipped = bool(settings.worker.shipped)
     if settings.worker.shipped == "auto" and names and not given and all(map(_is_for_sql, names, declarations)):

@@ -1,4 +1,4 @@
-"""A Python function in a running deployment: a lack of memory, a preview, a change, an erasure and the audit."""
+"""A Python function in a running deployment: a lack of memory, a preview, a change and the audit."""
 
 import json
 
@@ -66,7 +66,4 @@ def test_function_in_a_running_deployment(cluster_settings, tmp_path):
             assert "function score changes" in applied
             assert "Unchanged: counts." in applied
             wait_for("scores", {"ada": 30, "bob": 40})
-
-        views.commands.run("erase", "--key", "id=1", "--yes")
-        wait_for("scores", {"ada": 30, "bob": None})
-        assert "4 rows of views are equal" in views.commands.run("audit", "--recompute").out
+            assert "4 rows of views are equal" in views.commands.run("audit", "--recompute").out

@@ -94,7 +94,7 @@ def as_functions(given: object) -> tuple[Function[..., Any], ...]:
     Raises:
         PipelineError: one lacks the decorator, or see `index_functions`.
     """
-    functions = given if isinstance(given, list | tuple) else [given]
+    functions: Iterable[Any] = given if isinstance(given, list | tuple) else [given]
     for declared in functions:
         if not isinstance(declared, Function):
             hint = "write @fluvial.function before its def"

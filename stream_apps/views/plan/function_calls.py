@@ -104,6 +104,8 @@ def parse_view(view: View) -> Tree:
             return tree
         if tree.get("type") == "SELECT_NODE":
             tree = tree | {"select_list": list(map(keep_name, tree["select_list"]))}
+        if tree.get("type") == "PIVOT" and len(tree["aggregates"]) > 1:  # a single one is no part of the names
+            tree = tree | {"aggregates": list(map(keep_name, tree["aggregates"]))}
         if stored_name := stored_names.get(function_of(tree)):
             path = [*tree["qualified_name"]["path"][:-1], stored_name]
             tree = tree | {"function_name": stored_name, "qualified_name": {"path": path}}

@@ -105,10 +105,11 @@ def _convert_values(function: Function[..., Any], values: Sequence[Any], kind: p
 def _check_values(values: Iterable[Any], kind: pa.DataType) -> None:
     """Raise a `TypeError` for what Arrow would convert silently, such as 1.5 to an integer or a text to a list."""
     python = find_class(kind)
+    accepted: Any = _EQUIVALENTS.get(python, python)
     present = [value for value in values if value is not None]
     for value_class, value in {type(value): value for value in present}.items():
         is_narrower = (value_class is bool and python is not bool) or (python is date and isinstance(value, datetime))
-        if is_narrower or not isinstance(value, _EQUIVALENTS.get(python, python)):
+        if is_narrower or not isinstance(value, accepted):
             raise TypeError(f"it has the {value_class.__name__} {value!r:.80}")
     if python is datetime and any((value.tzinfo is None) != (kind.tz is None) for value in present):
         raise TypeError(f"it has a datetime {'without' if kind.tz else 'with'} a time zone")

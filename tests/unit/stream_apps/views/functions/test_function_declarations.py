@@ -5,9 +5,10 @@ import sys
 
 import pytest
 
+import fluvial
 from fluvial.errors import PipelineError, SettingsError
 from fluvial.settings import Settings
-from fluvial.stream_apps.loading import load_undeployed_catalog
+from fluvial.stream_apps.loading import load_catalog, load_undeployed_catalog
 
 VIEWS = """
 CREATE TABLE posts (id BIGINT PRIMARY KEY, author VARCHAR, body VARCHAR);
@@ -135,6 +136,17 @@ def test_a_function_that_sql_cannot_call_is_refused(load, definition, problem):
 def test_names_must_differ_in_more_than_case(load):
     with pytest.raises(PipelineError, match=r"SHOUT is also the name of the function at .*functions\.py"):
         load(functions=f"{FUNCTIONS}\n@fluvial.function\ndef SHOUT(body: str) -> str: ...\n")
+
+
+def test_a_program_can_give_functions_beside_those_of_a_file(tmp_path):
+    @fluvial.function
+    def whisper(body: str) -> str:
+        return body.lower()
+
+    (tmp_path / "functions.py").write_text(f"{IMPORTS}@fluvial.function\ndef shout(body: str) -> str: ...")
+    settings = Settings.model_validate({"worker": {"declarations": str(tmp_path / "functions.py")}})
+    catalog = load_catalog(settings, [fluvial.Declaration(functions=whisper)])
+    assert [function.name for function in catalog.functions] == ["whisper", "shout"]
 
 
 def test_a_file_needs_the_decorator(load):
