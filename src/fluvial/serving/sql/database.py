@@ -26,7 +26,7 @@ from fluvial.serving.sql.errors import (
     TooMuchToReadError,
     UnknownTableError,
 )
-from fluvial.serving.sql.functions import check_no_function_is_missed, refuse_calls
+from fluvial.serving.sql.functions import refuse_calls
 from fluvial.serving.sql.gaps import FilledResultTable
 from fluvial.serving.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
 from fluvial.serving.sql.saved import Parse, SavedDefinitions
@@ -272,6 +272,7 @@ class Database:
         references = find_references(statement, parse(statement), self._saved.table_macros)
         listed = self._describe_saved(options.permissions) if references.lists_tables else ()
         references, saved_ddl = self._saved.include(references, listed, self._readable(options.permissions), parse)
+        refuse_calls(references.functions, self._missing_functions)
         sources = self._sources(statement, references, options)
         named = references.tables | {call.name for call in references.filled}
         tables = {name: source for name, source in sources.items() if name in named}
@@ -281,13 +282,11 @@ class Database:
 
             ddl += WINDOW_MACROS
         if saved_ddl:
-            refuse_calls(references.functions, self._missing_functions)
             ddl += saved_ddl
 
         def plan_in(zone: str) -> dict[str, Demand]:
             macros = "" if zone == "UTC" else LOCAL_TIME_MACROS
             planned = sandbox.plan(statement, duckdb_zone(zone), macros + ddl, deadline)
-            check_no_function_is_missed(planned, self._missing_functions)
             return find_demands(statement, planned, sources)
 
         planned_zone = options.zone or likely_zone(tables)

@@ -7,7 +7,6 @@ import pyarrow as pa
 
 from fluvial.errors import ViewMemoryError
 from fluvial.serving.sql.errors import LimitError, StatementError
-from fluvial.serving.sql.statements import Node
 from fluvial.stream_apps.views.declare.functions import Function
 
 
@@ -31,16 +30,6 @@ def answer_call(function: Function[..., Any], arguments: pa.Table) -> pa.Array |
         return str(error)
     except ViewMemoryError as error:
         raise LimitError(error.message, hint=error.hint) from None
-
-
-def check_no_function_is_missed(planned: Node, declared: Collection[Function[..., Any]]) -> None:
-    """Explain the error of a plan, if it is about a declared function that the sandbox has not got.
-
-    Raises:
-        StatementError: it is.
-    """
-    if planned["error"] and planned.get("type") == "Scalar Function":
-        refuse_calls({planned.get("name", "").lower()}, declared)
 
 
 def refuse_calls(names: Collection[str], missing: Collection[Function[..., Any]]) -> None:

@@ -27,7 +27,8 @@ def invert(number: int) -> float:
 
 @pytest.fixture(scope="module")
 def catalog():
-    return Catalog([DECLARATION, Declaration(functions=[describe_hour, invert])])
+    saved = "CREATE MACRO percent(x) AS 100 * invert(x); CREATE VIEW shares AS SELECT percent(4) AS share"
+    return Catalog([DECLARATION, Declaration.from_sql(saved, functions=[describe_hour, invert])])
 
 
 @pytest.fixture(scope="module")
@@ -58,9 +59,14 @@ def test_try_does_not_hide_a_lack_of_memory(database):
         database.query("SELECT try(invert(range - 1)) FROM range(2)")
 
 
-def test_database_of_the_api_explains_that_it_runs_no_function(catalog, shared_store):
+def test_saved_view_and_macro_call_a_function(database):
+    assert database.query("FROM shares").to_pylist() == [{"share": 25.0}]
+
+
+@pytest.mark.parametrize("statement", ["SELECT INVERT(2)", "FROM shares"])
+def test_database_of_the_api_explains_that_it_runs_no_function(catalog, shared_store, statement):
     with (
         Database(None, Settings(), catalog, store=shared_store) as database,
         pytest.raises(StatementError, match=r"invert is a Python function.*fluvial sql"),
     ):
-        database.query("SELECT INVERT(2)")
+        database.query(statement)

@@ -149,6 +149,11 @@ def test_a_program_can_give_functions_beside_those_of_a_file(tmp_path):
     assert [function.name for function in catalog.functions] == ["whisper", "shout"]
 
 
+def test_a_macro_cannot_have_the_name_of_a_function(load):
+    with pytest.raises(PipelineError, match=r"shout .* function"):
+        load(views=f"{VIEWS} CREATE MACRO shout(body) AS upper(body);")
+
+
 def test_a_file_needs_the_decorator(load):
     with pytest.raises(SettingsError, match=r"no @fluvial\.function"):
         load(functions="def sentiment(body: str) -> float: ...")
