@@ -70,6 +70,10 @@ class PathColumns(DerivedFile):
         file = source.file
         self._partitions = {name: value for name, value in file.partitions.items() if name not in source.available()}
         self._constants = {**self._partitions, FILE: file.plain_name.stem, FOLDER: file.folder_name}
+        if file.is_piped and not file.member:
+            del self._constants[FILE]
+        if file.is_piped and not file.folder_name:
+            del self._constants[FOLDER]
         super().__init__(source, [*self._constants, ROW])
 
     def available(self) -> list[str]:

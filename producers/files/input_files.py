@@ -9,6 +9,7 @@ import io
 import lzma
 import re
 import shutil
+import sys
 import tarfile
 import tempfile
 import weakref
@@ -29,6 +30,9 @@ import zstandard
 from fluvial.producers.files.source_files import ImportFileError
 
 MAX_NESTING = 4
+# As an argument, and in messages.
+DASH = Path("-")
+STANDARD_INPUT = Path("standard input")
 # What the libraries raise for damaged data. lz4 raises a RuntimeError, and so does zipfile for passwords and unknown methods.
 DAMAGE_ERRORS = (EOFError, OSError, RuntimeError, zlib.error, lzma.LZMAError, zstandard.ZstdError, zipfile.BadZipFile)
 
@@ -144,6 +148,7 @@ class InputFile:
         size: the number of stored bytes.
         open_stored: opens the stored bytes, which may be compressed.
         alone: whether ``argument`` holds no other file, so that its name is enough for messages.
+        is_piped: whether ``argument`` is `STANDARD_INPUT`, which has neither a name nor a folder.
     """
 
     argument: Path
@@ -151,6 +156,7 @@ class InputFile:
     size: int
     open_stored: Callable[[], IO[bytes]]
     alone: bool = True
+    is_piped: bool = False
 
     @classmethod
     def at(cls, path: Path) -> "InputFile":
@@ -172,7 +178,9 @@ class InputFile:
 
     @property
     def folder_name(self) -> str:
-        """The name of the folder or archive that holds the file."""
+        """The name of the folder or archive that holds the file; "" if it has none."""
+        if self.is_piped:
+            return PurePosixPath(self.member).parent.name
         return (self.argument.absolute() / self.member).parent.name
 
     @property
@@ -224,24 +232,48 @@ class InputFile:
 def input_files(paths: Sequence[Path], member: str | None = None) -> list[InputFile]:
     """Return the files at some paths, with those in folders and archives in the order of their names.
 
-    ``member`` is a pattern such as "*.csv" that selects files in folders and archives.
+    ``member`` is a pattern such as "*.csv" that selects files in folders and archives. `DASH` reads all of standard input.
 
     Raises:
         ImportFileError: a path does not exist or holds no file, or an archive cannot be read.
     """
+    if paths.count(DASH) > 1:
+        raise ImportFileError("standard input can only be read once", hint="give - once")
     files: list[InputFile] = []
     for path in paths:
-        if not path.is_dir() and not path.is_file():
-            raise ImportFileError(f"{path} does not exist or is not a file", hint="check the path")
-        outer = _files_in_folder(path) if path.is_dir() else [InputFile.at(path)]
+        is_folder = path != DASH and path.is_dir()
+        outer = _files_in_folder(path) if is_folder else [_open_argument(path)]
         members = sorted((inner for file in outer for inner in _unpack(file, 0)), key=lambda file: file.member)
         selected = [file for file in members if not file.member or member is None or _matches(file.member, member)]
         if not selected:
             names = ", ".join(file.member for file in members[:20])
             problem = f"no file that matches --member {member}" if members else "no file with data"
-            raise ImportFileError(f"{path} has {problem}", hint=f"its files are {names}" if names else "check the path")
-        files += [replace(file, alone=len(members) == 1 and not path.is_dir()) for file in selected]
+            name = STANDARD_INPUT if path == DASH else path
+            raise ImportFileError(f"{name} has {problem}", hint=f"its files are {names}" if names else "check the path")
+        files += [replace(file, alone=len(members) == 1 and not is_folder) for file in selected]
     return files
+
+
+def _open_argument(path: Path) -> InputFile:
+    if path == DASH:
+        return _read_standard_input()
+    if not path.is_file():
+        hint = "pipe it into the command, and give - as the file" if path.is_fifo() else "check the path"
+        raise ImportFileError(f"{path} does not exist or is not a file", hint=hint)
+    return InputFile.at(path)
+
+
+def _read_standard_input() -> InputFile:
+    """Return a copy, because an import reads a file several times, and some formats from their end."""
+    if sys.stdin is None or sys.stdin.isatty():
+        raise ImportFileError(
+            "nothing is piped into standard input", hint="pipe the data into the command, or name a file"
+        )
+    copy = _copy_to_temporary_file(sys.stdin.buffer, STANDARD_INPUT)
+    size = copy.path.stat().st_size
+    if not size:
+        raise ImportFileError("standard input is empty", hint="check the command before the pipe")
+    return InputFile(STANDARD_INPUT, "", size, copy.open, is_piped=True)
 
 
 def _matches(name: str, pattern: str) -> bool:
@@ -291,7 +323,7 @@ def _unpack(file: InputFile, depth: int) -> Iterator[InputFile]:
         return
     for name in _data_names(list(members), file.path):
         inner = PurePosixPath(file.member, name.lstrip("/")).as_posix()
-        yield from _unpack(InputFile(file.argument, inner, *members[name]), depth + 1)
+        yield from _unpack(InputFile(file.argument, inner, *members[name], is_piped=file.is_piped), depth + 1)
 
 
 _Member = tuple[str, int, Callable[[], IO[bytes]]]
@@ -357,6 +389,6 @@ def _copy_to_temporary_file(source: Content | IO[bytes], path: Path) -> _Tempora
                 target.write(block)
     except OSError as error:
         raise ImportFileError(
-            f"{path} cannot be unpacked: {error}", hint="set TMPDIR to a directory with enough space"
+            f"{path} cannot be copied to a temporary file: {error}", hint="set TMPDIR to a directory with enough space"
         ) from None
     return copy

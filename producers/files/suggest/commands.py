@@ -261,7 +261,7 @@ class _Suggester:
 
     def _name_of_files(self) -> str:
         file = self._sources[0].file
-        return file.plain_name.stem if len(self._sources) == 1 else file.folder_name
+        return file.plain_name.stem if len(self._sources) == 1 else file.folder_name or file.argument.name
 
     def _melted(self, measures: Sequence[str]) -> list[str]:
         """Return the items of --melt. Measures whose paths have the same end are named by the part before it."""

@@ -21,7 +21,7 @@ from fluvial.cli.file_options import (
     TimeFormatOption,
     list_given_options,
 )
-from fluvial.cli.options import ConstantsOption, any_path, directory, warn_without_effect
+from fluvial.cli.options import ConstantsOption, directory, input_path, warn_without_effect
 from fluvial.cli.sql import sql
 from fluvial.diagnostics.counts import count_of
 
@@ -51,7 +51,8 @@ def import_(
     files: Annotated[
         list[Path],
         typer.Argument(
-            parser=any_path, help="Files, folders or archives: CSV, JSON, Parquet, Avro, line protocol, spreadsheets."
+            parser=input_path,
+            help="Files, folders, archives, or - for standard input: CSV, JSON, Parquet, Avro, line protocol, spreadsheets.",
         ),
     ],
     wait: Annotated[
@@ -155,6 +156,7 @@ def import_(
     imported.
 
     Example: fluvial import readings readings.csv --wait
+    Example: fluvial import readings - --format ndjson
     Example: fluvial import iot.readings weather.csv.gz --map sensor_id=site --map event_time=date_time
     --melt ambient_temperature,wind_speed --complete
     """

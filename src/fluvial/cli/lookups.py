@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from fluvial.cli.options import ConstantsOption, any_path
+from fluvial.cli.options import ConstantsOption, input_path
 from fluvial.cli.settings import settings_and_catalog
 from fluvial.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_time
 
@@ -43,7 +43,7 @@ def load(
     name: NameArgument,
     files: Annotated[
         list[Path],
-        typer.Argument(parser=any_path, help="Files, folders or archives, in the formats of `fluvial import`."),
+        typer.Argument(parser=input_path, help="Files, folders or archives, in the formats of `fluvial import`."),
     ],
     valid_from: Annotated[
         str, typer.Option(metavar="TIME", help="For lines without a column valid_from, or with an empty one.")

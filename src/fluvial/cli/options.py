@@ -35,6 +35,12 @@ def any_path(given: str | Path) -> Path:
         raise typer.BadParameter(str(e)) from None
 
 
+def input_path(given: str | Path) -> Path:
+    """Return a path like `any_path`. Only a plain dash remains one, and so means standard input: ``./-`` is a file."""
+    path = any_path(given)
+    return path.absolute() if path == Path("-") and str(given) != "-" else path
+
+
 def directory(given: str | Path) -> Path:
     """Return the path of a directory, which need not exist.
 

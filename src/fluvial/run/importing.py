@@ -75,6 +75,7 @@ def import_plan(into: EventTopic, request: ImportRequest, sources: Sequence[Sour
 def rejected_path(file: InputFile, directory: Path | None) -> Path:
     """Return the file for rejected lines: next to the file, its folder or its archive, or else in the current directory."""
     argument = file.argument if file.argument.name not in ("", "..") else file.argument.resolve()
+    argument = Path("stdin") if file.is_piped else argument
     if directory is None:
         directory = argument.parent if os.access(argument.parent, os.W_OK) else Path()
     name = argument.name if file.alone else f"{argument.name}.{file.member.replace('/', '.')}"

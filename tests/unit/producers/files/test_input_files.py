@@ -5,12 +5,15 @@ import gzip
 import io
 import json
 import lzma
+import os
 import tarfile
 import zipfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
+from unittest import mock
 
 import fastavro
 import lz4.frame
@@ -166,6 +169,66 @@ def test_format_is_detected_whatever_the_suffix(
 ) -> None:
     Path("export.xls").write_bytes(compress(FORMATS[kind]))
     assert command.readings("export.xls") == READINGS
+
+
+@pytest.fixture
+def pipe(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[bytes], None]]:
+    """Return a function that makes standard input a pipe with some bytes, in which nobody can seek."""
+    with ExitStack() as files:
+
+        def fill(content: bytes) -> None:
+            reading_end, writing_end = os.pipe()
+            with open(writing_end, "wb") as file:
+                file.write(content)
+            monkeypatch.setattr("sys.stdin", files.enter_context(open(reading_end)))
+
+        yield fill
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress, lambda content: zip_of({"a": content})])
+@pytest.mark.parametrize("kind", FORMATS)
+def test_standard_input_has_any_format(
+    command: ImportCommand, pipe: Callable[[bytes], None], kind: str, pack: Callable[[bytes], bytes]
+) -> None:
+    pipe(pack(FORMATS[kind]))
+    assert command.readings("-") == READINGS
+    assert "standard input: 2 lines" in command.output
+
+
+@pytest.mark.parametrize(
+    ("content", "arguments", "message"),
+    [
+        (b"", "-", "standard input is empty"),
+        (BOTH, "- -", "standard input can only be read once"),
+        (BOTH, "- --format parquet", "standard input is not a Parquet file"),
+        (BOTH, "- --map sensor_id=@file", "standard input has no column @file"),
+        (BOTH, "- --map sensor_id=@folder", "standard input has no column @folder"),
+        (zip_of({"a.csv": BOTH}), "- --member b.csv", "standard input has no file that matches"),
+        (FORMATS["parquet"][:-9], "-", "standard input is not a Parquet file"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_errors_name_standard_input(
+    command: ImportCommand, pipe: Callable[[bytes], None], content: bytes, arguments: str, message: str
+) -> None:
+    pipe(content)
+    assert message in command.error(*arguments.split()).message
+
+
+def test_a_terminal_is_not_read(command: ImportCommand, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.stdin", mock.Mock(isatty=lambda: True))
+    assert command.error("-").message == "nothing is piped into standard input"
+
+
+def test_standard_input_beside_a_file_that_is_called_dash(
+    command: ImportCommand, pipe: Callable[[bytes], None]
+) -> None:
+    Path("-").write_bytes(FIRST)
+    pipe(SECOND)
+    assert command.readings("./-", "-") == READINGS
+    pipe(tar_of({"x/a.csv": FIRST, "b.csv": SECOND}))
+    paths = [rejected_path(file, None) for file in input_files([Path("-")])]
+    assert paths == [Path("stdin.b.csv.rejected.ndjson"), Path("stdin.x.a.csv.rejected.ndjson")]
 
 
 def test_truncated_avro_file_is_read_up_to_the_damage(command: ImportCommand) -> None:
