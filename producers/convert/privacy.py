@@ -20,6 +20,7 @@ import pyarrow as pa
 
 from fluvial.declare.topics import POSTS
 from fluvial.errors import SettingsError
+from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.arrow_columns import spans_to_arrow
 from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
@@ -119,6 +120,8 @@ def privacy_rules(
         if by_name[name].kind != "text":
             raise SettingsError(f"{topic}:{name} is not a text field", hint="only text fields can have pseudonyms")
     for name in gone:
+        if by_name[name].sql_default is not None and not by_name[name].nullable:
+            raise SettingsError(f"{topic}:{name} is NOT NULL and cannot be dropped", hint="remove NOT NULL")
         if by_name[name].required:
             raise SettingsError(f"{topic}:{name} has no default and cannot be dropped", hint="use a pseudonym instead")
     post_ids = tuple(n for n in POST_IDS if hidden and n in by_name and n not in (*hidden, *gone))
@@ -259,6 +262,13 @@ def topic_privacy_rules(
     """
     fields = event_fields(schema)
     privacy = privacy_rules(topic, fields, None, pseudonyms, gateway.dropped_fields)
+    table = TableRules.of(schema)
+    for check in table.checks if table else ():
+        if names := [name for name in check.columns if name in (*privacy.pseudonyms, *privacy.dropped)]:
+            raise SettingsError(
+                f"{topic}:{names[0]} is private, so workers would apply {check} to its replacement",
+                hint="remove the CHECK",
+            )
     if not privacy.pseudonyms:
         return privacy
     keys = read_keys(gateway.pseudonym_keys)

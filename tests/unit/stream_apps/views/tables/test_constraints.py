@@ -12,11 +12,14 @@ import pytest
 
 from fluvial import Declaration, External
 from fluvial.client.outbox import _json
+from fluvial.errors import SettingsError
 from fluvial.formats.avro.intervals import format_interval, parse_interval
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.formats.avro.sql_types import TOMBSTONE, parse_sql_type
 from fluvial.formats.quoting import quote_text
 from fluvial.library.events import InvalidEventsError, encode_table_rows
+from fluvial.producers.convert.privacy import topic_privacy_rules
+from fluvial.settings import GatewaySettings
 from fluvial.storage.archive.events import event_row_format
 from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.plan.table_schemas import table_schema
@@ -229,6 +232,13 @@ def test_rebuild_drops_the_stored_rows_that_fail_a_new_check():
     source.apply(pa.Table.from_pylist(rows, source.schema), np.arange(3))
     copy_versions(source, target)
     assert sorted(key for part in target.store.scan() for key in part["id"].to_pylist()) == [1, 3]
+
+
+@pytest.mark.parametrize(("dropped", "problem"), [("t:a", "to its replacement"), ("t:b", "is NOT NULL")])
+def test_private_field_cannot_have_a_constraint_that_its_replacement_breaks(dropped, problem):
+    schema = table_schema(read_table("CREATE TABLE t (a TEXT CHECK (a ~ '@'), b TEXT NOT NULL DEFAULT '')"))
+    with pytest.raises(SettingsError, match=problem):
+        topic_privacy_rules(GatewaySettings(dropped_fields=dropped), "t", schema, "")
 
 
 def test_enum_can_get_further_labels():
