@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -14,6 +14,8 @@ from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.records import Column, Mask, take
 from fluvial.formats.quoting import quote_name
 from fluvial.storage.duckdb_connections import connect_duckdb
+
+_CACHED_QUERIES = 256
 
 _database = cache(connect_duckdb)
 _threads = threading.local()
@@ -44,18 +46,35 @@ def find_violations(
 def evaluate_checks(checks: Sequence[TableCheck], rows: pa.Table, types: Mapping[str, str]) -> list[Mask]:
     """Return for each check in which rows it is false, or fails as a cast can. Null passes, as in SQL."""
     names = list(dict.fromkeys(name for check in checks for name in check.columns))
-    typed_columns = ", ".join(f"{quote_name(name)}::{types[name]} AS {quote_name(name)}" for name in names)
-    failures = ", ".join(f"{select_failure(check.condition)} AS failure{number}" for number, check in enumerate(checks))
-    relation = _find_cursor().from_arrow(rows.select(names)).project(typed_columns).project(failures)
-    return [column.to_numpy() for column in relation.to_arrow_table().columns]
+    rows = rows.select(names)
+    if not hasattr(_threads, "open_query"):
+        _threads.open_query = lru_cache(_CACHED_QUERIES)(partial(_CheckQuery, _database().cursor()))
+    query: _CheckQuery = _threads.open_query(tuple(checks), rows.schema, tuple(types[name] for name in names))
+    return query.run(rows)
 
 
-def select_failure(condition: str) -> str:
-    """Return the expression that says whether a row breaks a condition. It never fails itself."""
-    return f"TRY(coalesce(({condition})::BOOLEAN, true)) IS NOT true"
+class _CheckQuery:
+    """A query for one thread, which is also its own input. Building it for each batch would take longer than running it."""
 
+    def __init__(self, cursor: Any, checks: Sequence[TableCheck], schema: pa.Schema, types: Sequence[str]) -> None:
+        self._rows = self._no_rows = schema.empty_table()
+        names = map(quote_name, schema.names)
+        columns = (f"{name}::{sql_type} AS {name}" for name, sql_type in zip(names, types, strict=True))
+        failures = (
+            f"TRY(coalesce(({check.condition})::BOOLEAN, true)) IS NOT true AS __failure{number}"
+            for number, check in enumerate(checks)
+        )
+        self._relation = cursor.from_arrow(self).project(", ".join(columns)).project(", ".join(failures))
 
-def _find_cursor() -> Any:
-    if not hasattr(_threads, "cursor"):
-        _threads.cursor = _database().cursor()
-    return _threads.cursor
+    def __arrow_c_schema__(self) -> Any:
+        return self._no_rows.schema.__arrow_c_schema__()
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> Any:
+        return self._rows.__arrow_c_stream__()
+
+    def run(self, rows: pa.Table) -> list[Mask]:
+        self._rows = rows
+        try:
+            return [column.to_numpy() for column in self._relation.to_arrow_table().columns]
+        finally:
+            self._rows = self._no_rows
