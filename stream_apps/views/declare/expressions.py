@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 
 import duckdb
 
-from fluvial.formats.avro.intervals import Interval, format_interval
+from fluvial.formats.avro.intervals import format_interval, parse_interval
 from fluvial.formats.avro.sql_types import SqlType, TableCheck, parse_sql_type
 from fluvial.formats.quoting import quote_name
 from fluvial.storage.duckdb_connections import connect_duckdb
@@ -71,9 +71,9 @@ def read_check(tokens: Sequence[Token], columns: Sequence[SqlColumn], named_type
             "remove the CHECK, and filter with WHERE in a view",
         )
     condition = translate_expression(tokens, named_types)
-    if re.search(r"\b(SELECT|ANY|ALL|SOME)\b", re.sub(r"'[^']*'|\"[^\"]*\"", "", condition), re.IGNORECASE):
+    if _is_beyond_row(condition):
         location.refuse(
-            "a CHECK cannot have a subquery, ANY or ALL",
+            "a CHECK cannot have a subquery, ANY, ALL, unnest or COLUMNS",
             "write IN (…) or list_contains(list, value); compare with other rows in a view",
         )
     nulls = ", ".join(f"NULL::{column.type} AS {quote_name(column.name)}" for column in columns)
@@ -105,6 +105,8 @@ def evaluate_default(tokens: Sequence[Token], column: SqlColumn, named_types: Na
         expression = _translate_array(expression)
     if hexadecimal := re.fullmatch(r"'\\x([0-9a-f]*)'(::bytea)?", expression, re.IGNORECASE):
         expression = f"from_hex('{hexadecimal[1]}')" if sql_type.name == "BLOB" else expression
+    if _is_beyond_row(expression):
+        location.refuse(f"the DEFAULT of {column.name} cannot have a subquery or unnest", "write one value")
     query = f"FROM (SELECT CAST(({expression}) AS {column.type}) AS value) SELECT value, value::VARCHAR AS text"
     with _database().cursor() as cursor:
         try:
@@ -118,7 +120,7 @@ def evaluate_default(tokens: Sequence[Token], column: SqlColumn, named_types: Na
     except (ValueError, OverflowError):
         location.refuse(
             f"the DEFAULT of {column.name} cannot be {text}",
-            "use a finite number, a time of the years 1 to 9999, or a list of texts or numbers; or coalesce() in a view",
+            "use a finite value in the range of its type, a time of the years 1 to 9999, or a list of texts or numbers",
         )
     return ColumnDefault(json.dumps(written, ensure_ascii=False), stored)
 
@@ -144,6 +146,12 @@ def translate_expression(tokens: Sequence[Token], named_types: NamedTypes) -> st
 def _translate_array(expression: str) -> str:
     """Return '[a,b]' for PostgreSQL's '{a,b}'."""
     return re.sub(r"^'\{(.*)\}'(?=$|::)", r"'[\1]'", expression)
+
+
+def _is_beyond_row(expression: str) -> bool:
+    """Return whether an expression makes further rows, or reads columns without naming them."""
+    unquoted = re.sub(r"'[^']*'|\"[^\"]*\"", "", expression)
+    return bool(re.search(r"\b(SELECT|ANY|ALL|SOME)\b|\b(COLUMNS|UNNEST) ?\(|\( ?(FROM|VALUES)\b|#", unquoted, re.I))
 
 
 def _is_enclosed(tokens: Sequence[Token]) -> bool:
@@ -193,9 +201,11 @@ def _convert_default(value: Any, text: str, sql_type: SqlType) -> tuple[Any, Any
         return value, None if value else value
     if sql_type.is_decimal:
         digits = int(f"{Decimal(text):.{sql_type.scale}f}".replace(".", ""))
+        if len(str(abs(digits))) > sql_type.precision:
+            raise ValueError(text)
         return text, digits.to_bytes(digits.bit_length() // 8 + 1, "big", signed=True).decode("latin-1")
     if sql_type.name == "INTERVAL":
-        text = format_interval(Interval(value.months, value.days, value.nanoseconds // 1_000))
+        text = format_interval(parse_interval(text))
     if sql_type.carrier == "string":
         return text, text
     if isinstance(value, bytes):
@@ -205,7 +215,8 @@ def _convert_default(value: Any, text: str, sql_type: SqlType) -> tuple[Any, Any
     if isinstance(value, date):
         return text, (value - _EPOCH.date()).days
     if isinstance(value, time):
-        return value.isoformat(), (datetime.combine(_EPOCH, value) - _EPOCH) // _MICROSECOND
+        # Unlike Arrow, Python refuses 24:00.
+        return text, (datetime.combine(_EPOCH, time.fromisoformat(text)) - _EPOCH) // _MICROSECOND
     return value, value
 
 
