@@ -24,6 +24,7 @@ from fluvial.stream_apps.views.plan.function_calls import define_functions
 from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.references import Reference, find_references
 from fluvial.stream_apps.views.plan.refusals import check_readable
+from fluvial.stream_apps.views.plan.refused_views import RefusedViews
 from fluvial.stream_apps.views.plan.resolving import ViewResolver, refuse_cycle
 from fluvial.stream_apps.views.plan.syntax import PLANNING_BYTES
 
@@ -35,24 +36,27 @@ def _database() -> Any:
     return open_database(PLANNING_BYTES)
 
 
-def check_saved(graph: GraphDraft, views: Sequence[View], resolver: ViewResolver) -> dict[str, SavedView]:
+def check_saved(
+    graph: GraphDraft, views: Sequence[View], resolver: ViewResolver, refused: RefusedViews
+) -> dict[str, SavedView]:
     """Return the saved queries among all expanded views, by their names in lower case. The others must have been planned.
 
     Raises:
-        PipelineError: one of them, a macro, or a call of a macro is invalid.
+        PipelineError: one of them, a macro, or a call of a macro is invalid; or ``refused`` has other views.
     """
     saved = [view for view in views if not view.is_materialized]
     if not saved and not graph.macros:
+        refused.problems.raise_all()
         return {}
     with install_functions(_database()).cursor() as cursor:
         define_functions(cursor, graph.functions.values())
         checker = _SavedChecker(cursor, graph, views, resolver)
-        checked = {view.name.lower(): checker.check_view(view) for view in saved}
+        checked = refused.run(saved, lambda: checker.check_view)
+        refused.problems.raise_all()  # macros may read any view
         checker.check_macros(graph.macros)
-        for view in views:
-            if view.macros:
-                checker.check_calls(view)
-    return checked
+        refused.run([view for view in views if view.macros], lambda: checker.check_calls)
+        refused.problems.raise_all()
+    return {name.lower(): view for name, view in checked.items()}
 
 
 class _SavedChecker:
@@ -122,8 +126,8 @@ class _SavedChecker:
             if view.name in readers:
                 refuse_cycle(reference, readers, view.name)
             return self._create_stand_in(name, self.check_view(view, readers).columns)
-        if view:
-            return self._create_stand_in(name, self._graph.views[view.name].columns)
+        if view:  # unless it was refused
+            return view.name in self._graph.views and self._create_stand_in(name, self._graph.views[view.name].columns)
         is_table = any(name == table.lower() for table in self._graph.tables)
         if not is_table and (name in self._readers_tables or _READERS_TABLE.fullmatch(name)):
             return False

@@ -4,9 +4,9 @@ Input:  CREATE MATERIALIZED VIEW hours AS SELECT … FROM iot_readings …
 Output: graph.views["hours"], and graph.tables["iot_readings"] for the topic that it reads
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 from fluvial.plan.drafts import GraphDraft
@@ -20,33 +20,46 @@ if TYPE_CHECKING:
 
 
 def plan_views(graph: GraphDraft) -> None:
-    """Fill ``macros``, ``views`` and ``saved_views``."""
+    """Fill ``macros``, ``views`` and ``saved_views``. An error has the first mistake of each view."""
     written = [view for declaration in graph.declarations for view in declaration.views]
     macros = [macro for declaration in graph.declarations for macro in declaration.macros]
     if not written and not macros:
         return
     # These load DuckDB, which pipelines do without.
-    from fluvial.stream_apps.views.plan.complexity import ComplexityChecker, refusing_oversized
     from fluvial.stream_apps.views.plan.expansion import ViewExpander, order_macros
+    from fluvial.stream_apps.views.plan.refused_views import RefusedViews
     from fluvial.stream_apps.views.plan.resolving import ViewResolver, list_source_columns
     from fluvial.stream_apps.views.plan.saved_views import check_saved
 
     graph.macros = order_macros(macros, graph.functions)
-    expander = ViewExpander(written, graph.macros, list_source_columns(graph) if macros else {})
-    views = [expander.expand(view) for view in written]
+    source_columns = list_source_columns(graph) if macros else {}
+    refused = RefusedViews(written)
+    expanded = refused.run(written, lambda: ViewExpander(written, graph.macros, source_columns).expand)
+    views = [expanded.get(view.name, view) for view in written]
     materialized = [view for view in views if view.is_materialized]
+    refused.run(sorted(views, key=lambda view: not view.is_materialized), partial(_start_checks, graph, views))
+    resolver = ViewResolver(graph, views)
+    add_view = _start_planning(graph, materialized, resolver)
+    refused.run(materialized, lambda: add_view)
+    graph.saved_views = check_saved(graph, views, resolver, refused)
+
+
+def _start_checks(graph: GraphDraft, views: Sequence[View]) -> Callable[[View], None]:
+    """Return a function that checks the size of a view, and whether workers can compute it."""
+    from fluvial.stream_apps.views.plan.complexity import ComplexityChecker, refusing_oversized
+
     checker = ComplexityChecker(graph.tables.values(), views)
-    for view in sorted(views, key=lambda view: not view.is_materialized):
+
+    def check_view(view: View) -> None:
         check = checker.check if view.is_materialized else checker.check_saved
         with refusing_oversized(view):
             check(view)
-    resolver = ViewResolver(graph, views)
-    _plan_materialized(graph, materialized, resolver)
-    graph.saved_views = check_saved(graph, views, resolver)
+
+    return check_view
 
 
-def _plan_materialized(graph: GraphDraft, views: Sequence[View], resolver: "ViewResolver") -> None:
-    """Fill ``views``, and add a notice for each that reads its history again."""
+def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewResolver") -> Callable[[View], None]:
+    """Return a function that adds a materialized view to ``views``, with a notice if it reads its history again."""
     from fluvial.stream_apps.views.plan.complexity import refusing_oversized
     from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes
     from fluvial.stream_apps.views.plan.planner import plan_view
@@ -61,7 +74,7 @@ def _plan_materialized(graph: GraphDraft, views: Sequence[View], resolver: "View
             materialized = [plan(other.name) for other in resolved.upstream if other.name in by_name]
             return plan_view(resolved.view, resolved.tables, resolved.upstream, result_topic, materialized)
 
-    for view in views:
+    def add_view(view: View) -> None:
         planned = plan(view.name)
         if any(table.retention_ms for table in planned.tables.values()):
             Lifetimes(planned).check()
@@ -87,3 +100,5 @@ def _plan_materialized(graph: GraphDraft, views: Sequence[View], resolver: "View
         )
         graph.schemas[planned.original.shuffle_topic] = SHUFFLE_SCHEMA
         graph.schemas[planned.shuffle_topic] = SHARED_SHUFFLE_SCHEMA
+
+    return add_view

@@ -101,6 +101,26 @@ def test_each_mistake_is_reported_once_and_causes_no_others():
     ]
 
 
+def test_each_invalid_view_is_reported_once_and_its_readers_never():
+    text = """
+        CREATE TABLE t (a INT);
+        CREATE MATERIALIZED VIEW early_reader AS SELECT a FROM misspelled JOIN by_chance USING (a);
+        CREATE MATERIALIZED VIEW misspelled AS SELECT b FROM t;
+        CREATE MATERIALIZED VIEW by_chance AS SELECT a, random() FROM t;
+        CREATE MATERIALIZED VIEW late_reader AS FROM by_chance;
+        CREATE MATERIALIZED VIEW valid AS FROM t;
+        CREATE MATERIALIZED VIEW no_source AS FROM vallid;
+        CREATE MATERIALIZED VIEW hen AS FROM egg;
+        CREATE MATERIALIZED VIEW egg AS FROM hen;
+        CREATE VIEW saved AS SELECT c FROM t;
+        CREATE MATERIALIZED VIEW saved_reader AS FROM saved;
+        CREATE VIEW unread AS SELECT d FROM valid;
+    """
+    problems = list_problems(text)
+    assert [find_word(text, problem) for problem in problems] == ["b", "random", "vallid", "hen", "c", "d"]
+    assert problems[2].endswith("did you mean valid?")
+
+
 def test_mistakes_of_all_files_are_reported_together(tmp_path):
     paths = [tmp_path / "b.sql", tmp_path / "a.sql"]
     for path in paths:
