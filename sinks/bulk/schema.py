@@ -46,6 +46,8 @@ ORDERED_AS = {
     "int": ">i4",
     "smallint": ">i2",
     "tinyint": "i1",
+    "double": ">f8",
+    "float": ">f4",
     "date": ">u4",
     "boolean": "u1",
     "text": None,

@@ -7,12 +7,14 @@ partition, and for valid keys.
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from cassandra.marshal import uvint_pack
 from cassandra.metadata import Murmur3Token
+from numpy.typing import NDArray
 
 from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
 from fluvial.formats.columnar.records import I64, Mask, Spans
@@ -112,10 +114,18 @@ def _convert_slice(batches: RowBatches, schema: TableSchema, base: TimeBase) -> 
     for position, name in enumerate(schema.plan.clustering):
         values = join_cells([name])
         if dtype := ORDERED_AS[types[name]]:
-            columns[str(position)] = pa.array(values.buffer.view(dtype).astype(np.int64))
+            columns[str(position)] = pa.array(_as_sortable_integers(values.buffer.view(dtype)))
         else:
             columns[str(position)] = spans_to_arrow(values, pa.large_binary())
     return pa.table(columns)
+
+
+def _as_sortable_integers(numbers: NDArray[Any]) -> I64:
+    """Return integers in the order of Cassandra, for which -0.0 precedes 0.0, and all NaN are equal and last."""
+    if numbers.dtype.kind != "f":
+        return numbers.astype(np.int64)
+    bits = np.where(np.isnan(numbers), np.nan, numbers.astype(np.float64)).view(np.int64)
+    return np.where(bits < 0, bits ^ np.iinfo(np.int64).max, bits)
 
 
 def _sort_newest(rows: pa.Table, partition_of_row: I64, schema: TableSchema) -> I64:

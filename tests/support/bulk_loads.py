@@ -42,7 +42,7 @@ def draw_column(rng, cql_type, null_share):
     if cql_type == "boolean":
         return longs(draw([0, 1]), is_valid)
     if cql_type in ("double", "float"):
-        return doubles(draw([0.0, -1.5, float("inf")]), is_valid)
+        return doubles(draw([0.0, -0.0, -1.5, -2.5, float("inf")]), is_valid)
     if texts := TEXTS.get(cql_type):
         return spans_from_strings([text if valid else None for text, valid in zip(draw(texts), is_valid, strict=True)])
     return double_lists(draw([[], [1.5, -2]])) if "double" in cql_type else string_lists(draw([[], ["7", "-1"]]))
