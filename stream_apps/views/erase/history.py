@@ -6,6 +6,9 @@ erasure, the current rows are free of it. So every other record is *outdated*, a
     an upsert     unless it is the newest version of its row, in the newest generation
     a deletion    unless a current row has its record key; otherwise that key could be all that is left of the person
 
+A deletion also has the columns of the view's ``order``, which no current row vouches for. If there are any, all deletions go.
+So do those of earlier generations, which may have had such an order.
+
 The records decide, not the table: an archive may have rows that have expired in Cassandra.
 """
 
@@ -59,9 +62,11 @@ WITH newest AS (
 ), outdated AS (
     FROM records ANTI JOIN newest USING (key_hash, source_partition, id, generation, source_offset) WHERE NOT is_deletion
     UNION ALL
-    FROM records ANTI JOIN current_rows USING (key_hash) WHERE is_deletion
+    FROM records WHERE is_deletion AND (
+        $has_order OR generation < (SELECT max(generation) FROM records) OR key_hash NOT IN (SELECT key_hash FROM current_rows)
+    )
 )
-SELECT log_partition, log_offset FROM outdated WHERE origin = ? ORDER BY ALL
+SELECT log_partition, log_offset FROM outdated WHERE origin = $origin ORDER BY ALL
 """
 
 
@@ -99,7 +104,7 @@ def open_history(topic: str, layout: ViewLayout, schemas: SchemaSource) -> Itera
     with TemporaryDirectory(prefix="fluvial-erase-") as folder:
         try:
             with connect_duckdb(MEMORY_LIMIT, spill_folder=folder) as database:
-                yield ViewHistory(topic, Decoder(schema, schemas), database)
+                yield ViewHistory(topic, layout, Decoder(schema, schemas), database)
         except (duckdb.OutOfMemoryException, duckdb.IOException) as error:
             raise FluvialError(
                 f"cannot find the outdated rows of {topic}: {error}",
@@ -110,8 +115,9 @@ def open_history(topic: str, layout: ViewLayout, schemas: SchemaSource) -> Itera
 class ViewHistory:
     """The versions of the rows in a result topic."""
 
-    def __init__(self, topic: str, decoder: Decoder, database: Any) -> None:
+    def __init__(self, topic: str, layout: ViewLayout, decoder: Decoder, database: Any) -> None:
         self.topic = topic
+        self._has_order = any(name != layout.time and name in layout.clustering for name, _ in layout.order)
         self._decoder = decoder
         self._database = database
         database.execute(_CREATE)
@@ -166,7 +172,8 @@ class ViewHistory:
 
     def _select_outdated(self, origin: int) -> OffsetBitmaps:
         outdated = OffsetBitmaps()
-        for batch in self._database.sql(_OUTDATED, params=[origin]).to_arrow_reader():
+        parameters = {"origin": origin, "has_order": self._has_order}
+        for batch in self._database.sql(_OUTDATED, params=parameters).to_arrow_reader():
             partitions, offsets = (column.to_numpy() for column in batch.columns)
             for partition in np.unique(partitions).tolist():
                 outdated.add(self.topic, partition, offsets[partitions == partition])

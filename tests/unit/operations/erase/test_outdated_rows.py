@@ -34,7 +34,8 @@ def test_bitmaps_are_united_exactly(first, second):
     assert not united.contains_offsets("t", 1, np.array(OFFSETS)).any()
 
 
-def test_only_current_rows_and_the_deletions_under_their_keys_stay():
+@pytest.mark.parametrize("order", [(), (("name", "asc"),)])
+def test_only_current_rows_and_the_deletions_without_other_values_stay(order):
     # record key, id, generation, source offset, is a deletion, stays
     records = [
         (b"former generation", 1, 0, 99, False, False),
@@ -42,16 +43,17 @@ def test_only_current_rows_and_the_deletions_under_their_keys_stay():
         (b"updated", 1, 1, 2, False, True),
         (b"updated", 1, 1, 1, False, False),  # a restarted worker repeats it
         (b"updated", 2, 1, 1, False, False),
-        (b"updated", 2, 1, 3, True, True),
+        (b"updated", 2, 1, 3, True, not order),
+        (b"updated", 5, 0, 99, True, False),
         (b"gone", 3, 1, 1, False, False),
         (b"gone", 3, 1, 2, True, False),
         (b"new time", 4, 1, 1, False, False),
-        (b"new time", 4, 1, 2, True, True),
+        (b"new time", 4, 1, 2, True, not order),
         (b"new time", 4, 1, 2, False, True),
     ]
     keys, *fields, stays = map(list, zip(*records, strict=True))
     offsets = np.arange(len(records))
-    with open_history("t", ViewLayout("v", (), (), None, None, 1), None) as history:
+    with open_history("t", ViewLayout("v", (), (), None, None, 1, has_options=True, order=order), None) as history:
         history._insert(_KAFKA, 0, pa.table([offsets, keys, 0 * offsets, *fields], names=_COLUMNS))
         assert (~history.find_outdated().contains_offsets("t", 0, offsets)).tolist() == stays
 
