@@ -64,6 +64,16 @@ def test_view_with_a_clock_and_a_retention_survives_faults():
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("limit", ["", "LIMIT 3"], ids=["moving", "top"])
+def test_ordered_view_survives_faults(limit):
+    declaration = declare(f"SELECT id, amount, weight, placed FROM orders ORDER BY weight DESC, id {limit}")
+    order = (("weight", "desc"), ("placed", "asc"))
+    view = replace(declaration.views[0], key=() if limit else ("amount",), order=order)
+    trace = simulate(replace(declaration, views=(view,)), random_records(random.Random(1), 24)["orders"], seed=4)
+    assert any("end of all faults" in line for line in trace)
+
+
+@pytest.mark.extended
 def test_compiled_view_survives_faults(monkeypatch):
     use_tiny_thresholds(monkeypatch)
     select = """SELECT meter, date_trunc('hour', t) AS hour, avg(power) AS mean, sum(n) AS total FROM readings

@@ -1,6 +1,7 @@
 """The table of a view in memory."""
 
 import math
+from functools import partial
 from typing import Any
 
 from fluvial.stream_apps.operators.protocol import ResultChanges
@@ -19,7 +20,12 @@ class ViewTable:
         self._now_ms = now_ms
         self._name = view.name
         self._key = [*view.key, *filter(None, [view.time])]
-        self._order = [*self._key, *(column.name for column in view.columns)]
+        self._columns = [column.name for column in view.columns]
+        self._order = dict.fromkeys((*self._key, *self._columns), "asc")
+        if view.declared.order:
+            declared = dict.fromkeys(self._layout.partition_key, "asc") | dict(self._layout.order)
+            directions = declared | {name: "asc" for name in self._columns if name not in declared}
+            self._order = {name: direction for name, direction in directions.items() if name in self._columns}
         self._rows: dict[tuple[int, str], dict[str, Any]] = {}
 
     def apply(self, changes: ResultChanges) -> None:
@@ -27,7 +33,7 @@ class ViewTable:
         if not isinstance(changes, ViewChanges) or changes.view.name != self._name:
             return
         is_expired = find_expired(self._layout, changes.rows, self._now_ms)
-        rows = changes.rows.filter(~is_expired)
+        rows = changes.rows.select([ID, SIGN, *self._columns]).filter(~is_expired)
         names = rows.schema.names
         for values in zip(*map(list_values, rows.columns), strict=True):
             row = dict(zip(names, values, strict=True))
@@ -38,8 +44,17 @@ class ViewTable:
                 del self._rows[primary_key]
 
     def list_rows(self) -> list[dict[str, Any]]:
-        """Return the rows in the order of key, time and the other columns."""
-        return sorted(self._rows.values(), key=lambda row: [_sort_key(row[name]) for name in self._order])
+        """Return the rows sorted by the key, by the declared order or else the time, and by the other columns."""
+        rows = list(self._rows.values())
+        for name, direction in reversed(self._order.items()):
+            present = [row for row in rows if row[name] is not None]
+            present.sort(key=partial(_sort_key_of, name), reverse=direction == "desc")
+            rows = present + [row for row in rows if row[name] is None]
+        return rows
+
+
+def _sort_key_of(name: str, row: dict[str, Any]) -> tuple[bool, bool, Any]:
+    return _sort_key(row[name])
 
 
 def _sort_key(value: Any) -> tuple[bool, bool, Any]:

@@ -37,7 +37,9 @@ class ViewComparison:
         self._values = {
             column.name: f"{quote_name(column.name)}::{carrier_type(column.type)}" for column in view.columns
         }
-        self._group = self._label([*view.key, *([view.time] if view.time else [])])
+        # A row of a top N can get another time without a deletion.
+        times = [name for name in view.layout.identifying_columns if name == view.time]
+        self._group = self._label([*view.key, *times])
         self._started_ms = self._compared_ms = int(1000 * time.time())
         self._run(f"CREATE TEMP TABLE __actual AS {self._select(view.name)} LIMIT 0")
 

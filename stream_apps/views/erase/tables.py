@@ -15,6 +15,7 @@ from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.operations.erase.tables import CONCURRENCY, DAY_MS
 from fluvial.operations.erase.topics import Subject, arrow_has_id
 from fluvial.serving.query import key_text, parse_key
+from fluvial.serving.query.cells import to_driver
 from fluvial.serving.query.tables import all_series, catalogues_of
 from fluvial.sinks.series_catalogue import delete_series
 from fluvial.storage.cassandra.names import protect_name
@@ -52,7 +53,8 @@ class SubjectView:
         statement = self._session.prepare(
             f"DELETE FROM {protect_name(self._layout.name)} USING TIMESTAMP ? WHERE {where}"  # noqa: S608 (quoted)
         )
-        values = [(row[VERSION], *(row[name] for name in primary_key)) for row in rows]
+        types = self._layout.cql_types
+        values = [(row[VERSION], *(to_driver(row[name], types[name]) for name in primary_key)) for row in rows]
         execute_concurrent_with_args(self._session, statement, values, CONCURRENCY)
 
     def find_series(self) -> dict[str, int]:

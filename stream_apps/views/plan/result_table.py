@@ -52,11 +52,13 @@ class ViewResult(ResultTable):
         return compute_expiries(self._layout, fields) if self._layout.retention_ms else None
 
     def read_primary_keys(self, events: EventColumns, rows: I64) -> Mapping[str, Sequence[Any]]:
+        from fluvial.serving.query.cells import to_driver
         from fluvial.stream_apps.views.results.rows import fields_to_cells  # loads DuckDB
 
         layout = self._layout
         fields = [layout.fields[name] for name in (*layout.partition_key, *layout.clustering)]
-        return dict(fields_to_cells(layout, {name: take(events.columns[name], rows) for name in fields}).to_pydict())
+        cells = fields_to_cells(layout, {name: take(events.columns[name], rows) for name in fields}).to_pydict()
+        return {name: [to_driver(cell, layout.cql_types[name]) for cell in column] for name, column in cells.items()}
 
     def name_columns(self, fields: Mapping[str, Column]) -> Mapping[str, Column]:
         return {name: fields[field] for name, field in self._layout.fields.items()}

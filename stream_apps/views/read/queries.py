@@ -60,7 +60,7 @@ class _ViewReader(ABC):
         self._query = query
         self._layout = layout = query.table.layout
         self._keys = key_cells(layout, query.keys)
-        needed = {*query.columns, *layout.key, *layout.clustering, EXACT}
+        needed = {*query.columns, *layout.row_columns, EXACT}
         is_reversed = query.order == "oldest" and query.table.is_sorted_by_time
         if sort:
             needed |= {*layout.partition_key, query.table.time, *(key.column for key in sort.keys)}

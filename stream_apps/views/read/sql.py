@@ -152,7 +152,7 @@ class ArchivedView(Source):
 
         layout = self._stored.layout
         names = self._stored.columns_for(demand, permissions)
-        needed = dict.fromkeys((*names, *layout.key, *layout.clustering, EXACT))
+        needed = dict.fromkeys((*names, *layout.row_columns, EXACT))
         schema = pa.schema([*((name, arrow_type(layout.cql_types[name])) for name in needed), *self.internal[1:]])
         in_files = {name: column_name(layout.fields[name]) for name in needed}
         in_files |= dict(zip((GENERATION, OFFSET), VERSION_FIELDS, strict=True))

@@ -197,6 +197,11 @@ class ViewLayout:
         computed = {PLACE, *dict(self.columns)}
         return tuple(name for name in (*self.partition_key, *self.clustering) if name in computed)
 
+    @property
+    def row_columns(self) -> tuple[str, ...]:
+        """The columns of the primary key that don't follow from its others."""
+        return (*self.identifying_columns, PARTITION, ROW_ID)
+
     @cached_property
     def cql_types(self) -> dict[str, str]:
         """All columns of the table, the view's first. Types that CQL lacks are ``text``, as DuckDB prints and parses them."""

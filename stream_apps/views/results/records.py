@@ -83,7 +83,7 @@ def _report_too_large(changes: ViewChanges, records: TopicColumns, rows: I64, to
     cells = fields_to_cells(layout, take_columns(records.columns, rows))
     reason = f"the row has more than {MAX_RECORD_BYTES:,} bytes"
     record = (topic, changes.partition, changes.offset, changes.time_ms)
-    for key in cells.select([*layout.key, *layout.clustering]).to_pylist():
+    for key in cells.select(list(layout.row_columns)).to_pylist():
         yield report_left_out_row(layout.name, ROW_TOO_LARGE, reason, {name: str(key[name]) for name in key}, record)
 
 

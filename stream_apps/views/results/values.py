@@ -28,7 +28,7 @@ def _narrow(kind: pa.DataType) -> pa.DataType:
 
 
 def read_values(layout: ViewLayout, cells: pa.Table, names: Sequence[str]) -> pa.RecordBatch:
-    """Return some columns of a view, at least one. `ROW` needs the cells of the key and the clustering columns."""
+    """Return some columns of a view, at least one. `ROW` needs the cells of the ``row_columns``."""
     schema = value_schema(layout)
     values = restore_rows(layout, cells)
     arrays = [
@@ -39,7 +39,7 @@ def read_values(layout: ViewLayout, cells: pa.Table, names: Sequence[str]) -> pa
 
 def _identify_rows(layout: ViewLayout, cells: pa.Table) -> pa.ChunkedArray:
     parts = []
-    for name in (*layout.key, *layout.clustering):
+    for name in layout.row_columns:
         column = cells[name].cast(pa.int64()) if layout.cql_types[name] == "timestamp" else cells[name]
         column = print_values(column) if layout.cql_types[name] == "blob" else column
         parts.append(pc.replace_substring(pc.replace_substring(column.cast(pa.string()), "%", "%25"), ",", "%2C"))

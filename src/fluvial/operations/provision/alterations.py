@@ -104,5 +104,6 @@ def replace_schema(registry: Registry, subject: str, schema: Mapping[str, Any]) 
 
 
 def _key(table: TableSpec) -> str:
-    parts = [f"({', '.join(table.partition_key)})", *(name for name, _ in table.clustering)]
+    clustering = (f"{name} DESC" if direction == "desc" else name for name, direction in table.clustering)
+    parts = [f"({', '.join(table.partition_key)})", *clustering]
     return f"({', '.join(parts)})"

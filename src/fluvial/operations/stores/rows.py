@@ -80,7 +80,7 @@ class RowSampler:
             return None  # the deletion may be at any later offset
         deleted = self._deleted_keys(later)
         rows = self._expected_rows(records, EventColumns(events.columns, is_present, ()))
-        return self._look_up([row for row in rows if row.primary_key not in deleted])
+        return self._look_up([row for row in rows if repr(row.primary_key) not in deleted])
 
     def _read(self, partition: int, begin: int, end: int) -> RecordColumns:
         topic = self.result.result_topic
@@ -98,9 +98,10 @@ class RowSampler:
         rows = self._rows(events, np.flatnonzero(is_final if is_final.any() else is_expected))
         return list({row.primary_key: row for row in rows}.values())
 
-    def _deleted_keys(self, records: RecordColumns) -> set[tuple[Any, ...]]:
+    def _deleted_keys(self, records: RecordColumns) -> set[str]:
+        """Return them as texts, because a NaN in a key does not equal itself."""
         events = self.decoder.decode(records)
-        return {row.primary_key for row in self._rows(events, np.flatnonzero(events.ok & is_deletion(records)))}
+        return {repr(row.primary_key) for row in self._rows(events, np.flatnonzero(events.ok & is_deletion(records)))}
 
     def _rows(self, events: EventColumns, places: I64) -> list[_Row]:
         generations, offsets = (events.longs(name).values[places].tolist() for name in ("generation", "source_offset"))

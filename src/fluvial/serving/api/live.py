@@ -628,7 +628,7 @@ class LiveViewEncoder(_Encoder):
         versions = version_of(*(events.longs(version_field).values[good] for version_field in VERSION_FIELDS))
         batch = _read_view_values(layout, cells, versions)
         rows = _list_view_rows(layout, cells, batch, records.offset[good] + 1, versions)
-        blank = [name for name, _ in layout.columns if name not in (*layout.key, layout.time)]
+        blank = [name for name, _ in layout.columns if name not in layout.identifying_columns]
         return LiveBatch(
             records.partition, _mark_deletions(rows, is_deletion(records)[good], batch, blank), next_offset
         )
