@@ -15,7 +15,7 @@ SELECT latest.fridge, event_time AS since, celsius, max_celsius
 FROM latest ASOF JOIN temperatures AS first_warm ON latest.fridge = first_warm.fridge AND last_cold < event_time
 WHERE newest >= event_time + INTERVAL 15 MINUTE;
 
-CREATE MATERIALIZED VIEW fridge_day AS
+CREATE MATERIALIZED VIEW fridge_day WITH (order = 'day DESC') AS
 SELECT fridge, event_time::DATE AS day, count(*) AS readings, count(*) FILTER (celsius > max_celsius) AS warm, max(celsius) AS highest
 FROM temperatures JOIN fridges USING (fridge) GROUP BY ALL;
 
@@ -24,5 +24,5 @@ CREATE MATERIALIZED VIEW silent AS
 SELECT fridge, max(event_time) AS seen FROM temperatures GROUP BY fridge HAVING seen < now() - INTERVAL 30 MINUTE;
 
 -- Cassandra keeps the hours for five years, and the days for ever.
-CREATE MATERIALIZED VIEW fridge_hour WITH (retention = '5 years') AS
+CREATE MATERIALIZED VIEW fridge_hour WITH (bucket = 'year', retention = '5 years') AS
 SELECT fridge, date_trunc('hour', event_time) AS hour, max(celsius) AS highest FROM temperatures GROUP BY ALL;

@@ -8,6 +8,6 @@ SELECT machine, hour, state, sum(epoch(least(till, hour + INTERVAL 1 HOUR)) - ep
 FROM spans, unnest(range(time_bucket(INTERVAL 1 HOUR, event_time), till, INTERVAL 1 HOUR)) AS u(hour) GROUP BY ALL;
 
 -- Shifts start at 6, 14 and 22 o'clock local time, also after a clock change.
-CREATE MATERIALIZED VIEW state_shift WITH (key = 'machine') AS
+CREATE MATERIALIZED VIEW state_shift WITH (key = 'machine', order = 'shift DESC, state', bucket = 'year') AS
 SELECT machine, time_bucket(INTERVAL 8 HOUR, hour AT TIME ZONE 'Europe/Berlin', INTERVAL 6 HOUR) AS shift, state, sum(seconds) AS seconds
 FROM state_hour GROUP BY ALL;

@@ -2,7 +2,7 @@ CREATE TABLE positions (vehicle VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NUL
 WITH (key = 'vehicle', time = 'event_time', identity = 'vehicle, event_time');
 
 -- A trip ends when a vehicle sends nothing for more than five minutes.
-CREATE MATERIALIZED VIEW trips AS
+CREATE MATERIALIZED VIEW trips WITH (order = 'started DESC', bucket = 'year') AS
 WITH steps AS (
     SELECT *, coalesce(event_time - lag(event_time) OVER w > INTERVAL 5 MINUTE, true) AS is_start,
            111.2 * sqrt(pow(lat - lag(lat) OVER w, 2) + pow((lon - lag(lon) OVER w) * cos(radians(lat)), 2)) AS km
@@ -13,5 +13,5 @@ WITH steps AS (
 SELECT vehicle, started, max(event_time) AS ended, round(sum(km) FILTER (NOT is_start), 2) AS km
 FROM numbered GROUP BY ALL;
 
-CREATE MATERIALIZED VIEW vehicle_day AS
+CREATE MATERIALIZED VIEW vehicle_day WITH (order = 'day DESC') AS
 SELECT vehicle, started::DATE AS day, count(*) AS trips, round(sum(km), 2) AS km FROM trips GROUP BY ALL;

@@ -4,7 +4,7 @@ CREATE TABLE observations (
     temperature DOUBLE, humidity DOUBLE, wind_speed DOUBLE, wind_direction DOUBLE
 ) WITH (key = 'station', time = 'event_time', identity = 'station, event_time, sequence', retention = '1 year');
 
-CREATE MATERIALIZED VIEW station_hour AS
+CREATE MATERIALIZED VIEW station_hour WITH (order = 'window_start DESC') AS
 SELECT station, date_trunc('hour', event_time) AS window_start, count(*) AS observations,
        avg(temperature) AS temperature, max(temperature) AS high, avg(humidity) AS humidity, max(wind_speed) AS gust,
        -- The mean of 350 and 10 degrees is 0, not 180.

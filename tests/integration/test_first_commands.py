@@ -1,6 +1,7 @@
 """Three commands lead from a user's file or topic to rows, without settings for the declarations."""
 
 import json
+import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.transport.admin import KafkaAdmin
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
@@ -40,15 +42,21 @@ def read_value(commands: Commands, statement: str) -> str:
     return commands.run("sql", statement, "--format=csv").out.split()[-1]
 
 
-def test_readme_has_rows_after_three_commands(commands: Commands) -> None:
+def test_readme_has_rows_after_three_commands(commands: Commands, settings: Settings) -> None:
+    readme = Path(__file__).parents[2] / "README.md"
     subcommands = []
-    for step in steps(Path(__file__).parents[2] / "README.md"):
+    for step in steps(readme):
         if isinstance(step, File):
             step.write(commands.folder)
         else:
             step.run(commands.folder, commands.environment)
             subcommands.append(step.line.split()[1])
     assert subcommands == ["up", "import", "sql"]
+
+    statements = re.findall(r"^SELECT .* FROM fluvial\..*;", readme.read_text(encoding="utf-8"), re.M)
+    with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
+        typical = [[row.typical for row in session.execute(cql.replace("fluvial.", ""))] for cql in statements]
+    assert typical == [[20.5], [20.5]]
 
 
 def test_file_is_shown_and_follows_an_edit_and_further_events(commands: Commands, settings: Settings) -> None:

@@ -33,7 +33,7 @@ def explain(
     """Check the declarations and show what follows from them.
 
     Prints each event topic with its record key, and below it the pipelines that read it: their repartitions, windows and
-    tables. Then each view follows, with its steps and what a change costs. No server is needed.
+    tables. Then each view follows, with its steps, what a change costs, and a CQL statement that reads it. No server is needed.
 
     Example: fluvial explain sensor_hour
     """
@@ -55,7 +55,8 @@ def explain(
     described = []
     if names or not pipelines:
         graph = describe_graph(catalog, catalog.select(names), [table.topic for table in catalog.select_tables(names)])
-        described = [describe_view(view, settings.worker) for view in catalog.select_views(names)]
+        keyspace = settings.cassandra.keyspace
+        described = [describe_view(view, settings.worker, keyspace) for view in catalog.select_views(names)]
     if output == "json":
         typer.echo(json.dumps([*graph, *described, *saved], indent=2))
     else:

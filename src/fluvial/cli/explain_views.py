@@ -10,9 +10,11 @@ from fluvial.stream_apps.views.plan.nodes import Exchange
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
-def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]:
+def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "fluvial") -> dict[str, Any]:
     """Return the plan of a view, its table and its costs, as plain values."""
     from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes  # loads DuckDB
+    from fluvial.stream_apps.views.plan.partition_sizes import describe_partition_risks
+    from fluvial.stream_apps.views.results.read_statement import format_read_statement
 
     lifetimes = Lifetimes(view)
     numbers = {node: number for number, node in enumerate(view.nodes, 1)}
@@ -50,6 +52,11 @@ def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]
         "result_topic": view.result_topic,
         "partition_key": list(view.layout.partition_key),
         "clustering": list(view.layout.clustering),
+        "descending": [name for name, direction in view.layout.clustering_order if direction == "desc"],
+        "order": [f"{name} {direction.upper()}" for name, direction in view.layout.sort_order],
+        "bucket": view.layout.bucket,
+        "cql": format_read_statement(view.layout, keyspace),
+        "table_warnings": list(describe_partition_risks(view)),
         "time": view.time,
         "retention_ms": view.layout.retention_ms or None,
     }
@@ -61,7 +68,8 @@ def _describe_growth(cost: Cost) -> str:
 
 def format_view(view: dict[str, Any]) -> list[str]:
     """Return the lines for what `describe_view` has returned."""
-    primary_key = ", ".join([f"({', '.join(view['partition_key'])})", *view["clustering"]])
+    clustering = [f"{name} DESC" if name in view["descending"] else name for name in view["clustering"]]
+    primary_key = ", ".join([f"({', '.join(view['partition_key'])})", *clustering])
     stored = [
         f"every row of {table} ({', '.join(columns)}), in the shared table"
         for table, columns in view["stored_columns"].items()
@@ -80,6 +88,9 @@ def format_view(view: dict[str, Any]) -> list[str]:
         "as events expire": _format_expiry(view),
         "needs its input": ["until a checkpoint covers it; a rebuild reads the stored tables"],
         "table": [f"{view['view']}, primary key ({primary_key})"],
+        "sorted by": [", ".join(view["order"])] if view["order"] else [],
+        "read in CQL": [view["cql"]],
+        "warning": [f"it {warning}" for warning in view["table_warnings"]],
         "keeps rows": [_format_retention(view)],
     }
     rows = [("" if index else name, line) for name, lines in facts.items() for index, line in enumerate(lines)]

@@ -175,7 +175,8 @@ def _format_statements(
         prefix = "total" if function == "sum" else function
         columns.append(f"{function}({format_name(measure)}) AS {prefix}_{measure}")
     lines = [format_table(table)]
-    lines.append(f"CREATE MATERIALIZED VIEW {_view_name(table, name)} AS")
+    options = " WITH (order = 'window_start DESC')" if table.time else ""
+    lines.append(f"CREATE MATERIALIZED VIEW {_view_name(table, name)}{options} AS")
     lines.append(f"SELECT {', '.join(columns)}\nFROM {format_name(table.name)} GROUP BY ALL;\n")
     return "\n".join(lines)
 

@@ -9,7 +9,7 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 
 def describe_rereads(view: PlannedView) -> Iterator[str]:
     """Yield what each step reads for an ordinary event, if that grows with the history. Inner joins read only their result."""
-    growing, busy = _classify_nodes(view)
+    growing, busy = classify_nodes(view)
     for number, node in enumerate(view.nodes, 1):
         if not isinstance(node, Recompute) or isinstance(node, DeltaJoin) or node.fallback:
             continue
@@ -30,7 +30,7 @@ def describe_unkeyed_steps(view: PlannedView) -> Iterator[str]:
             yield "its grouping sets have no partial results; compute each set in a query of its own"
 
 
-def _classify_nodes(view: PlannedView) -> tuple[set[Node], set[Node]]:
+def classify_nodes(view: PlannedView) -> tuple[set[Node], set[Node]]:
     """Return the nodes whose rows accumulate over time, and those that a new event usually changes."""
     growing: set[Node] = set()
     busy: set[Node] = set()

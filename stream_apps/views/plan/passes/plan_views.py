@@ -59,9 +59,10 @@ def _start_checks(graph: GraphDraft, views: Sequence[View]) -> Callable[[View], 
 
 
 def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewResolver") -> Callable[[View], None]:
-    """Return a function that adds a materialized view to ``views``, with a notice if it reads its history again."""
+    """Return a function that adds a materialized view to ``views``, with notices about its costs and its table."""
     from fluvial.stream_apps.views.plan.complexity import refusing_oversized
     from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes
+    from fluvial.stream_apps.views.plan.partition_sizes import describe_partition_risks
     from fluvial.stream_apps.views.plan.planner import plan_view
 
     by_name = {view.name: view for view in views}
@@ -94,6 +95,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
                 f"{view.location}: view {view.name} keeps all rows of a step in one partition: {cause} "
                 f"(see `fluvial explain {view.name}`)"
             )
+        graph.notices += [f"{view.location}: view {view.name} {risk}" for risk in describe_partition_risks(planned)]
         graph.views[view.name] = replace(
             planned,
             event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},

@@ -1,10 +1,16 @@
 """The tables that the options ``order``, ``time`` and ``bucket`` ask for."""
 
+import re
+
 import pytest
 
 from fluvial import Declaration
+from fluvial.cli.explain_views import describe_view, format_view
 from fluvial.errors import PipelineError
+from fluvial.operations.rebuild.compare import describe_changes
 from fluvial.plan.graph import Catalog
+from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.views.plan.step import describe_view as describe_parts
 from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.stream_apps.views.results.read_statement import format_read_statement
 
@@ -116,12 +122,48 @@ def test_the_example_statement_names_a_whole_partition(options, select, statemen
     assert format_read_statement(plan(options, select).views[0].layout, "shop") == f"SELECT {statement}"
 
 
+@pytest.mark.parametrize(
+    ("options", "select", "warnings"),
+    [
+        ("order = 't DESC'", EVENTS, ["the same author in one Cassandra partition, without a bound.*set bucket = "]),
+        ("", "SELECT author, score FROM posts", ["without a bound.*select a time"]),
+        ("", "SELECT author, t + INTERVAL 1 DAY AS due FROM posts", ["without a bound.*set time = 'due'"]),
+        ("order = 'author'", TOTALS, ["keeps all rows in one Cassandra partition.*LIMIT"]),
+        ("order = 'uses DESC'", TOTALS, ["has no effect"]),
+        ("order = 'uses DESC', bucket = 'day', key = ''", DAYS, ["is ordered by uses.*LIMIT"]),
+        ("order = 't DESC', retention = '1 day'", LATEST, ["is ordered by t"]),
+        ("order = 't DESC', retention = '1 day'", EVENTS, []),
+        ("order = 't DESC'", "FROM posts WHERE t > now() - INTERVAL 1 HOUR", []),
+        ("order = 'score', bucket = 'year'", EVENTS, []),
+        ("order = 'day DESC'", DAYS, []),
+        ("order = 'h DESC'", "SELECT author, date_trunc('hour', t) AS h, count(*) FROM posts GROUP BY ALL", []),
+        ("order = 'uses DESC'", TOP, []),
+        ("order = 't DESC'", LATEST, []),
+        ("order = 'day DESC, r'", DAILY_TOP, []),
+        *(("", select, []) for select in (EVENTS, TOTALS, TOP, LATEST, DAYS, "SELECT score FROM posts")),
+    ],
+)
+def test_partitions_that_fill_up_get_a_warning(options, select, warnings):
+    catalog = plan(options, select)
+
+    explained = "\n".join(format_view(describe_view(catalog.views[0], WorkerSettings(), "shop")))
+
+    assert len(catalog.notices) == len(warnings)
+    for warning, notice in zip(warnings, catalog.notices, strict=True):
+        assert re.search(f"view v .*{warning}", notice)
+        assert re.search(f"warning +it .*{warning}", explained)
+    assert re.search("read in CQL +SELECT .* FROM shop.v", explained)
+
+
 def test_each_other_table_needs_a_rebuild_of_only_that_view():
     options = ["", "time = 't'", "order = 't DESC'", "order = 't'", "bucket = 'year'", "order = 'score'"]
     views, readers = zip(*(plan(one, EVENTS).views for one in options), strict=True)
 
     assert len({view.digest for view in views}) == len(options)
     assert len({reader.digest for reader in readers}) == 1
+    assert describe_changes(describe_parts(views[2]), describe_parts(views[3])) == [
+        "order changes from t DESC to t ASC"
+    ]
 
 
 def test_the_comment_of_a_view_without_options_is_that_of_0_3():
