@@ -43,9 +43,9 @@ STRICT = declare("unknown_fields = 'reject'").tables[0]
 LENIENT = declare(IGNORE).tables[0]
 
 
-def validator_of(table, *writer_schemas):
+def validator_of(table, writer_schema=None):
     schema = table_schema(table)
-    schemas = StaticSchemas(dict(enumerate([schema, *writer_schemas], start=1)))
+    schemas = StaticSchemas({1: writer_schema or schema})
     return EventValidator(
         "t",
         schema,
@@ -85,8 +85,10 @@ def test_flat_json_lines_keep_the_fast_path():
 def test_avro_of_a_wider_schema_is_accepted():
     wider = table_schema(declare(IGNORE, COLUMNS.replace("DOUBLE", "DOUBLE, snr DOUBLE") + ", port INTEGER").tables[0])
     row = DECLARED | {"port": 5, "radio": {"hotspots": [{"rssi": -90.0, "snr": 1.5}, None]}}
-    batch = validator_of(LENIENT, wider).from_framed(encode_table_rows([row], wider, 2).values, 0)
-    assert (batch.accepted, batch.rejected) == (1, ())
+    values = encode_table_rows([row], wider, 1).values
+    for table in (LENIENT, STRICT):
+        batch = validator_of(table, wider).from_framed(values, 0)
+        assert rows_of(table, decode(table, batch.values.tolist(), writer=wider)) == [DECLARED]
 
 
 @pytest.mark.parametrize("path", PAYLOADS)
