@@ -148,6 +148,44 @@ def test_live_views_survive_a_kill_beside_pipelines(cluster_settings, tmp_path):
         assert asyncio.run(count_in_pipeline()) == [{"n": 40}]
 
 
+SAVED = """
+CREATE MATERIALIZED VIEW minutes AS
+SELECT shop, window_start, window_end, sum(price(pieces)) AS total FROM tumble(bulk, event_time, INTERVAL 1 MINUTE) GROUP BY ALL;
+CREATE MATERIALIZED VIEW items AS SELECT shop, list(item) AS items, list(pieces) AS pieces FROM bulk GROUP BY ALL;
+CREATE VIEW past (shop, total) AS SELECT shop, sum(total) FROM minutes WHERE window_end < now() GROUP BY ALL;
+CREATE VIEW bulk AS FROM sales WHERE pieces > 1;
+CREATE MACRO price(pieces, each := 10) AS pieces * each;
+"""
+
+
+@pytest.mark.extended
+def test_running_services_follow_edits_of_macros_and_saved_queries(cluster_settings, tmp_path):
+    def read_past() -> list | None:
+        return client.post("/v1/sql", json={"sql": "FROM past"}).json().get("rows")
+
+    with deployed_views(cluster_settings, tmp_path, SALES + SAVED) as views:
+        run = views.commands.run
+        views.publish("sales", [sale("a", 1, "tea", 2), sale("a", 2, "salt", 1), sale("a", 70, "rice", 3)])
+        views.catch_up()
+        assert views.differences() == {}
+        assert views.read("items").to_pylist() == [{"shop": "a", "items": ["rice", "tea"], "pieces": [3, 2]}]
+
+        with views.commands.started("run") as process, views.serving_api() as client:
+            assert read_past() == [["a", 50]]
+            edited = SALES + SAVED.replace("each := 10", "each := 7")
+            (tmp_path / "views.sql").write_text(edited)
+            applied = run("apply", "--yes").out
+            assert "the SELECT of macro price has changed" in applied
+            assert "rebuild items" not in applied
+            assert run("sql", "SELECT total, price(1) FROM past", "--format", "csv").out.splitlines()[1] == "35,7"
+
+            (tmp_path / "views.sql").write_text(edited.replace("sum(total)", "-sum(total)"))
+            assert "No changes" in run("plan").out
+            until(lambda: read_past() == [["a", -35]], 60)
+            assert "No problems found" in run("audit", "--recompute").out
+            assert process.poll() is None
+
+
 def generate_applications(rng: random.Random, round_number: int) -> dict[str, list[dict]]:
     """Return rows in no order of time. No two have the same time, so that nothing depends on their arrival."""
     times = [NOON + timedelta(minutes=minute, microseconds=round_number) for minute in rng.sample(range(1500), 200)]

@@ -9,7 +9,7 @@ from typing import Any, Literal
 from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
-from fluvial.errors import SchemaError
+from fluvial.errors import PipelineError, SchemaError
 from fluvial.formats.avro.schema import load_schema
 from fluvial.plan.drafts import GraphDraft
 from fluvial.plan.planner import GRAPH_PASSES
@@ -129,6 +129,12 @@ class Catalog:
         Raises:
             PipelineError: a name is unknown.
         """
+        for name in names.split(","):
+            if saved := self.saved_views.get(name.strip().lower()):
+                raise PipelineError(
+                    f"{saved.name} is a saved query, which has no table and which no worker runs",
+                    hint=f'name a materialized view, or read it with fluvial sql "FROM {saved.name}"',
+                )
         return select_pipelines(self.pipelines, names, [*(view.name for view in self.views), *self.tables])
 
     def select_views(self, names: str) -> tuple[PlannedView, ...]:

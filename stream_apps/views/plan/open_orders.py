@@ -14,8 +14,16 @@ from typing import Any
 from fluvial.stream_apps.views.plan.from_clause import tables_in
 from fluvial.stream_apps.views.plan.origins import without_origins
 from fluvial.stream_apps.views.plan.refusals import find_irrelevant_orders
-from fluvial.stream_apps.views.plan.scopes import Scope, ScopedRewriter, keep_names, list_tables
-from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, parse_expression, parse_query, signature, walk
+from fluvial.stream_apps.views.plan.scopes import Scope, ScopedRewriter, is_star, keep_names, list_tables
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    arguments_of,
+    find,
+    parse_expression,
+    parse_query,
+    signature,
+    walk,
+)
 
 _AGGREGATES = (
     "any_value", "arbitrary", "list", "array_agg", "string_agg", "group_concat", "listagg", "variant_group_object",
@@ -67,11 +75,13 @@ class _OrderChooser(ScopedRewriter):
         """Add orders to the aggregates in the copy of some clauses."""
         pairs = zip(_find_open_calls(written), _find_open_calls(copy), strict=True)
         calls = [call for original, call in pairs if id(original) not in self._irrelevant]
+        # As a sort key, COLUMNS(…) would sort each of its lists by itself.
+        can_align = not is_sorted and not find([call for call in calls if not call["distinct"]], is_star)
         for call in calls:
             # DuckDB keeps no order with DISTINCT, and sorts only by the arguments then.
             if call["distinct"]:
                 _set_order(call, [call])
-            elif not is_sorted:
+            elif can_align:
                 _set_order(call, [one for one in calls if not one["distinct"] and one["class"] == call["class"]])
 
 

@@ -9,6 +9,8 @@ from zlib import crc32
 
 import pytest
 
+from fluvial.stream_apps.views.declare.definitions import View
+from fluvial.stream_apps.views.plan.expansion import ViewExpander
 from fluvial.stream_apps.views.plan.nodes import Exchange, Recompute
 from support.dataflows import check_view, plan
 
@@ -28,6 +30,11 @@ def identify(select):
     return f"{crc32(select.encode()):08x}"
 
 
+def plan_case(select):
+    view = View("v", select)
+    return plan(ViewExpander([view], {}, {}).expand(view).select)
+
+
 def read_digests():
     return {statement: digests for statement, *digests in map(str.split, DIGESTS.read_text().splitlines())}
 
@@ -38,7 +45,7 @@ def list_digests(view):
 
 @pytest.mark.parametrize(("select", "expected_nodes"), CASES)
 def test_view_equals_sql(select, expected_nodes):
-    view = plan(select)
+    view = plan_case(select)
     for version in [view.original, view] if view.has_improved_plan else [view]:
         check_view(version, seed=len(select))
     assert view.topics.keys() == view.original.topics.keys()
@@ -57,7 +64,7 @@ if __name__ == "__main__":
     digests = read_digests()
     for case in CASES:
         pinned = digests.setdefault(identify(case.values[0]), [])
-        current = list_digests(plan(case.values[0]))
+        current = list_digests(plan_case(case.values[0]))
         assert current[: len(pinned)] == pinned, case.id
         pinned[:] = current
     DIGESTS.write_text("".join(f"{statement} {' '.join(pinned)}\n" for statement, pinned in digests.items()))

@@ -27,6 +27,8 @@ from support.dataflows import (
     shared_workspace,
 )
 
+pytestmark = pytest.mark.slow
+
 # Each follows what it uses, as DuckDB needs it. fluvial gets them in the opposite order.
 DEFINITIONS = [
     "MACRO scaled(x, factor := 2) AS x * factor",
@@ -135,6 +137,8 @@ def run_in_duckdb(select, records):
 @pytest.mark.parametrize(("select", "expected_select"), [*((one, one) for one in WITH_MACROS), *WITH_OPEN_ORDERS])
 def test_view_and_audit_equal_duckdb(select, expected_select):
     view = plan_with_definitions(select)
+    if select in WITH_MACROS:
+        assert not any(getattr(node, "fallback", None) for node in view.nodes)
     records = random_records(random.Random(len(select)))
     expected = list_rows(run_in_duckdb(expected_select, records))
     partitions = run_view(view, records)
@@ -144,11 +148,6 @@ def test_view_and_audit_equal_duckdb(select, expected_select):
     assert_same_rows(rows_by_sql(view, records), expected)
     assert [column.name for column in view.columns] == run_in_duckdb(select, records).column_names
     assert view.declared.text == select
-
-
-@pytest.mark.parametrize("select", WITH_MACROS)
-def test_macros_keep_a_query_divisible(select):
-    assert not any(getattr(node, "fallback", None) for node in plan_with_definitions(select).nodes)
 
 
 def test_macros_and_saved_queries_keep_a_total_compiled():
@@ -227,6 +226,8 @@ def test_explain_says_what_an_edit_rebuilds(tmp_path):
         "declared at views.sql:2:14",
         "an edit rebuilds sums, sum_count",
     ]
+    with pytest.raises(PipelineError, match="large is a saved query"):
+        plan_catalog(APPLICATION).select("sums, Large")
 
 
 def test_error_in_a_macro_of_another_file_has_that_file_and_line():

@@ -5,6 +5,8 @@ import pytest
 from fluvial.stream_apps.views.plan.nodes import Fold
 from support.dataflows import check_view, plan
 
+pytestmark = pytest.mark.slow
+
 SIZE = "INTERVAL 30 MINUTE"
 TUMBLE = f"tumble(readings, t, {SIZE})"
 
@@ -19,6 +21,14 @@ def test_totals_are_compiled_and_stored_like_those_of_a_time_bucket(end, where):
     assert (tumbling.key, tumbling.time) == (("meter",), "window_start")
     assert tumbling.layout.partition_key == bucketed.layout.partition_key
     check_view(tumbling, seed=1)
+
+
+def test_hourly_windows_have_the_table_of_hourly_buckets():
+    tumbling = plan("SELECT site, window_start, median(n) FROM tumble(readings, t, INTERVAL 1 HOUR) GROUP BY ALL")
+    bucketed = plan(
+        "SELECT site, time_bucket(INTERVAL 1 HOUR, t) AS window_start, median(n) FROM readings GROUP BY ALL"
+    )
+    assert tumbling.layout == bucketed.layout
 
 
 @pytest.mark.parametrize(
