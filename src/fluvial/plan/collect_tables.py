@@ -12,7 +12,7 @@ from fluvial.plan.drafts import GraphDraft, sources_of
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View, check_topic_name
 from fluvial.stream_apps.views.declare.problems import Problems
-from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.views.plan.table_schemas import find_event_time, table_schema, table_topic
 
 _SYSTEM_TABLES = ("alerts", "replays", "schema_migrations", "series", "series_catalogue", "store_marks")
 
@@ -71,6 +71,11 @@ def _check_reader(graph: GraphDraft, pipeline: Pipeline, views: list[View]) -> N
     for table in graph.tables.values():
         if table.primary_key and table.topic in (graph.find_input(pipeline), *stated):
             table.location.refuse(f"pipeline {pipeline.name} cannot read the changing table {table.name}", hint)
+        if find_event_time(table) is None and table.topic in (graph.find_input(pipeline), *stated):
+            table.location.refuse(
+                f"pipeline {pipeline.name} cannot read table {table.name}, whose time is no timestamp",
+                "give the table a TIMESTAMPTZ as its time, or write the pipeline as a view",
+            )
         topic = replace(graph.event_topics[table.topic], name=table.name, source=None)
         if table.topic in stated and replace(stated[table.topic], name=table.name) != topic:
             table.location.refuse(

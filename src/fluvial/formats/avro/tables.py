@@ -78,7 +78,7 @@ class TableRules:
         """Return which records have no row: they delete one, or concern a whole source table."""
         is_deletion = np.zeros(len(next(iter(columns.values()))), np.bool_)
         for name in (TOMBSTONE, self.deleted, IS_TRUNCATION):
-            if name in columns:
+            if name is not None and name in columns:
                 is_deletion |= values_of(columns, name) != 0
         return is_deletion
 
@@ -158,7 +158,7 @@ def _round_times(micros: I64, sql_type: SqlType, digits: int) -> I64:
     assert sql_type.bounds is not None
     unit = 10 ** (6 - digits)
     rounded: I64 = np.sign(micros) * ((np.abs(micros) + unit // 2) // unit * unit)
-    return np.minimum(rounded, sql_type.bounds[1] // unit * unit)
+    return rounded.clip(max=sql_type.bounds[1] // unit * unit)
 
 
 def _is_listed(name: str, lists: Column, is_chosen: Mask) -> Mask:

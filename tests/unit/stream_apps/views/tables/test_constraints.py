@@ -10,14 +10,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial import Declaration, External
+from fluvial import Count, Declaration, External, Pipeline, Tumbling
 from fluvial.client.outbox import _json
-from fluvial.errors import SettingsError
+from fluvial.errors import PipelineError, SettingsError
 from fluvial.formats.avro.intervals import format_interval, parse_interval
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.formats.avro.sql_types import TOMBSTONE, parse_sql_type
 from fluvial.formats.quoting import quote_text
 from fluvial.library.events import InvalidEventsError, encode_table_rows
+from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import topic_privacy_rules
 from fluvial.settings import GatewaySettings
 from fluvial.storage.archive.events import event_row_format
@@ -123,6 +124,13 @@ def test_views_equal_duckdb(kind):
     for number, select in enumerate(selects):
         expected = database.sql(select).to_arrow_table().to_pylist()
         assert sorted(tables[f"v{number}"], key=str) == sorted(expected, key=str)
+
+
+@pytest.mark.parametrize("kind", ["date", "neither"])
+def test_pipeline_needs_a_timestamp(kind):
+    pipeline = Pipeline(source="t", key="code", window=Tumbling(60_000), table="p", aggregates={"n": Count()})
+    with pytest.raises(PipelineError, match="whose time is no timestamp"):
+        Catalog([Declaration.from_sql(TYPE + KINDS[kind]), Declaration(pipeline)])
 
 
 def test_equal_rows_of_a_table_without_key_and_time_all_count():
