@@ -18,6 +18,7 @@ from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.declare.column_types import NamedTypes, expand_named_types
 from fluvial.stream_apps.views.declare.definitions import ColumnDefault, Location, SqlColumn
 from fluvial.stream_apps.views.declare.options import suggest_name
+from fluvial.stream_apps.views.declare.outside_state import DEFINITIONS, find_cause
 from fluvial.stream_apps.views.declare.tokens import Token
 
 # Stands for a text while the rest of an expression is rewritten. SQL has no null characters.
@@ -35,11 +36,8 @@ _REWRITES = (
     (r" ?(?:<>|!=) ?ALL ?\(ARRAY ?\[([^\[\]]*)\]\)", r" NOT IN (\1)"),
 )
 _STATE_WORDS = r"current_(date|time|timestamp|user|role|schema|catalog)|localtime|localtimestamp|(session_)?user"
-# Those that DuckDB lacks, or does not mark as volatile.
-_STATE_FUNCTIONS = (
-    r"now|today|age|timeofday|(clock|statement|transaction)_timestamp|uuid_generate_v[147]\w*"
-    r"|(get_)?current_\w+|txid_current|in_search_path|version|getenv|getvariable"
-)
+# Those of PostgreSQL that DuckDB lacks.
+_STATE_FUNCTIONS = r"timeofday|(clock|statement)_timestamp|uuid_generate_v[147]\w*|gen_random_bytes"
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
 _NOT_FINITE = ("infinity", "-infinity", "inf", "-inf", "nan", "-nan")
@@ -164,18 +162,13 @@ def _is_enclosed(tokens: Sequence[Token]) -> bool:
 
 
 def _has_outside_state(function: str) -> bool:
-    definition = _list_unstable_functions_and_macros().get(function, "")
-    if definition is None or re.fullmatch(f"{_STATE_FUNCTIONS}|{_STATE_WORDS}", function):
-        return True
-    return any(map(_has_outside_state, set(re.findall(r'\w+(?="?\()|current_\w+', definition.lower())) - {function}))
+    return bool(re.fullmatch(_STATE_FUNCTIONS, function) or find_cause(function, _list_definitions()))
 
 
 @cache
-def _list_unstable_functions_and_macros() -> dict[str, str | None]:
+def _list_definitions() -> dict[str, str | None]:
     with _database().cursor() as cursor:
-        query = """SELECT function_name, macro_definition FROM duckdb_functions()
-            WHERE function_type = 'macro' OR stability = 'VOLATILE'"""
-        return dict(cursor.execute(query).fetchall())
+        return dict(cursor.execute(f"SELECT {DEFINITIONS}").fetchall()[0][0])
 
 
 def _refuse_expression(subject: str, error: Exception, location: Location, columns: Sequence[str]) -> NoReturn:

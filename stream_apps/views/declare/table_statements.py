@@ -105,7 +105,7 @@ class TableStatements:
         column_type = read_column_type(tokens, cursor.text_of(tokens), self._types)
         if column_type and (column_type.time_digits is not None or column_type.max_length or column_type.warning):
             tokens[0].location.refuse("a named type cannot have a length or precision", "write it in the columns")
-        self._types[name.name.lower()] = column_type and column_type.name
+        self._types[name.name.lower()] = column_type.name if column_type else None
         cursor.expect(";", "end the statement before this with a semicolon")
 
     def _read_index(self) -> None:

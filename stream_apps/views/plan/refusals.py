@@ -1,11 +1,11 @@
 """Refuses queries whose result is not decided by the rows of their tables. Workers would disagree about it."""
 
-import re
 from collections.abc import Collection, Iterator
 from functools import cache
 
 from fluvial.stream_apps.views.declare.definitions import View, check_name
 from fluvial.stream_apps.views.declare.habits import QUERY_HABITS, find_habit
+from fluvial.stream_apps.views.declare.outside_state import DEFINITIONS, find_cause
 from fluvial.stream_apps.views.declare.tokens import tokenize
 from fluvial.stream_apps.views.plan.clock import CLOCK_HINT, is_clock
 from fluvial.stream_apps.views.plan.clock_checks import check_clock_places
@@ -18,10 +18,6 @@ from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, fetch_valu
 # The part of a query, what is wrong with it, and the way out.
 _Refusal = tuple[Tree, str, str]
 
-_CLOCK = re.compile(r"now|today|age|transaction_timestamp|(get_)?(current_|local|current_local)(date|time|timestamp)")
-_ENVIRONMENT = re.compile(
-    r"current_\w+|(session_)?user|version|getvariable|getenv|in_search_path|txid_current|json_serialize_plan|(duckdb|pragma)_\w+"
-)
 _TABLE_FUNCTIONS = (*MACRO_PARAMETERS, "unnest", "range", "generate_series", "repeat", "json_each", "json_tree")
 _READERS_TABLE_FUNCTIONS = ("fill_gaps", "pg_timezone_names")
 _DATABASE = "the database that runs it"
@@ -78,26 +74,19 @@ def find_irrelevant_orders(query: Tree) -> set[int]:
 @cache
 def explain_outside_state(function: str) -> tuple[str, str] | None:
     """Return what a function depends on besides its arguments, and the way out; None if there is nothing."""
-    if _CLOCK.fullmatch(function):
-        return "the clock", f"write it with now(), and {CLOCK_HINT}"
-    if _ENVIRONMENT.fullmatch(function):
-        return _DATABASE, "write the value into the view"
-    definition = _volatile_functions_and_macros().get(function, "")
-    if definition is None or function == "reservoir_quantile":
-        return "chance or other outside state", "use quantile_disc()" if "quantile" in function else _HASH_HINT
-    called = sorted(set(re.findall(r'\w+(?="?\()|current_\w+', definition.lower())) - {function})
-    return next(filter(None, map(explain_outside_state, called)), None)
+    match find_cause(function, _volatile_functions_and_macros()):
+        case "clock":
+            return "the clock", f"write it with now(), and {CLOCK_HINT}"
+        case "database":
+            return _DATABASE, "write the value into the view"
+        case "chance":
+            return "chance or other outside state", "use quantile_disc()" if "quantile" in function else _HASH_HINT
+    return None
 
 
 @cache
 def _volatile_functions_and_macros() -> dict[str, str | None]:
-    """Return the definition of each macro, and None for each volatile function. ``error`` only fails, and always does."""
-    return dict(
-        fetch_value(
-            """list([function_name, macro_definition]) FROM duckdb_functions()
-            WHERE function_type = 'macro' OR (stability = 'VOLATILE' AND function_name <> 'error')"""
-        )
-    )
+    return dict(fetch_value(DEFINITIONS))
 
 
 def _check_sample(part: Tree) -> Iterator[_Refusal]:
