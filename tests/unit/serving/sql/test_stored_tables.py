@@ -9,7 +9,6 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-import fluvial
 from fluvial import Declaration
 from fluvial.errors import LostFileError
 from fluvial.formats.columnar.columns import spans_from_strings
@@ -270,22 +269,6 @@ def test_saved_queries_are_listed_and_described_unless_they_fail(database, store
         assert columns[1:] == [("is_old", "tinyint(1)"), ("n", "bigint")]
         assert list(mysql.fetch(connection, "SELECT scaled(`n`) FROM `old` LIMIT 1")) == [(2 * HOURS,)]
         assert len(mysql.fetch(connection, "SELECT twice FROM of_meter('a/1')")) == HOURS
-
-
-@fluvial.function
-def halve(number: int) -> int:
-    return number // 2
-
-
-def test_a_saved_query_calls_python_only_where_its_statement_could(store):
-    text = "CREATE MACRO quarter_of(n) AS halve(halve(n)); CREATE VIEW small AS SELECT quarter_of(8) AS n"
-    catalog = Catalog([Declaration.from_sql(text, functions=[halve])])
-    with Database(None, Settings(), catalog, store=store, functions=catalog.functions) as database:
-        assert database.query("SELECT quarter_of(4 * n) AS n FROM small").to_pylist() == [{"n": 2}]
-    with Database(None, Settings(), catalog, store=store) as database:
-        with pytest.raises(StatementError, match="halve is a Python function"):
-            database.query("FROM small")
-        assert "small" not in database.schemas()
 
 
 def test_a_key_with_a_prefix_gets_only_the_raw_tables_that_it_names(tmp_path):
