@@ -146,6 +146,7 @@ def random_statement(rng):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_statements_change_a_table_as_in_duckdb(commands, select, seed):
     rng = random.Random(seed)
