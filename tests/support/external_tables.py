@@ -64,6 +64,7 @@ def follow(table, given, record_format=None, batch_size=4):
             stored.apply(events_to_arrow(table, events, batch, stored.schema), batch).select([*names, SIGN]).to_pylist()
         ):
             (rows.append if row.pop(SIGN) > 0 else rows.remove)(row)
+    assert stored.count_rows() == len(rows)
     rows.sort(key=lambda row: [row[name] for name in table.primary_key])
     with reference_database().cursor() as connection:
         reference = ViewReference(connection, [table])

@@ -9,7 +9,9 @@ import pyarrow.compute as pc
 
 from fluvial.formats.avro.sql_types import TOMBSTONE
 from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE
+from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
@@ -26,12 +28,18 @@ from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.change_data import STATE_TYPES, ChangeApplier
 from fluvial.stream_apps.views.tables.doubts import count_doubts, may_have_doubts, with_doubts
+from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, ROWS, StoredTable, list_updates, match_names
 from fluvial.stream_apps.views.tables.unchanged_values import find_unknown_values, inherit_values
+
+HIDDEN_COUNT = "hidden_rows"
 
 
 class ChangingTable(StoredTable):
     """Its files have removals and replaced versions until they are merged."""
+
+    # How many rows of the store are hidden. None while unknown: rows of 0.3 get there without `_write`.
+    _hidden_count: int | None = None
 
     @property
     def _hidden_record_types(self) -> dict[str, str]:
@@ -54,6 +62,28 @@ class ChangingTable(StoredTable):
         changes = self._write(with_sign(pa.concat_tables([self.store.empty, *erased]), REMOVED))
         self.store.purge()
         return self._without_deleted(changes).drop_columns([SCOPE, POSITION])
+
+    def count_rows(self) -> int:
+        if not self.store.runs:
+            return 0
+        if self._hidden_count is None:
+            self._hidden_count = sum(map(self._count_hidden, self.store.scan()))
+        return self.store.count_rows() - self._hidden_count
+
+    def state(self) -> State:
+        state = super().state()
+        if self._hidden_count is not None and self.store.runs:
+            state[HIDDEN_COUNT] = np.array([self._hidden_count], np.int64)
+        return state
+
+    def reset(self, history: TableHistory) -> None:
+        super().reset(history)
+        self._hidden_count = None
+
+    def restore(self, arrays: Arrays) -> None:
+        super().restore(arrays)
+        if HIDDEN_COUNT in arrays:
+            self._hidden_count = int(arrays[HIDDEN_COUNT][0])
 
     def count_parts(self) -> int:
         return len(self._list_bounds()) - 1
@@ -98,7 +128,11 @@ class ChangingTable(StoredTable):
         return changes
 
     def _write(self, changes: pa.Table) -> pa.Table:
+        if not self.store.runs:
+            self._hidden_count = 0
         net_changes = self.store.write(changes)
+        if self._hidden_count is not None:
+            self._hidden_count += self._count_hidden(net_changes)
         self.doubts = dict(Counter(self.doubts) + count_doubts(net_changes, self.history.types))
         return net_changes
 
@@ -120,13 +154,19 @@ class ChangingTable(StoredTable):
         is_deleted = pc.or_(states[TOMBSTONE].fill_null(False), ~is_newest[is_change])
         return in_order[is_change], with_columns(states, {TOMBSTONE: is_deleted})
 
+    def _count_hidden(self, changes: pa.Table) -> int:
+        """Return how many hidden rows some changes add."""
+        return int(pc.sum(changes[SIGN].filter(self._find_hidden(changes)), min_count=0).as_py())
+
     def _without_deleted(self, changes: pa.Table) -> pa.Table:
+        hidden = [*self._hidden_record_types, *(STATE_TYPES if self.declared.has_change_data else ())]
+        return changes.drop_columns(hidden).filter(pc.invert(self._find_hidden(changes)))
+
+    def _find_hidden(self, changes: pa.Table) -> pa.ChunkedArray:
         is_deleted = pc.or_(changes[TOMBSTONE], changes[self.declared.deleted or TOMBSTONE].fill_null(False))
         # Plans rely on NOT NULL, so such a row waits for its value.
         required = [column.name for column in self.declared.columns if not column.is_nullable]
-        is_hidden = pc.or_(is_deleted, pa.array(find_unknown_values(changes, required)))
-        hidden = [*self._hidden_record_types, *(STATE_TYPES if self.declared.has_change_data else ())]
-        return changes.drop_columns(hidden).filter(pc.invert(is_hidden))
+        return pc.or_(is_deleted, pa.array(find_unknown_values(changes, required))).fill_null(True)
 
 
 def _sort_rows(rows: pa.Table, columns: Sequence[str]) -> I64:

@@ -104,7 +104,7 @@ class TableOperator(Operator):
         return self.table.state() | with_prefix(FROZEN, self.rescued_states)
 
     def summarize(self) -> dict[str, Any]:
-        summary: dict[str, Any] = {"history": self.table.history.to_json(), "rows": self.table.store.count_rows()}
+        summary: dict[str, Any] = {"history": self.table.history.to_json(), "rows": self.table.count_rows()}
         if self.table.doubts:
             summary["doubts"] = self.table.doubts
         if digests := sorted({name.partition(".")[0] for name in self.rescued_states}):

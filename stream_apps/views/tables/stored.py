@@ -96,6 +96,10 @@ class StoredTable(ABC):
             divisor = self.key_divisor if self.store.runs else FIRST_DIVISOR
             self.key_divisor = include_keys(divisor, rows[self.declared.key], self.partition)
 
+    def count_rows(self) -> int:
+        """Return how many rows `scan` yields."""
+        return self.store.count_rows()
+
     def scan(self) -> Iterator[pa.Table]:
         """Yield all parts that have rows."""
         return (rows for rows in map(self.read_part, range(self.count_parts())) if len(rows))

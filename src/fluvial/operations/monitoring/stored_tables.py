@@ -20,7 +20,7 @@ class StoredTableStatus:
     """A table, summed over its partitions.
 
     Attributes:
-        rows: a changing table also stores a row for each deleted key.
+        rows: as a SELECT would count them.
         behind: how many records of its topic are newer than the checkpoints.
         warnings: why some rows may differ from those of an external source.
     """

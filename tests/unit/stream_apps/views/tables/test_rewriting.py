@@ -1,5 +1,6 @@
 """Stored rows in other partitions, and under other rules."""
 
+import random
 from datetime import UTC, date, datetime
 from decimal import Decimal
 
@@ -13,6 +14,7 @@ from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.table_schemas import table_schema
 from fluvial.stream_apps.views.rebuild import rewriting
 from fluvial.stream_apps.views.tables.batches import open_table
+from fluvial.stream_apps.views.tables.changing import HIDDEN_COUNT
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.transport.partitioner import partition_for
@@ -31,6 +33,25 @@ def store(declared: SqlTable, rows: list[dict], partition: int = 0, offsets: lis
 
 def read_values(table: StoredTable) -> list[int]:
     return [value for rows in table.scan() for value in rows["value"].to_pylist()]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_count_leaves_out_deleted_keys_also_after_a_restore_or_an_erasure(seed):
+    chance = random.Random(seed)
+    table = store(CHANGING, [])
+    for step in range(25):
+        rows = [
+            {"id": chance.randrange(12), "version": chance.randrange(step + 2), TOMBSTONE: chance.random() < 0.4}
+            for _ in range(4)
+        ]
+        table.apply(pa.Table.from_pylist(rows, table.schema), 4 * step + np.arange(4))
+        action = chance.choice(["restore", "restore without the count", "erase", "continue"])
+        if action == "erase":
+            table.erase(lambda stored: stored["id"].to_numpy() < 3)
+        elif action != "continue":
+            state = table.state()
+            table.restore({name: state[name] for name in state if name != HIDDEN_COUNT or action == "restore"})
+        assert table.count_rows() == len(read_values(table))
 
 
 @pytest.mark.parametrize(
