@@ -248,7 +248,7 @@ def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
         errors = []
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.goto("/")
-        expect(page.locator(".definition")).to_contain_text("sum(price) AS revenue")
+        expect(page.get_by_label("SQL of the view")).to_contain_text("sum(price) AS revenue")
         expect(page.locator(".titleline .tags")).to_contain_text("no worker")
         expect(page.locator(".plan li").first).to_contain_text("read ")
         expect(page.locator(".result tbody tr")).to_have_count(4)

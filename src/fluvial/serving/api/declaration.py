@@ -10,6 +10,7 @@ from fluvial.serving.web.keys import raw_permission
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION as SHIPPED
 from fluvial.stream_apps.shipped import SENSOR_LATEST
+from fluvial.stream_apps.views.results.read_statement import format_read_statement
 
 
 class DeclaredView(BaseModel):
@@ -20,6 +21,7 @@ class DeclaredView(BaseModel):
         description="its SELECT, which names other tables; null if the caller may not read `pipeline`"
     )
     sql_types: dict[str, str] = Field(description="by column")
+    cql: str = Field("", description="a statement that reads it from Cassandra")
 
 
 class DeclaredStoredTable(BaseModel):
@@ -75,7 +77,8 @@ def describe_declaration(settings: Settings, catalog: Catalog) -> DeclarationAns
     names = {pipeline.name for pipeline in pipelines}
     tables = describe_declared_tables(pipelines, series_by_id(catalog, "").tables)
     views = catalog.select_views(settings.worker.pipelines)
-    graph = describe_graph(catalog, pipelines, views)
+    stored_tables = catalog.select_tables(settings.worker.pipelines)
+    graph = describe_graph(catalog, pipelines, views, stored_tables)
     if settings.sink.raw_readings:
         tables.append(
             RAW_READINGS.model_copy(update={"latest": SENSOR_LATEST.name if SENSOR_LATEST.name in names else None})
@@ -83,11 +86,17 @@ def describe_declaration(settings: Settings, catalog: Catalog) -> DeclarationAns
     return DeclarationAnswer(
         tables=tables,
         views=[
-            DeclaredView(name=view.name, sql=view.declared.text, sql_types=dict(view.layout.columns)) for view in views
+            DeclaredView(
+                name=view.name,
+                sql=view.declared.text,
+                sql_types=dict(view.layout.columns),
+                cql=format_read_statement(view.layout, settings.cassandra.keyspace),
+            )
+            for view in views
         ],
         stored_tables=[
             DeclaredStoredTable(name=table.name, sql_types={column.name: column.type for column in table.columns})
-            for table in catalog.select_tables(settings.worker.pipelines)
+            for table in stored_tables
         ],
         graph=graph,
         rules=[node.name for node in graph if node.kind == "rule"],

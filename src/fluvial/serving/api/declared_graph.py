@@ -1,12 +1,13 @@
 """The declared graph, without the topics that only carry copies: what reads what."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal
 
 from pydantic import BaseModel, Field
 
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 from fluvial.stream_apps.views.plan.costs import describe_node, estimate_costs, name_strategy
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -40,16 +41,22 @@ class GraphNode(BaseModel):
     inputs: list[GraphInput] = []
     topic: str | None = Field(None, description="the full name of the topic that has its records")
     reads: list[str] = Field([], description="the topics in which workers or copiers can be behind with it")
+    table: str | None = Field(None, description="of a topic: the name in SQL of the table that stores its rows")
     sql: str | None = Field(None, description="the SELECT of a view")
     steps: list[PlanStep] = Field([], description="the plan of a view")
 
 
 def describe_graph(
-    catalog: Catalog, pipelines: Sequence[PlannedPipeline], views: Sequence[PlannedView] = ()
+    catalog: Catalog,
+    pipelines: Sequence[PlannedPipeline],
+    views: Sequence[PlannedView] = (),
+    tables: Sequence[SqlTable] = (),
 ) -> list[GraphNode]:
-    """Return the nodes of some of a catalog's pipelines and views, of what they read, and of their alert rules."""
+    """Return the nodes of some of a catalog's pipelines, views and tables, of what they read, and of their alert rules."""
     nodes = {node.id: node for pipeline in pipelines for node in _nodes_of(pipeline, catalog)}
-    nodes |= {node.id: node for view in views for node in _nodes_of_view(view, catalog)}
+    nodes |= {node.id: node for table in tables for node in _nodes_of_table(table, catalog)}
+    result_topics = {view.name: view.result_topic for view in views}
+    nodes |= {view.result_topic: _describe_view(view, result_topics) for view in views}
     rules = [
         GraphNode(
             id=f"rule:{rule.name}",
@@ -110,14 +117,35 @@ def _nodes_of(pipeline: PlannedPipeline, catalog: Catalog) -> Iterator[GraphNode
     )
 
 
-def _nodes_of_view(view: PlannedView, catalog: Catalog) -> Iterator[GraphNode]:
-    """Yield the node of a view, after those of its tables. It computes the views that it reads itself, so they are no inputs."""
-    topics = list(dict.fromkeys(table.topic for table in view.tables.values()))
-    for topic in topics:
-        if topic in catalog.event_topics:
-            yield from _topic_nodes(topic, catalog)
-    key = ", ".join(filter(None, (*view.key, view.time)))
-    yield GraphNode(
+def _nodes_of_table(table: SqlTable, catalog: Catalog) -> Iterator[GraphNode]:
+    *external, node = _topic_nodes(table.topic, catalog)
+    yield from external
+    if table.primary_key:
+        details = f"primary key {', '.join(table.primary_key)}"
+    else:
+        details = f"events by {', '.join(filter(None, (table.key, table.time)))}".removesuffix(" by ")
+    yield node.model_copy(update={"table": table.name, "details": details})
+
+
+def _list_inputs(reader: View, view: PlannedView, result_topics: Mapping[str, str]) -> Iterator[str]:
+    """Yield the nodes that a SELECT names. One without a node, such as a plain view, stands for those that it reads."""
+    from fluvial.stream_apps.views.plan.references import find_references  # loads DuckDB
+
+    tables = {name.lower(): table for name, table in view.tables.items()}
+    upstream = {other.name.lower(): other for other in view.upstream}
+    for name in dict.fromkeys(reference.name.lower() for reference in find_references(reader)):
+        if name in tables:
+            yield tables[name].topic
+        elif upstream[name].name in result_topics:
+            yield result_topics[upstream[name].name]
+        else:
+            yield from _list_inputs(upstream[name], view, result_topics)
+
+
+def _describe_view(view: PlannedView, result_topics: Mapping[str, str]) -> GraphNode:
+    topics = dict.fromkeys(_list_inputs(view.declared, view, result_topics))
+    key = ", ".join(filter(None, (*view.layout.key, view.layout.time)))
+    return GraphNode(
         id=view.result_topic,
         kind="view",
         name=view.name,

@@ -117,6 +117,29 @@ def test_the_graph_has_external_topics_and_alert_rules():
     assert declaration.rules == ["hot"]
 
 
+def test_the_graph_has_the_views_that_a_view_names_and_all_tables():
+    declaration = describe(
+        Declaration.from_sql("""
+            CREATE TABLE Sales (id INTEGER PRIMARY KEY, shop VARCHAR, price INTEGER);
+            CREATE TABLE shops (shop VARCHAR PRIMARY KEY, city VARCHAR);
+            CREATE TABLE visits (shop VARCHAR NOT NULL, seen TIMESTAMPTZ NOT NULL) WITH (key = 'shop', time = 'seen');
+            CREATE MATERIALIZED VIEW Totals AS SELECT shop, sum(price) AS total FROM sales GROUP BY shop;
+            CREATE VIEW large_totals AS FROM totals WHERE total > 9;
+            CREATE MATERIALIZED VIEW cities AS
+            WITH sales AS (FROM large_totals) SELECT city, max(total) AS best FROM sales JOIN shops USING (shop) GROUP BY city;
+        """),
+        settings={"kafka.topic_prefix": "a."},
+    )
+
+    assert edges_of(declaration) == {("Sales", "Totals"), ("Totals", "cities"), ("shops", "cities")}
+    assert [(node.table, node.details) for node in declaration.graph if node.table] == [
+        ("Sales", "primary key id"),
+        ("shops", "primary key shop"),
+        ("visits", "events by shop, seen"),
+    ]
+    assert declaration.views[1].cql == "SELECT city, best FROM fluvial.cities WHERE city = ?"
+
+
 async def test_a_key_learns_nothing_about_tables_that_it_may_not_read():
     grants = {
         "all": Grant("all", (), tables=("all",)),

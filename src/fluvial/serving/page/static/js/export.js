@@ -23,7 +23,7 @@ export function takeAlong(params) {
     "footer",
     { class: "taken" },
     h("span", { class: "group" }, h("span", { class: "label" }, "Download"), files),
-    h("span", { class: "group" }, copies.map(([name, line]) => copy(name, line))),
+    h("span", { class: "group" }, copies.map(([name, line]) => copyButton(name, line))),
     problem,
   );
 }
@@ -36,7 +36,7 @@ function queryLine({ table, key: keys, from, to, zone }) {
   return ["fluvial", "query", table, ...(isPlain ? first : []), ...options, ...(from ? ["--from", from, "--to", to] : []), ...(zone ? ["--zone", zone] : [])].map(quoted).join(" ");
 }
 
-function copy(name, line) {
+export function copyButton(name, line) {
   const button = h("button", { type: "button", title: line, "data-line": line, onclick: async () => {
     try {
       await navigator.clipboard.writeText(line);

@@ -22,8 +22,8 @@ function once(load) {
 export const declaration = once(() => getJson("/v1/declaration"));
 
 /**
- * Map from name to table, the declared ones first. A table has the members of /v1/declaration, `key` (names), `time`, `types`
- * (by column), `isDeclared` and `isView`. Its `columns` also have `type` and `isNumber`.
+ * Map from name to table, the declared ones first. A table has the members of /v1/declaration, `key` (names), `time`, `order`,
+ * `needs_key`, `types` (by column), `isDeclared` and `isView`. Its `columns` also have `type` and `isNumber`.
  */
 export const tables = once(async () => {
   const [{ tables: pipelines, views }, { tables: stored }] = await Promise.all([declaration(), getJson("/v1/tables")]);
@@ -45,7 +45,7 @@ function combine(stored, declared) {
   const described = declared?.window ? declared : { ...guessDeclaration(stored, types, key), ...declared };
   // Before `fluvial apply`, a declared column may not exist yet.
   const columns = described.columns.filter(({ name }) => types.has(name)).map((column) => ({ ...column, type: types.get(column.name), isNumber: NUMBERS.has(types.get(column.name)) }));
-  return { ...described, name: stored.name, key, time: stored.time, types, columns, isDeclared: Boolean(declared), isView: Boolean(declared?.sql_types) || !stored.time };
+  return { ...described, name: stored.name, key, time: stored.time, order: stored.order ?? [], needs_key: stored.needs_key, types, columns, isDeclared: Boolean(declared), isView: Boolean(declared?.sql_types) || !stored.time };
 }
 
 /** A table whose pipeline does not run is not listed, but links to it work. */

@@ -4,10 +4,11 @@ import { h } from "../dom.js";
 import { integer, plural, rate, short } from "../format.js";
 import { link } from "../router.js";
 import { sparkline } from "../spark.js";
+import { quoteName } from "../sql/words.js";
 import { duration } from "../time.js";
 import { summarizeStrategy } from "./view-plan.js";
 
-const KINDS = { pipeline: "table", rule: "alert rule" };
+const KINDS = { rule: "alert rule" };
 export const LATE_SECONDS = 60;
 
 const hasTable = ({ kind }) => kind === "pipeline" || kind === "view";
@@ -16,16 +17,26 @@ const tag = (kind, text) => h("span", { class: `tag ${kind}` }, text);
 // A long name wraps between its words.
 const breakable = (name) => name.split(/(?<=[._])/).map((word) => [word, h("wbr")]);
 
+/** The address of some rows of a stored table. */
+export const rowsLink = (name) => link("sql", { sql: `SELECT *\nFROM ${quoteName(name)}\nLIMIT 100` });
+
+/** The topic of a table also has marks and replaced rows, and that of a view has each change of a row. */
+function countOf(node, topic, status) {
+  const count = node.table ? status.stored_tables?.find(({ name }) => name === node.table)?.rows : topic.records;
+  const noun = node.table ? "row" : node.kind === "view" ? "change" : "record";
+  return count === undefined ? null : `${short(count)} ${noun}${count === 1 ? "" : "s"}`;
+}
+
 /** The content of a node's card. `rates` are the recent ones of its topic, and `inputs` the names of what it reads. */
 export function describeNode(node, { status, rates, inputs }) {
   const topic = status.topics.find(({ name }) => name === node.topic);
-  const address = { pipeline: link("tables", { table: node.name }), view: link("views", { table: node.name }), rule: link("alerts", { rule: node.name }) }[node.kind];
+  const address = { pipeline: link("tables", { table: node.name }), view: link("views", { table: node.name }), rule: link("alerts", { rule: node.name }) }[node.kind] ?? (node.table ? rowsLink(node.table) : null);
   const trace = rates.length > 2 && rates.some(Boolean) ? sparkline([...rates.entries()], { from: 0, to: rates.length - 1, step: 1, base: 0, width: 46, height: 14 }) : null;
   const size = hasTable(node) ? status.tables.find(({ name }) => name === node.name)?.mebibytes : null;
-  const figures = topic ? [`${short(topic.records)} ${topic.records === 1 ? "record" : "records"}`, topic.per_second ? rate(topic.per_second) : null, size ? `${integer(size)} MiB` : null] : [];
+  const figures = topic ? [countOf(node, topic, status), topic.per_second ? rate(topic.per_second) : null, size ? `${integer(size)} MiB` : null] : [];
   const isView = node.kind === "view";
   return [
-    h("p", { class: "heading" }, h(address ? "a" : "span", { class: "name", href: address }, breakable(node.name)), h("small", {}, KINDS[node.kind] ?? node.kind)),
+    h("p", { class: "heading" }, h(address ? "a" : "span", { class: "name", href: address }, breakable(node.table ?? node.name)), h("small", {}, node.table ? "table" : (KINDS[node.kind] ?? node.kind))),
     h("p", { class: "details" }, node.details),
     isView ? h("p", { class: "details", title: "Strategy" }, summarizeStrategy(node.steps)) : null,
     h("p", { class: "figures" }, h("span", {}, figures.filter(Boolean).join(" · ")), trace),

@@ -1,12 +1,12 @@
 // A materialized view: its SELECT, plan and lag, its rows, and a chart of them. They are read again when they change.
 
 import { getJson } from "../api.js";
-import { cell, columnHead, dataTable, isNumeric } from "../cells.js";
+import { cell, columnHead, dataTable } from "../cells.js";
 import { ChartStack } from "../chart/stack.js";
 import { seriesColours } from "../colours.js";
 import { entitle, h, refresh, renew, replace } from "../dom.js";
 import { drawer } from "../drawer.js";
-import { takeAlong } from "../export.js";
+import { copyButton, takeAlong } from "../export.js";
 import { integer, plural } from "../format.js";
 import { keyLabel } from "../keys.js";
 import { follow } from "../live.js";
@@ -17,9 +17,9 @@ import { empty, failed, waiting } from "../states.js";
 import { declaration, tableNamed, tables } from "../tables.js";
 import { rfc3339, zone } from "../time.js";
 import { statusTags } from "./graph-node.js";
-import { barsOf, timeSeriesOf } from "./sql-chart.js";
 import { tableChoice, tableLink } from "./table-choices.js";
 import { definitionOf, stepList, summarizeStrategy } from "./view-plan.js";
+import { chartOf, columnsOf, isReadByTime, listRows } from "./view-rows.js";
 
 export const title = "Views";
 export const isOffered = (declared) => declared.views.length > 0;
@@ -31,19 +31,18 @@ const SHOWN_ROWS = 500;
 const CHART_HEIGHT = 220;
 // After this time, a change is in Cassandra, unless the sink lags.
 const SETTLED_MS = 2000;
+// Sorting a large view takes a while. The pause before the next read is at least so many times as long as the last one took.
+const PAUSE_FACTOR = 5;
 const LAG_INTERVAL_MS = 5000;
 
-/** The columns as /v1/sql describes them. Keys name the lines of a chart, and a time without a zone is local, like a date. */
-function columnsOf(table) {
-  const typeOf = (name, type) => {
-    if (table.sql_types?.[name] === "TIMESTAMP") return "date";
-    return table.key.includes(name) ? "text" : ({ decimal: "number", varint: "integer" }[type] ?? type);
-  };
-  return [...table.types].map(([name, type]) => ({ name, type: typeOf(name, type) }));
+/** Links to the nodes of the graph that a view reads, and to the views that read it. */
+function lineageOf(node, graph) {
+  const linkTo = (other) => (other.kind === "view" ? h("a", { href: link("views", { table: other.name }) }, other.name) : (other.table ?? other.name));
+  const list = (label, nodes) => (nodes.length ? h("span", {}, label, nodes.map((other, i) => [i ? ", " : " ", linkTo(other)])) : null);
+  const inputs = node.inputs.map((input) => graph.find(({ id }) => id === input.node));
+  const readers = graph.filter(({ kind, inputs: theirs }) => kind === "view" && theirs.some((input) => input.node === node.id));
+  return h("p", { class: "facts lineage" }, list("Reads", inputs), list("Read by", readers));
 }
-
-/** Rows as arrays of some columns. */
-const resultOf = (columns, rows) => ({ columns, rows: rows.map((row) => columns.map(({ name }) => row[name])) });
 
 class MaterializedView {
   constructor(root) {
@@ -105,7 +104,9 @@ class MaterializedView {
     const { sql, steps } = this.node ?? {};
     const definition = sql ? h("details", { open: true }, h("summary", {}, "SQL"), definitionOf(sql)) : null;
     const plan = steps ? h("details", {}, h("summary", {}, `Plan: ${summarizeStrategy(steps)}`), stepList(steps)) : null;
-    renew(this.head, h("div", { class: "titleline" }, h("h1", {}, table.name), replace(this.liveMark), replace(this.lag)), definition, plan, replace(this.toolbar));
+    const cql = table.cql ? h("details", { class: "cql" }, h("summary", {}, "Read it with CQL"), h("div", {}, definitionOf(table.cql, "CQL that reads the view"), copyButton("Copy", table.cql))) : null;
+    const titleline = h("div", { class: "titleline" }, h("h1", {}, table.name), replace(this.liveMark), replace(this.lag), this.node ? lineageOf(this.node, graph) : null);
+    renew(this.head, titleline, definition, cql, plan, replace(this.toolbar));
   }
 
   async followLag(signal) {
@@ -122,7 +123,7 @@ class MaterializedView {
     const keys = this.picker ? [...new Set(params.getAll("key"))].slice(0, MOST_KEYS) : [];
     const lacksKey = this.picker && !keys.length;
     this.picker?.mark(keys, seriesColours(keys));
-    if (lacksKey && table.time) return this.chooseKey(signal);
+    if (lacksKey && table.needs_key) return this.chooseKey(signal);
     this.range = table.time && params.has("from") ? rangeOf(params) : {};
     const { from, to } = this.range;
     const hasRange = from !== undefined;
@@ -138,7 +139,7 @@ class MaterializedView {
     replace(this.body, this.facts, h("div", { class: "answer" }, this.rows, this.chart), takeAlong(this.request));
     const shown = this.showRows(answers);
     const ranges = table.time ? rangeBar({ range: hasRange ? this.range : { text: "all" }, shown, presets: ["all"] }) : null;
-    const allKeys = keys.length && !table.time ? h("a", { href: changed({ key: null }) }, "Show all keys") : null;
+    const allKeys = keys.length && !table.needs_key ? h("a", { href: changed({ key: null }) }, "Show all keys") : null;
     renew(this.toolbar, ranges, allKeys, h("a", { href: link("sql", { sql: `FROM "${table.name}" LIMIT 100` }) }, "Filter and sort with SQL"));
     return this.followChanges(signal);
   }
@@ -152,7 +153,8 @@ class MaterializedView {
 
   async read(signal) {
     const keys = this.request.key.length ? this.request.key : [null];
-    const answers = await Promise.all(keys.map((key) => getJson("/v1/query", { ...this.request, key, order: this.table.time ? "newest" : null, limit: ROWS_PER_KEY }, signal)));
+    const order = isReadByTime(this.table) ? "newest" : null;
+    const answers = await Promise.all(keys.map((key) => getJson("/v1/query", { ...this.request, key, order, limit: ROWS_PER_KEY }, signal)));
     signal.throwIfAborted();
     return answers;
   }
@@ -160,23 +162,19 @@ class MaterializedView {
   /** Returns the time range on screen, or null. */
   showRows(answers) {
     const { table } = this;
-    const rows = answers.flatMap((answer) => answer.rows);
-    const keyOf = (row) => table.key.map((name) => row[name]).join();
-    if (!table.time) rows.sort((a, b) => keyOf(a).localeCompare(keyOf(b), "en", { numeric: true }));
+    const rows = listRows(table, answers);
     const columns = columnsOf(table);
-    const named = [table.time, ...table.key].filter(Boolean).map((name) => columns.find((column) => column.name === name));
-    const drawn = resultOf([...named, ...columns.filter(({ type }) => isNumeric(type))], rows);
-    const lines = table.time ? timeSeriesOf(drawn) : null;
-    const shown = this.range.from === undefined ? lines : this.range;
-    const bars = !table.time && table.key.length ? barsOf(drawn) : null;
+    const { lines, bars } = chartOf(table, rows);
+    const shown = this.range.from === undefined ? (lines ?? null) : this.range;
     refresh(this.bars, bars);
     this.chart.hidden = !lines && !bars;
     this.stack.element.hidden = !lines;
     if (lines) this.stack.show({ ...lines, from: shown.from, to: shown.to, colours: seriesColours(lines.series.map(({ joined }) => joined)) });
     const isPartial = answers.some(({ next }) => next);
     const facts = [
-      `${isPartial ? (table.time ? "The newest " : "The first ") : ""}${plural(rows.length, "row")}`,
+      `${isPartial ? (isReadByTime(table) ? "The newest " : "The first ") : ""}${plural(rows.length, "row")}`,
       rows.length > SHOWN_ROWS ? `the table shows ${integer(SHOWN_ROWS)}` : null,
+      lines?.omitted ? `the chart has ${lines.series.length} of ${integer(lines.series.length + lines.omitted)} series` : null,
       isPartial ? "downloads have all rows" : null,
     ];
     const body = rows.slice(0, SHOWN_ROWS).map((row) => h("tr", {}, columns.map(({ name, type }) => cell(type === "text" ? row[name]?.toString() : row[name], type))));
@@ -189,14 +187,16 @@ class MaterializedView {
   followChanges(signal) {
     let changedAt = 0;
     let timer = null;
+    let pause = SETTLED_MS;
     const readAgain = async () => {
       const began = Date.now();
       await this.read(signal).then((answers) => this.showRows(answers), (problem) => this.fail(problem, signal));
-      timer = changedAt > began - SETTLED_MS && !signal.aborted ? setTimeout(readAgain, SETTLED_MS) : null;
+      pause = Math.max(SETTLED_MS, PAUSE_FACTOR * (Date.now() - began));
+      timer = changedAt > began - SETTLED_MS && !signal.aborted ? setTimeout(readAgain, pause) : null;
     };
     const onChange = () => {
       changedAt = Date.now();
-      timer ??= setTimeout(readAgain, SETTLED_MS);
+      timer ??= setTimeout(readAgain, pause);
     };
     const onState = (state, problem) => {
       this.liveMark.className = `live ${state === "live" ? "on" : "off"}`;

@@ -1,12 +1,13 @@
 // Pipeline: servers and services, the declared graph with its lag and repairs, and the ledger.
 
 import { getJson } from "../api.js";
+import { columnHead, dataTable } from "../cells.js";
 import { h, refresh, replace } from "../dom.js";
 import { integer, plural, short } from "../format.js";
 import { failed, loading } from "../states.js";
 import { declaration } from "../tables.js";
 import { clockTime, duration, instant, millis, zone } from "../time.js";
-import { LATE_SECONDS, totalLag } from "./graph-node.js";
+import { LATE_SECONDS, rowsLink, totalLag } from "./graph-node.js";
 import { Graph } from "./graph.js";
 import { ledgerTable } from "./ledger-table.js";
 
@@ -64,7 +65,7 @@ export function mount(root) {
   function createSections(nodes) {
     graph?.close();
     graph = new Graph(nodes);
-    const legend = h("p", { class: "facts" }, "Dashed edges are repartitions. Repairs are counted in late events, as of the latest checkpoints.");
+    const legend = h("p", { class: "facts" }, "Dashed edges are repartitions. Rows, and the late events to repair, are counted as of the latest checkpoints.");
     replace(body, summary, h("section", {}, h("h2", {}, "Graph"), legend, graph.element), accounts);
   }
 
@@ -73,7 +74,7 @@ export function mount(root) {
     mark(true, `${clockTime(millis(view.at))} ${zone()}${seconds ? `, rates of the last ${duration(seconds * 1000)}` : ""}`);
     refresh(summary, verdict(view), servers(view));
     const legend = h("p", { class: "facts" }, "What happened to each record, as of the latest checkpoints: records = ticks + aggregated + duplicates + late + dead-lettered");
-    refresh(accounts, freshness(view), h("section", {}, h("h2", {}, "Ledger"), legend, ledgerTable(view)), watermarks(view));
+    refresh(accounts, storedTables(view, graph.nodes), freshness(view), h("section", {}, h("h2", {}, "Ledger"), legend, ledgerTable(view)), watermarks(view));
     graph.show(view);
   }
 
@@ -122,6 +123,18 @@ function describeService(groups) {
   const lag = `${short(records)} records${seconds ? ` (${duration(1000 * seconds)})` : ""}`;
   if (groups[0].members === 0) return records ? `not running, ${lag} waiting` : "not running";
   return `${plural(groups[0].members, "member")}, ${records ? `${lag} behind` : "caught up"}`;
+}
+
+function storedTables(view, nodes) {
+  if (!view.stored_tables?.length) return null;
+  const row = ({ name, rows }) => {
+    const node = nodes.find(({ table }) => table === name);
+    const readers = nodes.filter(({ inputs }) => inputs.some((input) => input.node === node?.id)).map((reader) => reader.name);
+    return h("tr", {}, h("th", { scope: "row" }, h("a", { href: rowsLink(name) }, name)), h("td", { class: "n" }, integer(rows)), h("td", {}, node?.details), h("td", {}, readers.join(", ") || "–"));
+  };
+  const titles = [columnHead("Table"), columnHead("Rows", "integer"), columnHead("Kind"), columnHead("Read by")];
+  const tables = view.stored_tables.toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+  return h("section", {}, h("h2", {}, "Tables"), h("p", { class: "facts" }, "The rows that views see, as of the latest checkpoints"), dataTable("stored", "Tables", titles, tables.map(row)));
 }
 
 const age = (view, line) => (line.complete_through === null ? null : Math.max(0, millis(view.at) - millis(line.complete_through)));

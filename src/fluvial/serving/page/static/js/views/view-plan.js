@@ -11,9 +11,9 @@ export function summarizeStrategy(steps) {
   return [...strategies].join(", ") || STATELESS;
 }
 
-export function definitionOf(sql) {
+export function definitionOf(sql, label = "SQL of the view") {
   const text = sql.trim();
-  const element = h("pre", { class: "definition", tabindex: "0", role: "group", "aria-label": "SQL of the view" }, text);
+  const element = h("pre", { class: "definition", tabindex: "0", role: "group", "aria-label": label }, text);
   // If the library cannot be loaded, the text stays without colours.
   import("../sql/language.js").then(({ highlight }) => replace(element, highlight(text)), () => null);
   return element;

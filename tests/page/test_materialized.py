@@ -1,0 +1,91 @@
+"""The tab "Views", and views and tables in the graph."""
+
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from support.chromium import OpenedPage
+from support.fake_rows import MARKUP, pipeline_view
+from support.page_layout import low_contrast_texts, overflow_px
+from support.waiting import until
+
+pytestmark = pytest.mark.extended
+
+DECLARATIONS = """
+CREATE TABLE sales (shop VARCHAR NOT NULL, sold TIMESTAMPTZ NOT NULL, price DOUBLE) WITH (key = 'shop', time = 'sold');
+CREATE TABLE bans (shop VARCHAR PRIMARY KEY);
+CREATE MATERIALIZED VIEW hours AS SELECT shop, date_trunc('hour', sold) AS hour, sum(price) AS total FROM sales GROUP BY ALL;
+CREATE MATERIALIZED VIEW best AS FROM hours WHERE shop NOT IN (FROM bans) ORDER BY total DESC, shop, hour LIMIT 3;
+"""
+COLUMNS = {"shop": "text", "hour": "timestamp", "total": "double"}
+
+
+def open_view(opened: OpenedPage, name: str, key: list[str], order: dict[str, bool], rows: list[tuple]) -> Page:
+    """Show a view without buckets. ``order`` says for each of its columns whether it descends."""
+    table = {
+        "name": name,
+        "key": [{"name": column, "type": "text"} for column in key],
+        "columns": [{"name": column, "type": kind} for column, kind in COLUMNS.items()],
+        "order": [{"column": column, "is_descending": is_descending} for column, is_descending in order.items()],
+        "bucket": None,
+        "time": "hour",
+        "needs_key": False,
+    }
+    objects = [{"shop": shop, "hour": f"2026-03-01T{hour}:00:00Z", "total": total} for shop, hour, total in rows]
+    opened.api.views = DECLARATIONS
+    opened.page.route("**/v1/tables", lambda route: route.fulfill(json={"tables": [table]}))
+    opened.page.route("**/v1/series*", lambda route: route.fulfill(json={"series": [], "next": None}))
+    opened.page.route("**/v1/query*", lambda route: route.fulfill(json={"rows": objects, "next": None}))
+    with opened.page.expect_request("**/v1/query*") as request:
+        opened.go(f"/?view=views&table={name}")
+    opened.api.asked.append(request.value.url)
+    return opened.page
+
+
+def find_requested_order(opened: OpenedPage) -> list[str]:
+    [url] = [url for url in opened.api.asked if "/v1/query" in url]
+    return parse_qs(urlsplit(url).query).get("order", [])
+
+
+@pytest.mark.parametrize("key", [["shop"], ["shop", "hour"], []])
+def test_time_series_is_drawn_as_lines_whatever_its_key(opened: OpenedPage, key: list[str]) -> None:
+    page = open_view(opened, "hours", key, {}, [("a", 13, 4), ("b", 13, 3), ("a", 12, 2), ("b", 12, 1)])
+    expect(page.locator("canvas")).to_have_count(1)
+    expect(page.locator(".readout tbody th")).to_have_text(["a2 rows", "b2 rows"])
+    expect(page.locator(".bars")).to_have_count(0)
+    assert find_requested_order(opened) == ["newest"]
+
+
+def test_newest_rows_of_an_ascending_view_are_listed_in_its_order(opened: OpenedPage) -> None:
+    page = open_view(opened, "hours", ["shop"], {"shop": False, "hour": False}, [("a", 13, 4), ("a", 12, 2)])
+    expect(page.locator(".result tbody .n")).to_have_text(["2", "4"])
+    assert find_requested_order(opened) == ["newest"]
+
+
+def test_ranking_keeps_its_order_and_names_its_inputs_and_its_cql(opened: OpenedPage) -> None:
+    page = open_view(opened, "best", [], {"total": True}, [("z", 12, 9), (MARKUP, 14, 5), ("z", 13, 1)])
+    expect(page.locator(".result tbody .n")).to_have_text(["9", "5", "1"])
+    expect(page.locator(".bars .name")).to_contain_text(["z", MARKUP, "z"])
+    assert find_requested_order(opened) == []
+    expect(page.locator(".lineage")).to_have_text("Reads hours, bans")
+    expect(page.locator(".lineage a")).to_have_attribute("href", "/?view=views&table=hours")
+    page.get_by_text("Read it with CQL").click()
+    expect(page.get_by_label("CQL that reads the view")).to_contain_text("SELECT shop, hour, total FROM fluvial.best")
+    assert low_contrast_texts(page) == []
+    page.set_viewport_size({"width": 390, "height": 844})
+    until(lambda: overflow_px(page) == 0, 60, "the view fits")
+
+
+def test_graph_has_the_rows_of_tables_and_the_views_that_views_read(opened: OpenedPage) -> None:
+    opened.api.views = DECLARATIONS
+    status = pipeline_view()
+    status["topics"].append(status["topics"][0] | {"name": "bans", "records": 6, "per_second": 0})
+    status["stored_tables"] = [{"name": "sales", "rows": 1_200}, {"name": "bans", "rows": 1}]
+    opened.page.route("**/v1/pipeline", lambda route: route.fulfill(json=status))
+    page = opened.go("/?view=pipeline")
+    expect(page.locator("[data-name=bans] .figures")).to_have_text("1 row")
+    expect(page.locator("[data-name=best] .inputs")).to_have_text("reads hours and bans")
+    expect(page.locator(".stored tbody tr").last.locator("> *")).to_have_text(
+        ["sales", "1,200", "events by shop, sold", "hours"]
+    )
