@@ -136,7 +136,8 @@ class PartitionReader:
         return (self._rank(page) for page in pages if page.rows)
 
     def _rank(self, page: RawPage) -> pa.Table:
-        cells = _decode(self._query.table, page, self._selection.columns)
+        aliases = [expression.rpartition(" AS ")[2] for expression in self._selection.expressions]
+        cells = _decode(self._query.table, page, [*self._selection.columns, *aliases])
         ranks = np.zeros(len(cells), np.int64)
         if self._query.table.is_sorted_by_time:
             ranks = -to_epoch_ms(cells[self._query.table.time])
@@ -163,5 +164,6 @@ class PartitionReader:
 
 
 def _decode(table: QueryTable, page: RawPage, columns: Sequence[str]) -> pa.Table:
-    cql_types = {**table.cell_types, RANK: "bigint"}
-    return pa.table(decoded([page], [(name, cql_types[name]) for name in columns]), names=list(columns))
+    """Expressions, such as tokens and write times, are numbers."""
+    cql_types = [(name, table.cell_types.get(name, "bigint")) for name in columns]
+    return pa.table(decoded([page], cql_types), names=list(columns))

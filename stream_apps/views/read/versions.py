@@ -1,18 +1,44 @@
-"""Read all rows of a view's table with their versions, for rebuilds, erasures and audits."""
+"""Read the rows of a view's table with their versions, for rebuilds, erasures, audits and live streams."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import pyarrow as pa
 
 from fluvial.serving.query.cells import decoded
 from fluvial.serving.query.key_ranges import KeyRange
+from fluvial.serving.query.pages import AHEAD_WITH_LIMIT
+from fluvial.serving.query.plan import plan
 from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.serving.query.tables import describe_view, no_answer
 from fluvial.storage.cassandra import DRIVER_ERRORS
+from fluvial.stream_apps.views.read.partitions import PartitionReader, TimeSlice
 from fluvial.stream_apps.views.results.layout import EXACT, ViewLayout
+from fluvial.stream_apps.views.results.values import key_cells
 
 VERSION = "fluvial_version"
+_SELECTED_VERSION = f"WRITETIME({EXACT}) AS {VERSION}"
+
+
+def read_versions(session: Any, keyspace: str, layout: ViewLayout, keys: Sequence[Sequence[str]]) -> Iterator[pa.Table]:
+    """Yield the cells and the `VERSION` of the rows in the partitions of some keys, or without keys of all rows. Blocking.
+
+    Raises:
+        QueryError: Cassandra does not answer.
+    """
+    if not keys:
+        yield from scan_versions(session, keyspace, layout, layout.cql_types)
+        return
+    query = plan(describe_view(keyspace, layout.name, layout), keys)
+    selection = CqlSelect(query.table, list(layout.cql_types), [_SELECTED_VERSION])
+    reader = PartitionReader(session, query, selection, AHEAD_WITH_LIMIT)
+    times = TimeSlice.of(query)
+    requests = ((key, [part]) for key in key_cells(layout, query.keys) for part in reader.list_partitions(key, times))
+    try:
+        for _, cells in reader.read(requests):
+            yield cells.drop_columns(VERSION).append_column(VERSION, cells[VERSION].fill_null(0))
+    except DRIVER_ERRORS as e:
+        raise no_answer(layout.name, e) from None
 
 
 def scan_versions(session: Any, keyspace: str, layout: ViewLayout, columns: Iterable[str] = ()) -> Iterator[pa.Table]:
@@ -23,7 +49,7 @@ def scan_versions(session: Any, keyspace: str, layout: ViewLayout, columns: Iter
     """
     types = {name: layout.cql_types[name] for name in (*layout.partition_key, *layout.clustering, *columns)}
     table = describe_view(keyspace, layout.name, layout)
-    reader = KeyRangeReader(session, CqlSelect(table, list(types), [f"WRITETIME({EXACT}) AS {VERSION}"]))
+    reader = KeyRangeReader(session, CqlSelect(table, list(types), [_SELECTED_VERSION]))
     try:
         for page in reader.read(KeyRange()):
             if page.rows:

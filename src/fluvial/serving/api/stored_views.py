@@ -71,7 +71,7 @@ class _StoredView:
         return ViewGeneration(deployment.generation(self.view.name), deployment.is_held(self.view.name))
 
     def read_rows(self) -> Iterator[Sequence[LiveRow]]:
-        from fluvial.stream_apps.views.read.versions import VERSION, scan_versions  # loads DuckDB
+        from fluvial.stream_apps.views.read.versions import VERSION, read_versions  # loads DuckDB
 
         session = self.views.session
         keyspace = self.views.settings.cassandra.keyspace
@@ -79,7 +79,7 @@ class _StoredView:
         stored_layout = stored_layouts(session, keyspace, layout.name).get(layout.name)
         if stored_layout is None or _describe_rows(stored_layout) != _describe_rows(layout):
             raise StreamEndedError("the table differs from the declaration of the view, as during `fluvial apply`")
-        for cells in scan_versions(session, keyspace, layout, layout.cql_types):
+        for cells in read_versions(session, keyspace, layout, self.keys):
             yield encode_stored_rows(layout, cells, cells[VERSION].to_numpy())
 
 
