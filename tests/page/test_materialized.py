@@ -13,12 +13,12 @@ from support.waiting import until
 pytestmark = pytest.mark.extended
 
 DECLARATIONS = """
-CREATE TABLE sales (shop VARCHAR NOT NULL, sold TIMESTAMPTZ NOT NULL, price DOUBLE) WITH (key = 'shop', time = 'sold');
+CREATE TABLE sales (shop VARCHAR NOT NULL, sold TIMESTAMPTZ NOT NULL, price DECIMAL(8, 2)) WITH (key = 'shop', time = 'sold');
 CREATE TABLE bans (shop VARCHAR PRIMARY KEY);
 CREATE MATERIALIZED VIEW hours AS SELECT shop, date_trunc('hour', sold) AS hour, sum(price) AS total FROM sales GROUP BY ALL;
 CREATE MATERIALIZED VIEW best AS FROM hours WHERE shop NOT IN (FROM bans) ORDER BY total DESC, shop, hour LIMIT 3;
 """
-COLUMNS = {"shop": "text", "hour": "timestamp", "total": "double"}
+COLUMNS = {"shop": "text", "hour": "timestamp", "total": "decimal"}
 
 
 def open_view(opened: OpenedPage, name: str, key: list[str], order: dict[str, bool], rows: list[tuple]) -> Page:
@@ -50,22 +50,31 @@ def find_requested_order(opened: OpenedPage) -> list[str]:
 
 @pytest.mark.parametrize("key", [["shop"], ["shop", "hour"], []])
 def test_time_series_is_drawn_as_lines_whatever_its_key(opened: OpenedPage, key: list[str]) -> None:
-    page = open_view(opened, "hours", key, {}, [("a", 13, 4), ("b", 13, 3), ("a", 12, 2), ("b", 12, 1)])
+    page = open_view(opened, "hours", key, {}, [("b", 13, 3), ("a", 13, 4), ("a", 12, 2), ("b", 12, 1)])
     expect(page.locator("canvas")).to_have_count(1)
     expect(page.locator(".readout tbody th")).to_have_text(["a2 rows", "b2 rows"])
     expect(page.locator(".bars")).to_have_count(0)
     assert find_requested_order(opened) == ["newest"]
 
 
+@pytest.mark.parametrize(("second_total", "charts", "series"), [(5, 1, 2), (500, 2, 1)])
+def test_columns_with_one_scale_share_a_chart(opened, monkeypatch, second_total: int, charts: int, series: int) -> None:
+    monkeypatch.setitem(COLUMNS, "shop", "double")
+    monkeypatch.setitem(COLUMNS, "total", "double")
+    page = open_view(opened, "hours", [], {}, [(3, 13, second_total), (4, 12, None)])
+    expect(page.locator("canvas")).to_have_count(charts)
+    expect(page.locator(".readout tbody tr")).to_have_count(series)
+
+
 def test_newest_rows_of_an_ascending_view_are_listed_in_its_order(opened: OpenedPage) -> None:
     page = open_view(opened, "hours", ["shop"], {"shop": False, "hour": False}, [("a", 13, 4), ("a", 12, 2)])
-    expect(page.locator(".result tbody .n")).to_have_text(["2", "4"])
+    expect(page.locator(".result tbody .n")).to_have_text(["2.00", "4.00"])
     assert find_requested_order(opened) == ["newest"]
 
 
 def test_ranking_keeps_its_order_and_names_its_inputs_and_its_cql(opened: OpenedPage) -> None:
     page = open_view(opened, "best", [], {"total": True}, [("z", 12, 9), (MARKUP, 14, 5), ("z", 13, 1)])
-    expect(page.locator(".result tbody .n")).to_have_text(["9", "5", "1"])
+    expect(page.locator(".result tbody .n")).to_have_text(["9.00", "5.00", "1.00"])
     expect(page.locator(".bars .name")).to_contain_text(["z", MARKUP, "z"])
     assert find_requested_order(opened) == []
     expect(page.locator(".lineage")).to_have_text("Reads hours, bans")

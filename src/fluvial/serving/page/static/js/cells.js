@@ -1,7 +1,7 @@
-// Values of any column as cells of a table. Types are those of CQL, or those of /v1/sql.
+// Values of any column as cells of a table. Types are those of CQL, those of /v1/sql, or a DECIMAL of SQL.
 
 import { h } from "./dom.js";
-import { integer, number } from "./format.js";
+import { fixed, integer, number } from "./format.js";
 import { instant, millis } from "./time.js";
 
 const INTEGERS = new Set(["tinyint", "smallint", "int", "bigint", "integer"]);
@@ -9,12 +9,23 @@ const FRACTIONS = new Set(["float", "double", "number"]);
 // A statement rounds as its author wants. This only hides the errors of adding doubles.
 const SQL_DIGITS = 12;
 
-export const isNumeric = (type) => INTEGERS.has(type) || FRACTIONS.has(type);
+// Money keeps its zeros. With more places than these, a decimal is a measurement.
+const MOST_FIXED_PLACES = 4;
+const DECIMAL = /^DECIMAL\(\d+,(\d+)\)$/;
+
+export const isNumeric = (type) => INTEGERS.has(type) || FRACTIONS.has(type) || DECIMAL.test(type);
+
+function numberText(value, type) {
+  if (INTEGERS.has(type)) return integer(value);
+  const places = Number(DECIMAL.exec(type)?.[1]);
+  if (places <= MOST_FIXED_PLACES) return fixed(value, places);
+  return number(value, type === "number" || places ? SQL_DIGITS : undefined);
+}
 
 export function cellText(value, type) {
   if (value === null || value === undefined) return "–";
   if (type === "timestamp") return Number.isNaN(new Date(millis(value)).getTime()) ? String(value) : instant(millis(value));
-  if (typeof value === "number") return INTEGERS.has(type) ? integer(value) : number(value, type === "number" ? SQL_DIGITS : undefined);
+  if (typeof value === "number") return numberText(value, type);
   if (Array.isArray(value)) return value.map((item) => cellText(item)).join(", ");
   return typeof value === "object" ? JSON.stringify(value) : String(value);
 }

@@ -5,6 +5,8 @@ const sign = (text) => text.replace("-", "−");
 
 export const integer = (n) => (n === null || n === undefined ? "–" : sign(integers.format(n)));
 
+export const fixed = (n, places) => sign(n.toLocaleString("en-GB", { minimumFractionDigits: places, maximumFractionDigits: places }));
+
 /** Six significant digits unless others are asked for, but never fewer than two decimals; very large and very small ones as powers of ten. */
 export function number(n, digits = 6) {
   if (n === null || n === undefined || Number.isNaN(n)) return "–";

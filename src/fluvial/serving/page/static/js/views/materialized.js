@@ -164,7 +164,7 @@ class MaterializedView {
     const { table } = this;
     const rows = listRows(table, answers);
     const columns = columnsOf(table);
-    const { lines, bars } = chartOf(table, rows);
+    const { lines, bars } = chartOf(table, rows, { isOfAllKeys: !this.request.key.length });
     const shown = this.range.from === undefined ? (lines ?? null) : this.range;
     refresh(this.bars, bars);
     this.chart.hidden = !lines && !bars;

@@ -3,12 +3,15 @@
 import { isNumeric } from "../cells.js";
 import { barsOf, timeSeriesOf } from "./sql-chart.js";
 
+const COLLATOR = new Intl.Collator("en", { numeric: true });
+const SHARED_SCALE_FACTOR = 4;
+
 /** The columns as /v1/sql describes them. Keys are labels, and a time without a zone is local, like a date. */
 export function columnsOf(table) {
   const typeOf = (name, type) => {
     if (table.sql_types?.[name] === "TIMESTAMP") return "date";
     if (name === table.time) return table.sql_types?.[name] === "DATE" || type === "date" ? "date" : "timestamp";
-    return table.key.includes(name) ? "text" : ({ decimal: "number", varint: "integer" }[type] ?? type);
+    return table.key.includes(name) ? "text" : ({ decimal: table.sql_types?.[name] ?? "number", varint: "integer" }[type] ?? type);
   };
   return [...table.types].map(([name, type]) => ({ name, type: typeOf(name, type) }));
 }
@@ -23,24 +26,42 @@ export const isReadByTime = (table) => Boolean(table.time) && (leadingOrder(tabl
 export function listRows(table, answers) {
   const isOldestFirst = isReadByTime(table) && leadingOrder(table)?.is_descending === false;
   const rows = answers.flatMap((answer) => (isOldestFirst ? answer.rows.toReversed() : answer.rows));
-  const keyOf = (row) => table.key.map((name) => row[name]).join();
-  const hasOrder = table.time || table.order.length;
-  return hasOrder ? rows : rows.sort((a, b) => keyOf(a).localeCompare(keyOf(b), "en", { numeric: true }));
+  return table.time || table.order.length ? rows : sortBy(table.key, rows);
+}
+
+function sortBy(names, rows) {
+  const textOf = (row) => names.map((name) => row[name]).join();
+  return rows.toSorted((a, b) => COLLATOR.compare(textOf(a), textOf(b)));
 }
 
 /** Rows as arrays of some columns. */
 const resultOf = (columns, rows) => ({ columns, rows: rows.map((row) => columns.map(({ name }) => row[name])) });
 
+/** Whether columns can share an axis, as those of a pivot usually can. */
+function haveOneScale(numbers, rows) {
+  const sizes = numbers.map(({ name }) => rows.reduce((most, row) => Math.max(most, Math.abs(row[name] ?? 0)), 0));
+  return new Set(numbers.map(({ type }) => type)).size === 1 && Math.max(...sizes) <= SHARED_SCALE_FACTOR * Math.min(...sizes);
+}
+
+/** One chart with a line for each of some columns. */
+function drawColumns(time, numbers, rows) {
+  const columns = [time, { name: "column", type: "text" }, { name: "value", type: numbers[0].type }];
+  return timeSeriesOf({ columns, rows: numbers.flatMap(({ name }) => rows.map((row) => [row[time.name], name, row[name]])) });
+}
+
 /** `lines` for a ChartStack, or else an element with `bars`, or neither. */
-export function chartOf(table, rows) {
+export function chartOf(table, rows, { isOfAllKeys }) {
   const columns = columnsOf(table);
   const named = (names) => names.map((name) => columns.find((column) => column.name === name));
   const numbers = columns.filter(({ type }) => isNumeric(type));
   const key = named(table.key.filter((name) => name !== table.time));
   const texts = columns.filter(({ type }) => type === "text");
   if (isReadByTime(table)) {
+    const [time] = named([table.time]);
+    if (!texts.length && numbers.length > 1 && haveOneScale(numbers, rows)) return { lines: drawColumns(time, numbers, rows) };
+    // Sorted, so that a series keeps its colour when another one gets the newest row.
+    const drawBy = (labels) => timeSeriesOf(resultOf([time, ...labels, ...numbers], isOfAllKeys ? sortBy(labels.map(({ name }) => name), rows) : rows));
     // Without a suitable key, the texts may tell the series apart.
-    const drawBy = (labels) => timeSeriesOf(resultOf([...named([table.time]), ...labels, ...numbers], rows));
     return { lines: drawBy(key) ?? drawBy(texts) };
   }
   const ranking = numbers.filter(({ name }) => name === leadingOrder(table)?.column);
