@@ -63,7 +63,7 @@ def select_external_rows(table: SqlTable, log: str) -> str:
 def _select_applied_versions(table: SqlTable, log: str, key: str) -> str:
     """Return the query for the records that were the newest when they arrived, after the last deletion of their key."""
     order = ", ".join(f"{quote_name(name)} NULLS FIRST" for name in (*table.version, ARRIVAL))
-    has_no_version = " AND ".join(["true", *(f"{quote_name(name)} IS NULL" for name in table.version)])
+    has_no_version = " AND ".join(["true", *(f"{quote_name(name)} IS NULL" for name in table.version_beyond_key)])
     return f"""
         WITH __ranked AS (
             FROM {log} SELECT *, row_number() OVER (PARTITION BY {key} ORDER BY {order}) AS __rank

@@ -131,7 +131,8 @@ def _select_current_rows(table: SqlTable) -> str:
         order = ", ".join(f"{quote_name(name)} DESC NULLS LAST" for name in (*table.version, ARRIVAL))
         exists = " AND ".join(f"{quote_name(name)} IS NOT true" for name in (TOMBSTONE, table.deleted) if name)
         # A tombstone without a version deletes whatever precedes it in the log.
-        has_no_version = " AND ".join([TOMBSTONE, *(f"{quote_name(name)} IS NULL" for name in table.version)])
+        missing_parts = [f"{quote_name(name)} IS NULL" for name in table.version_beyond_key]
+        has_no_version = " AND ".join([TOMBSTONE, *missing_parts])
         exists += f" AND {ARRIVAL} > max(if({has_no_version}, {ARRIVAL}, -1)) OVER (PARTITION BY {key})"
         return f"{records} QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {order}) = 1 AND {exists}"
     if not table.identity:

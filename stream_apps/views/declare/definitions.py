@@ -130,6 +130,11 @@ class SqlTable:
         return self.source is not None and bool(self.primary_key)
 
     @property
+    def version_beyond_key(self) -> tuple[str, ...]:
+        """The columns of the version that a tombstone lacks. It has those of the primary key."""
+        return tuple(name for name in self.version if name not in self.primary_key)
+
+    @property
     def identity_columns(self) -> tuple[str, ...]:
         """All columns that the identity names."""
         return tuple(name for part in self.identity for name in ((part,) if isinstance(part, str) else part))

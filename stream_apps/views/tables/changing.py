@@ -147,7 +147,7 @@ class ChangingTable(StoredTable):
         is_newest = ranks[in_order] == np.maximum.accumulate(ranks[in_order])
         # A tombstone without a version deletes all before it.
         is_burial = versions[TOMBSTONE].fill_null(False).to_numpy()
-        for name in self.declared.version:
+        for name in self.declared.version_beyond_key:
             is_burial = is_burial & versions[name].is_null().to_numpy()
         is_change = is_newest | is_burial[in_order]
         states = take_rows(versions, in_order[np.maximum.accumulate(places * is_newest)[is_change]])

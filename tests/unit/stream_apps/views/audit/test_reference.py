@@ -37,10 +37,11 @@ def test_tables_have_first_events_and_newest_versions(options, records, expected
         assert not compare_rows(expected, list_rows(reference.compute("v")))
 
 
-def test_tombstone_without_version_deletes_what_precedes_it():
+@pytest.mark.parametrize("version", [("b",), ("b", "a")])
+def test_tombstone_without_version_deletes_what_precedes_it(version):
     records = {"a": [1, 1, 1, 2, 2, 2], "b": [5, None, 4, 5, None, 6], TOMBSTONE: [False, True, False] * 2}
     with reference_database().cursor() as cursor:
-        reference = ViewReference(cursor, [SqlTable("t", "t", COLUMNS, primary_key=("a",), version=("b",))])
+        reference = ViewReference(cursor, [SqlTable("t", "t", COLUMNS, primary_key=("a",), version=version)])
         reference.add_records("t", pa.table(records))
         assert list_rows(reference.compute("t")) == [(2, 6, None)]
 
