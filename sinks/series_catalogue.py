@@ -383,7 +383,8 @@ def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[lis
 
 
 def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], int]:
-    from fluvial.stream_apps.views.read.partitions import RANK, scan_cells  # loads DuckDB
+    from fluvial.stream_apps.views.read.partitions import scan_cells  # loads DuckDB
+    from fluvial.stream_apps.views.read.sorting import RANK
 
     names = [name for name, _ in table.key]
     series: dict[_Key, _Series] = {}

@@ -406,8 +406,8 @@ def _series(data: "pa.Table", query: "Query") -> "list[tuple[str, pa.Table]]":
         if t.key and not any(query.keys):
             from fluvial.serving.output.plotting import PlotError
 
-            key = " ".join(name.upper() for name, _ in t.key)
-            raise PlotError(f"a chart of {t.name} needs a key", hint=f"fluvial plot {t.name} {key}")
+            parts = " ".join(name.upper() for name, _ in t.key)
+            raise PlotError(f"a chart of {t.name} needs a key", hint=f"fluvial plot {t.name} {parts}")
     # Series with the same key, such as a site's sensors, are distinguished by the other clustering columns.
     others = [c for c in t.then if t.window_ms is not None and c in data.column_names]
     found = []

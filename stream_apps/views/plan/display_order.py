@@ -65,7 +65,7 @@ def _name_item(item: Tree) -> str:
 
 
 def _to_sort_keys(orders: Sequence[Tree], query: Tree, columns: Sequence[str]) -> list[SortKey]:
-    keys = []
+    keys: list[SortKey] = []
     for order in orders:
         expression = order["expression"]
         is_all = _is_plain_star(expression)

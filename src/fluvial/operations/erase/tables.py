@@ -256,6 +256,7 @@ def read_alert_states(session: Any, lifetime: Lifetime | None) -> set[tuple[str,
 
 def _partitions_between(table: QueryTable, series: Iterable[str], begin_ms: int, end_ms: int) -> set[Key]:
     assert table.bucket is not None
+    assert table.bucket != "year"  # only views have such buckets
     days = set(time_buckets(np.arange(begin_ms, end_ms + DAY_MS, DAY_MS), table.bucket).values.tolist())
     keys = [
         tuple(key_value(part, kind, name) for part, (name, kind) in zip(parse_key(text), table.key, strict=True))

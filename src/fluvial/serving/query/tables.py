@@ -290,7 +290,9 @@ def _parse_cell(text: str, cql_type: str, name: str) -> Any:
     try:
         if cql_type == "blob":
             return text.encode("ascii").decode("unicode_escape").encode("latin-1")
-        return to_driver({"timestamp": datetime.fromisoformat, "float": float}.get(cql_type, str)(text), cql_type)
+        if cql_type == "timestamp":
+            return datetime.fromisoformat(text)
+        return float(text) if cql_type == "float" else to_driver(text, cql_type)
     except (ValueError, ArithmeticError):
         raise QueryError(f"{name}: {text!r} is not a valid {cql_type}", hint="continue after a listed key") from None
 

@@ -111,7 +111,8 @@ class CassandraStore:
 
     def scan(self, table: QueryTable, columns: Sequence[str]) -> Iterator[tuple[pa.Table, float]]:
         """Yield some cells of all rows of a view, in the order of their tokens."""
-        from fluvial.stream_apps.views.read.partitions import RANK, scan_cells  # loads DuckDB
+        from fluvial.stream_apps.views.read.partitions import scan_cells  # loads DuckDB
+        from fluvial.stream_apps.views.read.sorting import RANK
 
         share = 0.0
         with _answered(table.name):

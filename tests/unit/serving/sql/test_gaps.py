@@ -141,6 +141,7 @@ async def test_the_api_names_the_invalid_parameter(http, parameters, where):
         ("fill_gaps(sensor_hour, 'zero')", "in single quotes"),
         ("fill_gaps('site_day', 'zero')", "several rows per window"),
         ("fill_gaps('machine_hour', 'zero')", "no pipeline with tumbling"),
+        ("fill_gaps('sensor_hour', 'zero', step := '1h')", "whose windows are its step"),
         ("fill_gaps('series', 'zero')", "is not a result table"),
     ],
 )
