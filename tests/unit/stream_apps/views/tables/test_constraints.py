@@ -231,6 +231,18 @@ def test_value_that_a_database_leaves_out_of_a_change_passes():
     assert decode(table, conversion.events.values.tolist()).ok.tolist() == [True]
 
 
+def test_change_from_before_a_column_was_added_gets_its_default():
+    table = read_table(
+        "CREATE TABLE t (id INT PRIMARY KEY, a INT DEFAULT 3) WITH (external = 's', format = 'debezium')"
+    )
+    changes = [
+        {"op": "c", "after": row, "source": {"connector": "postgresql", "lsn": 5, "ts_ms": 1}}
+        for row in ({"id": 1}, {"id": 2, "a": None})
+    ]
+    conversion = converter_of(table, table.source).convert(records_of([json.dumps(one).encode() for one in changes]))
+    assert read_back(table, conversion.events) == [{"id": 1, "a": 3}, {"id": 2, "a": None}]
+
+
 def test_rebuild_drops_the_stored_rows_that_fail_a_new_check():
     source, target = (
         open_table(read_table(f"CREATE TABLE t (id INT PRIMARY KEY, a INT {check})"), workspace(), 0)
