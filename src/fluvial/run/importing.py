@@ -73,13 +73,21 @@ def import_plan(into: EventTopic, request: ImportRequest, sources: Sequence[Sour
 
 
 def rejected_path(file: InputFile, directory: Path | None) -> Path:
-    """Return the file for rejected lines: next to the file, its folder or its archive, or else in the current directory."""
+    """Return the file for rejected lines: next to the file, its folder or its archive, or else in the current directory.
+
+    That of standard input is always a new one, because an earlier one may be the only copy of other lines.
+    """
     argument = file.argument if file.argument.name not in ("", "..") else file.argument.resolve()
     argument = Path("stdin") if file.is_piped else argument
     if directory is None:
         directory = argument.parent if os.access(argument.parent, os.W_OK) else Path()
     name = argument.name if file.alone else f"{argument.name}.{file.member.replace('/', '.')}"
-    return directory / f"{name}.rejected.ndjson"
+    path = directory / f"{name}.rejected.ndjson"
+    number = 1
+    while file.is_piped and path.exists():
+        number += 1
+        path = directory / f"{name}-{number}.rejected.ndjson"
+    return path
 
 
 async def import_files(

@@ -231,6 +231,16 @@ def test_standard_input_beside_a_file_that_is_called_dash(
     assert paths == [Path("stdin.b.csv.rejected.ndjson"), Path("stdin.x.a.csv.rejected.ndjson")]
 
 
+def test_standard_input_keeps_the_lines_that_earlier_imports_have_rejected(
+    tmp_path: Path, pipe: Callable[[bytes], None]
+) -> None:
+    for name in ("stdin", "stdin-2"):
+        (tmp_path / f"{name}.rejected.ndjson").touch()
+    pipe(FIRST)
+    [file] = input_files([Path("-")])
+    assert rejected_path(file, tmp_path) == tmp_path / "stdin-3.rejected.ndjson"
+
+
 def test_truncated_avro_file_is_read_up_to_the_damage(command: ImportCommand) -> None:
     Path("export").write_bytes(FORMATS["avro"][:-25])
     assert command.readings("export") == READINGS[:1]
