@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluvial.cli.console import print_error, progress
+from fluvial.cli.console import confirm, print_error, progress
 from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive, names
 from fluvial.cli.settings import settings_for
 
@@ -128,7 +128,7 @@ def apply(
     _print_plan(changes)
     changes.require_applicable()
     if changes.has_losses and not yes:
-        typer.confirm("Apply this, and accept the losses?", abort=True, err=True)
+        confirm("Apply this, and accept the losses?")
     try:
         with progress() as report:
             application = Application(settings, catalog, changes, report)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from fluvial.errors import FluvialError
 from fluvial.serving.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
@@ -20,6 +21,19 @@ MAX_FILE_BARS = 10
 
 NUMBERS_SECONDS = 10.0
 _NUMBER = re.compile(r"\d[\d,.]*")
+
+
+def confirm(question: str) -> None:
+    """Ask on stderr, and end the command unless the answer is yes."""
+    try:
+        is_confirmed = typer.confirm(question, err=True)
+    except typer.Abort:
+        if sys.stdin.isatty():
+            raise
+        typer.echo(err=True)
+        raise FluvialError("standard input has no answer to this question", hint="confirm with --yes") from None
+    if not is_confirmed:
+        raise typer.Abort
 
 
 @contextmanager

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from fluvial.cli.console import columns
+from fluvial.cli.console import columns, confirm
 from fluvial.cli.options import YesOption
 from fluvial.cli.settings import settings_for
 from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis, ms_from_datetime, parse_time
@@ -189,7 +189,7 @@ def redrive(
         if dry_run or not plan.handled:
             raise typer.Exit(0 if dry_run or not plan.remaining else 1)
         if not yes:
-            typer.confirm(f"Send {_counted(plan.handled, 'record')} again?", abort=True, err=True)
+            confirm(f"Send {_counted(plan.handled, 'record')} again?")
         size = max(1, min(BATCH, int(rate))) if rate else BATCH
         outcome = RedriveOutcome()
         with DeadLetterHandler(settings.kafka, external=_external(settings, registry, counts)) as handling:
@@ -244,7 +244,7 @@ def discard(
             )
             return
         if not yes:
-            typer.confirm(f"Discard {_counted(count, 'dead letter')}?", abort=True, err=True)
+            confirm(f"Discard {_counted(count, 'dead letter')}?")
         done = 0
         with DeadLetterHandler(settings.kafka) as handling:
             for batch in in_batches(pending(log, counts, wanted, upto=ends), BATCH):

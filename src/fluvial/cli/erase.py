@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from fluvial.cli.console import columns, progress
+from fluvial.cli.console import columns, confirm, progress
 from fluvial.cli.options import YesOption, existing_archive
 from fluvial.cli.settings import settings_and_catalog
 
@@ -64,7 +64,7 @@ def erase(
     is_confirmed = yes or (erasure.may_be_unfinished and not found)
     if not is_confirmed:
         question = "Delete all of this?" if found else "Former rows and files may have the id. Delete that history?"
-        typer.confirm(f"{question} It cannot be restored.", abort=True, err=True)
+        confirm(f"{question} It cannot be restored.")
     with progress() as report:
         erasure.erase(report)
         if erasure.awaited_steps:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluvial.cli.console import columns, progress
+from fluvial.cli.console import columns, confirm, progress
 from fluvial.cli.options import HttpPortOption, YesOption, existing_archive, warn_without_effect
 from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_duration_ms, parse_time
@@ -254,7 +254,7 @@ def promote(
     rows = found.to_promote(settled=settled)
     if not dry_run and len(rows):
         if not yes:
-            typer.confirm(f"Publish {len(rows):,} rows of {found.side}?", abort=True, err=True)
+            confirm(f"Publish {len(rows):,} rows of {found.side}?")
         with progress() as report:
             done = asyncio.run(promote_rows(settings, catalog, found, rows, report=report))
         typer.echo(f"{done.rows:,} rows published under generation {done.generation}.")
