@@ -99,7 +99,11 @@ def _describe_table_keys(catalog: "Catalog", topic: str) -> dict[str, Any]:
     if (rules := catalog.schema_of(topic).get(SQL_TABLE)) is None:
         return {}
     key = ", ".join(rules["record_key"])
-    return {"record_key": f"({key})" if len(rules["record_key"]) > 1 else key, "primary_key": rules["primary_key"]}
+    return {
+        "record_key": f"({key})" if len(rules["record_key"]) > 1 else key,
+        "primary_key": rules["primary_key"],
+        "time": next((table.time for table in catalog.tables.values() if table.topic == topic), None),
+    }
 
 
 def _describe_stored_tables(catalog: "Catalog", topic: str) -> list[dict[str, Any]]:
@@ -184,7 +188,8 @@ def _topic_lines(topic: dict[str, Any]) -> list[str]:
     primary_key = ", ".join(topic.get("primary_key", ()))
     key = topic["record_key"] or "none"
     # No time decides anything in a changing table.
-    kind = f"a changing table with primary key ({primary_key})" if primary_key else f"time {topic['event_time']}"
+    time = topic.get("time", topic["event_time"]) or "none"
+    kind = f"a changing table with primary key ({primary_key})" if primary_key else f"time {time}"
     head = f"topic {topic['topic']}: {topic['event']}, record key {key}, {kind}"
     lines = [head, *(_source_lines(topic["source"]) if topic["source"] else ())]
     for table in topic["stored_tables"]:

@@ -8,6 +8,7 @@ from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.views.plan.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
 from fluvial.stream_apps.views.plan.nodes import Exchange
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.layout import SHARD
 
 
 def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "fluvial") -> dict[str, Any]:
@@ -55,6 +56,7 @@ def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "
         "descending": [name for name, direction in view.layout.clustering_order if direction == "desc"],
         "order": [f"{name} {direction.upper()}" for name, direction in view.layout.sort_order],
         "bucket": view.layout.bucket,
+        "key_types": {name: view.layout.cql_types[name] for name in view.layout.partition_key if name != SHARD},
         "cql": format_read_statement(view.layout, keyspace),
         "table_warnings": list(describe_partition_risks(view)),
         "time": view.time,
@@ -70,6 +72,7 @@ def format_view(view: dict[str, Any]) -> list[str]:
     """Return the lines for what `describe_view` has returned."""
     clustering = [f"{name} DESC" if name in view["descending"] else name for name in view["clustering"]]
     primary_key = ", ".join([f"({', '.join(view['partition_key'])})", *clustering])
+    key_types = ", ".join(f"{name} as {cql_type}" for name, cql_type in view["key_types"].items())
     stored = [
         f"every row of {table} ({', '.join(columns)}), in the shared table"
         for table, columns in view["stored_columns"].items()
@@ -89,7 +92,7 @@ def format_view(view: dict[str, Any]) -> list[str]:
         "needs its input": ["until a checkpoint covers it; a rebuild reads the stored tables"],
         "table": [f"{view['view']}, primary key ({primary_key})"],
         "sorted by": [", ".join(view["order"])] if view["order"] else [],
-        "read in CQL": [view["cql"]],
+        "read in CQL": [view["cql"], *([f"with {key_types}"] if key_types else [])],
         "warning": [f"it {warning}" for warning in view["table_warnings"]],
         "keeps rows": [_format_retention(view)],
     }

@@ -155,6 +155,13 @@ def test_partitions_that_fill_up_get_a_warning(options, select, warnings):
     assert re.search("read in CQL +SELECT .* FROM shop.v", explained)
 
 
+@pytest.mark.parametrize(("options", "cql_type"), [("", "text"), (", bucket = 'none'", "uuid")])
+def test_explain_names_the_cql_type_of_a_key(options, cql_type):
+    sql = f"CREATE TABLE t (id UUID PRIMARY KEY); CREATE MATERIALIZED VIEW v WITH (key = 'id'{options}) AS FROM t;"
+    [view] = Catalog([Declaration.from_sql(sql)]).views
+    assert f"with id as {cql_type}" in "\n".join(format_view(describe_view(view, WorkerSettings())))
+
+
 def test_each_other_table_needs_a_rebuild_of_only_that_view():
     options = ["", "time = 't'", "order = 't DESC'", "order = 't'", "bucket = 'year'", "order = 'score'"]
     views, readers = zip(*(plan(one, EVENTS).views for one in options), strict=True)
