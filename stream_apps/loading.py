@@ -41,10 +41,15 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.
         PipelineError, SchemaError: a declaration is invalid.
     """
-    catalog = _build_catalog(settings, given, cache(partial(_list_subjects, settings)), _load_declaration)
+    catalog = load_catalog_quietly(settings, given)
     for notice in catalog.notices:
         log.warning("%s", notice)
     return catalog
+
+
+def load_catalog_quietly(settings: Settings, given: Sequence[Declaration] = ()) -> Catalog:
+    """Like `load_catalog`, for commands that read or write rows. Warnings about declarations would bury their output."""
+    return _build_catalog(settings, given, cache(partial(_list_subjects, settings)), _load_declaration)
 
 
 def load_undeployed_catalog(settings: Settings) -> Catalog:
