@@ -33,6 +33,21 @@ def find_order_by(query: Tree, columns: Sequence[str]) -> list[SortKey]:
     return keys
 
 
+def find_unselected_order(query: Tree, columns: Sequence[str]) -> int | None:
+    """Return the position, from 1, of the first expression in the outer ``ORDER BY`` that is none of the columns.
+
+    That of ``DISTINCT ON`` does not count, because its last expressions only choose a row.
+    """
+    modifiers = query["modifiers"]
+    if any(modifier.get("distinct_on_targets") for modifier in modifiers):
+        return None
+    expressions = (order["expression"] for modifier in modifiers for order in modifier.get("orders", ()))
+    for position, expression in enumerate(expressions, 1):
+        if not _is_plain_star(expression) and _find_column(expression, query, columns) is None:
+            return position
+    return None
+
+
 def find_ranking(query: Tree, columns: Sequence[str]) -> list[SortKey]:
     """Return the groups and the order of the first ranking in a query with these columns."""
     for call in walk(query):

@@ -1,9 +1,9 @@
 """Derives the hints for the readers of a view from its plan. See `fluvial.stream_apps.views.read.hints`."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from fluvial.stream_apps.views.plan.declared_layout import resolve_order
-from fluvial.stream_apps.views.plan.display_order import find_order_by, find_ranking
+from fluvial.stream_apps.views.plan.display_order import find_order_by, find_ranking, find_unselected_order
 from fluvial.stream_apps.views.plan.nodes import Recompute, Scan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.syntax import parse_query
@@ -22,6 +22,16 @@ def derive_hints(view: PlannedView) -> ReadingHints:
     time = view.layout.time or _find_time(view, order or ranking)
     step = find_time_step(view, time) if time else None
     return ReadingHints(time, tuple(order or ranking), bool(ranking), step)
+
+
+def describe_lost_order(view: PlannedView) -> Iterator[str]:
+    """Yield the end of a sentence about the view if readers cannot return its rows in the order of its query."""
+    columns = [column.name for column in view.columns]
+    if not view.declared.order and (position := find_unselected_order(parse_query(view.declared.select), columns)):
+        yield (
+            f"does not select expression {position} of its ORDER BY, so readers cannot sort by that or any later one; "
+            "select it, unless the order only chooses the rows"
+        )
 
 
 def _keeps_only_first_rank(view: PlannedView) -> bool:

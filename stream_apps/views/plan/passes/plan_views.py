@@ -64,6 +64,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
     from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes
     from fluvial.stream_apps.views.plan.partition_sizes import describe_partition_risks
     from fluvial.stream_apps.views.plan.planner import plan_view
+    from fluvial.stream_apps.views.plan.reading_hints import describe_lost_order
 
     by_name = {view.name: view for view in views}
 
@@ -95,7 +96,8 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
                 f"{view.location}: view {view.name} keeps all rows of a step in one partition: {cause} "
                 f"(see `fluvial explain {view.name}`)"
             )
-        graph.notices += [f"{view.location}: view {view.name} {risk}" for risk in describe_partition_risks(planned)]
+        risks = [*describe_partition_risks(planned), *describe_lost_order(planned)]
+        graph.notices += [f"{view.location}: view {view.name} {risk}" for risk in risks]
         graph.views[view.name] = replace(
             planned,
             event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},

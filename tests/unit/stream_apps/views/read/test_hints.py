@@ -1,5 +1,7 @@
 """The order, the time and the step of a view follow from its query, and reach readers through the comment of its table."""
 
+import re
+
 import numpy as np
 import pytest
 
@@ -53,6 +55,21 @@ def describe_order(hints):
 )
 def test_order_is_that_of_the_query(select, order):
     assert describe_order(read_hints(select)) == order
+
+
+@pytest.mark.parametrize(
+    ("select", "positions"),
+    [
+        ("SELECT shop FROM e GROUP BY shop ORDER BY count(*) DESC LIMIT 4", ["1"]),
+        ("FROM s ORDER BY x, upper(shop) LIMIT 4", ["2"]),
+        ("SELECT *, upper(shop) FROM s ORDER BY x, 3 LIMIT 4", []),
+        ("FROM s ORDER BY ALL LIMIT 4", []),
+        ("SELECT DISTINCT ON (shop) shop, x FROM e ORDER BY shop, t DESC", []),
+    ],
+)
+def test_an_order_that_the_table_lacks_gets_a_warning(select, positions):
+    notices = Catalog([Declaration.from_sql(f"{TABLES} CREATE MATERIALIZED VIEW v AS {select}")]).notices
+    assert re.findall(r"view v does not select expression (\d+) of its ORDER BY", "\n".join(notices)) == positions
 
 
 def test_the_option_order_counts_before_the_query():
