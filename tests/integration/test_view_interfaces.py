@@ -119,8 +119,7 @@ def test_all_readers_have_the_order_and_the_time_of_a_view(views, api):
     assert print_items("query", "best", "--latest", "1") == [None]
     assert request_items(order="newest") == [None, "tea", "<b>jam"]
     assert request_items(**{"from": "2024-03-30T14:00:00Z", "to": "2024-03-30T16:00:00Z"}) == ["tea", "<b>jam"]
-    refusal = api.get("/v1/query?table=rare&order=newest&limit=1")
-    assert (refusal.status_code, refusal.json()["detail"]) == (400, "rare has no time column, so no row is the newest")
+    assert api.get("/v1/query?table=rare&order=newest&limit=1").is_success
 
     [described] = [table for table in api.get("/v1/tables").json()["tables"] if table["name"] == "best"]
     assert (described["time"], described["needs_key"]) == ("sold", False)

@@ -175,8 +175,7 @@ def test_only_views_with_a_time_have_ranges_and_latest_rows(session):
         plan(keyed, [], LEAP_DAY)
     with pytest.raises(QueryError, match="no time column"):
         read_latest(session, plan(keyed, []), 1)
-    with pytest.raises(QueryError, match="no time column, so no row is the newest"):
-        plan(keyed, [], order="newest", limit=4)
+    assert plan(keyed, [], order="oldest", limit=4) == plan(keyed, [], limit=4)
     with pytest.raises(QueryError, match="it could be DATE or TIMESTAMP or"):
         plan(describe_table(session, session.keyspace, "bag"), [], order="oldest")
 

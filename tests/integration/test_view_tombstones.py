@@ -136,9 +136,9 @@ def test_queues_are_read_after_many_departures(cluster_settings, tmp_path, depar
         session = SelectSession(views.session)
         tables = {name: describe_table(session, session.keyspace, name) for name in ("by_id", *UNDER_ONE_KEY)}
         queries = [
-            (tables["by_id"], [], None),
-            (tables["by_queue"], [], None),
-            (tables["by_queue"], [["mail"], ["print"]], None),
+            (tables["by_id"], [], "newest"),
+            (tables["by_queue"], [], "newest"),
+            (tables["by_queue"], [["mail"], ["print"]], "newest"),
             (tables["by_time"], [["mail"]], "newest"),
             (tables["by_time"], [["mail"]], "oldest"),
         ]

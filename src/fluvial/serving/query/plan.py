@@ -220,6 +220,11 @@ class QueryTable:
         """What follows the key in an example of ``fluvial query``."""
         return " --from -1h" if self.time else ""
 
+    @property
+    def possible_times(self) -> Sequence[str]:
+        """Without a ``time``: the columns of which none could be chosen as that."""
+        return ()
+
     def refuse_time(self, consequence: str) -> QueryError:
         """Return the error for a request that needs the time of a table without one."""
         return QueryError(
@@ -346,7 +351,7 @@ def plan(
 
     Raises:
         QueryError: no key, too many keys, the wrong number of parts in one, an unknown column, a range that is empty, too long
-            or without a time zone, a range or an order without a time column, or a position that is not in the query.
+            or without a time zone, a range without a time column, an order with several possible ones, or a position that is not in the query.
         KeyTextError: a key's text does not fit its column's type.
     """
     names = [name for name, _ in table.key]
@@ -356,7 +361,9 @@ def plan(
     if not table.time and span not in (None, ALL_TIME):
         raise table.refuse_time("it has no time range")
     if not table.time and order:
-        raise table.refuse_time(f"no row is the {order}")
+        if table.possible_times:
+            raise table.refuse_time(f"no row is the {order}")
+        order = None  # all rows are equally new, and clients send it for any table
     if not keys and not is_whole_table:
         raise QueryError(f"no key of {table.name} is given", hint=f"a key is {' and '.join(names)}")
     if len(keys) > MAX_KEYS:

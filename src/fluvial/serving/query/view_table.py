@@ -89,8 +89,12 @@ class ViewQueryTable(QueryTable):
     def query_hint(self) -> str:
         return f', or for all rows: fluvial sql "FROM {self.name}"'
 
+    @property
+    def possible_times(self) -> Sequence[str]:
+        return list_times(self.layout)
+
     def refuse_time(self, consequence: str) -> QueryError:
-        times = list_times(self.layout)
+        times = self.possible_times
         if not times:
             return super().refuse_time(consequence)
         return QueryError(
