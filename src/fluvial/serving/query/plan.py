@@ -351,7 +351,8 @@ def plan(
 
     Raises:
         QueryError: no key, too many keys, the wrong number of parts in one, an unknown column, a range that is empty, too long
-            or without a time zone, a range without a time column, an order with several possible ones, or a position that is not in the query.
+            or without a time zone, a range without a time column, an order with several possible ones,
+            or a position that is not in the query.
         KeyTextError: a key's text does not fit its column's type.
     """
     names = [name for name, _ in table.key]
