@@ -134,8 +134,8 @@ class QueryTable:
 
     @property
     def cell_types(self) -> Mapping[str, str]:
-        """The CQL type of each stored column."""
-        return dict(self.columns)
+        """The CQL type of each stored column. While gaps are filled, ``columns`` lack the bucket."""
+        return dict(self.columns) | ({self.bucket: "date"} if self.bucket else {})
 
     @property
     def arrow_types(self) -> dict[str, pa.DataType]:
