@@ -39,6 +39,8 @@ def _table(
         "bucket": bucket,
         "time": time,
         "columns": [{"name": c, "type": kinds.get(c, "double")} for c in f"{key} {time} {columns}".split()],
+        "needs_key": True,
+        "order": [],
         "window_ms": window_ms,
         "final": window_ms is not None,
     }
