@@ -153,7 +153,7 @@ class RowsParameters(Parameters):
     columns: str | None = Field(
         None, max_length=2_000, description="columns, comma separated; default: all. The time is always included"
     )
-    order: Literal["oldest", "newest"] | None = Field(
+    order: Literal["newest", "oldest"] | None = Field(
         None,
         description="which rows of each key come first; default: the order of a view that has one, otherwise oldest",
     )
@@ -233,7 +233,7 @@ class RowsRequest:
     keys: tuple[tuple[str, ...], ...]
     span: TimeRange | None
     columns: tuple[str, ...]
-    order: Literal["oldest", "newest"] | None
+    order: Literal["newest", "oldest"] | None
     limit: int
     cursor: str | None
     max_points: int
