@@ -19,4 +19,4 @@ def test_the_way_between_two_trips_does_not_count():
         for time, lat in (("08:00", 52.0), ("08:05", 52.1), ("09:00", 53.0), ("09:01", 53.01))
     ]
     trips = run(DECLARATION, {"positions": positions}).tables["trips"]
-    assert [trip["km"] for trip in trips] == [11.12, 1.11]
+    assert [trip["km"] for trip in trips] == [1.11, 11.12]  # the view's order: the latest first

@@ -15,6 +15,7 @@ from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, name_results, se
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN, ViewScan
 from fluvial.stream_apps.views.plan.planner import plan_view
 from fluvial.stream_apps.views.shuffle import cut_pieces
@@ -92,9 +93,12 @@ def shared_workspace():
     return Workspace(None, 1 << 30, 1 << 30)
 
 
-@cache
+_open_shared_database = cache(open_database)
+
+
 def reference_database():
-    return open_database(1 << 30)
+    """Return one database for all tests, which knows the Python functions that have been declared so far."""
+    return install_functions(_open_shared_database(1 << 30))
 
 
 def plan(select, **earlier):

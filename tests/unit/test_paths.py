@@ -68,7 +68,13 @@ def rejection(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> str:
 
 
 def test_every_path_of_a_command_is_checked() -> None:
-    checks = {options.any_path, options.directory, options.existing_directory, options.existing_file}
+    checks = {
+        options.any_path,
+        options.input_path,
+        options.directory,
+        options.existing_directory,
+        options.existing_file,
+    }
     found = path_parameters()
     assert len(found) >= 8
     assert [name for name, info in found if info.parser not in checks] == []

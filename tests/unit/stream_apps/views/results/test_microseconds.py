@@ -17,7 +17,7 @@ def test_cells_equal_those_of_duckdb(monkeypatch):
     values = pa.table(list(map(pa.array, zip(*pairs, strict=True), types)), [name for name, _ in COLUMNS])
     ids = np.arange(len(values))
     with monkeypatch.context() as patch:
-        patch.delattr(rows, "_run")
+        patch.delattr(rows, "run_query")
         cells = rows.store_rows(LAYOUT, values, ids, 0)
     monkeypatch.setattr(rows, "_are_ordinary_times", lambda *_: False)
     assert cells == rows.store_rows(LAYOUT, values, ids, 0)
