@@ -135,7 +135,10 @@ class QueryTable:
     @property
     def cell_types(self) -> Mapping[str, str]:
         """The CQL type of each stored column. While gaps are filled, ``columns`` lack the bucket."""
-        return dict(self.columns) | ({self.bucket: "date"} if self.bucket else {})
+        types = dict(self.columns)
+        if self.bucket:
+            types.setdefault(self.bucket, "date")
+        return types
 
     @property
     def arrow_types(self) -> dict[str, pa.DataType]:
