@@ -42,7 +42,9 @@ class FilledResultTable(Source):
         self.stored = stored
         self.schema = table_schema(self.table)
         self.sql_types = stored.sql_types
-        self.key, self.time, self.zone = stored.key, stored.table.time, stored.zone
+        self.key = stored.key
+        self.time = stored.table.time
+        self.zone = stored.zone
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """Find the series, including those without rows in the range."""
