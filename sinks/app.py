@@ -404,7 +404,9 @@ class Sink:
         self.counts.read += len(prepared.records)
         self.counts.nulls += prepared.nulls
         if prepared.deletions is not None:
-            rejected += await self.writer.try_write(prepared.deletions)
+            # Views delete rows all the time. If that were urgent, all their other rows would keep yielding.
+            urgency = Urgency.FINAL if self._topics[records.topic].target.has_final_rows else prepared.urgency
+            rejected += await self.writer.try_write(prepared.deletions, urgency)
         if prepared.new_series is not None and self._catalogue is not None:
             await self._catalogue.write(prepared.new_series)
         table, ages = self._topics[records.topic].target.table.name, prepared.ages.without([e.row for e in rejected])
