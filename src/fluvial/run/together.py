@@ -38,7 +38,10 @@ log = logging.getLogger(__name__)
 POLL_SECONDS = 0.2
 # The offsets of this process are known without a request, so they are checked more often.
 OWN_POLL_SECONDS = 0.01
-OWN_POLLS_PER_REPORT = 100
+# Not while the end is far away: each check takes the GIL from the batches. No process reads more records in a second.
+MAX_RECORDS_PER_SECOND = 10_000_000
+REPORT_SECONDS = 1.0
+REPORTS_PER_REQUEST = 5
 # While the worker has so many records of a pipeline left to read, the sink collects its rows.
 BACKFILL_RECORDS = 200_000
 
@@ -245,29 +248,41 @@ async def _wait_for_no_lag(
     For the partitions of this process, ``own_offsets`` count: it commits them only every few seconds, and when it stops.
     ``finish`` returns when the results of the processed records are in their topics.
     """
+
+    def report_lag(lag: int) -> None:
+        report(ProgressStep(name, f"{lag:,} records to go" if lag else "ready: caught up"))
+
     ends = None
     while True:
         positions = await asyncio.to_thread(group_positions)
         lag = _count_lag(positions, own_offsets())
-        report(ProgressStep(name, f"{lag:,} records to go" if lag else "ready: caught up"))
+        report_lag(lag)
         seen = {(p.topic, p.partition): p.end for p in positions}
         if lag == 0 and seen == ends:
             return
         ends = seen if lag == 0 else None
         if lag:
-            await _wait_for_progress(positions, own_offsets)
+            await _wait_for_progress(positions, own_offsets, report_lag)
         elif finish is not None:
             await finish()
 
 
-async def _wait_for_progress(positions: Sequence[GroupPosition], own_offsets: Callable[[], Mapping[TP, int]]) -> None:
-    """Return when Kafka should be asked again: as soon as this process has reached the ends, or for the next report."""
+async def _wait_for_progress(
+    positions: Sequence[GroupPosition], own_offsets: Callable[[], Mapping[TP, int]], report_lag: Callable[[int], None]
+) -> None:
+    """Return when Kafka should be asked again: as soon as this process has reached the ends, or after some reports."""
     if not _count_own_lag(positions, own_offsets()):
         await asyncio.sleep(POLL_SECONDS)
-    for _ in range(OWN_POLLS_PER_REPORT):
-        if not _count_own_lag(positions, own_offsets()):
-            return
-        await asyncio.sleep(OWN_POLL_SECONDS)
+    for number in range(REPORTS_PER_REQUEST):
+        if number and (lag := _count_lag(positions, own_offsets())):
+            report_lag(lag)
+        waited_seconds = 0.0
+        while waited_seconds < REPORT_SECONDS:
+            if not (own_lag := _count_own_lag(positions, own_offsets())):
+                return
+            seconds = min(max(own_lag / MAX_RECORDS_PER_SECOND, OWN_POLL_SECONDS), REPORT_SECONDS)
+            await asyncio.sleep(seconds)
+            waited_seconds += seconds
 
 
 def _count_own_lag(positions: Sequence[GroupPosition], own_offsets: Mapping[TP, int]) -> int:

@@ -5,7 +5,7 @@ a core. So while records keep arriving, the wait is proportional to the CPU usag
 `BUSY_SHARE`. Single records and ticks have the shortest wait: a longer one would not make their batches fewer.
 
 In a backlog, fetches hardly wait at all. A broker has one fetch at a time, and one without the partitions whose buffers are full
-would keep them waiting when they have room again.
+would keep them waiting when they have room again. But the longer these buffers have been full, the less that matters.
 
 Empty fetches would be most of the work of an idle process. It waits longer, and asks the broker to answer at the first record.
 """
@@ -23,6 +23,9 @@ CONTINUOUS_WAITS, REQUEST_SECONDS = 1.5, 0.1
 PAUSE_WAITS = 3
 # The wait after a batch that has left records unread, and for how long it applies.
 BACKLOG_WAIT_MS, BACKLOG_SECONDS = 20, 0.5
+# While buffers are full, it is so many times their age, up to a limit.
+BACKPRESSURE_FACTOR = 3
+MAX_BACKPRESSURE_WAIT_MS = 250
 # The wait after some time without records. It delays other requests to that broker, such as those of a rebalance.
 IDLE_WAIT_MS, IDLE_AFTER_SECONDS = 500, 1.0
 # Even an empty fetch costs time for each of its partitions. So many partitions wait longer, up to `IDLE_WAIT_MS`.
@@ -54,10 +57,18 @@ class FetchPace:
 
     @property
     def wait_ms(self) -> int:
-        """The wait of the next fetch."""
+        """The wait of a fetch of all partitions."""
         if self._clock() < self._backlog_until:
             return min(BACKLOG_WAIT_MS, self._live_ms)
         return max(self._live_ms, min(WAIT_MS_PER_PARTITION * self.assigned_partitions, IDLE_WAIT_MS))
+
+    def choose_wait_ms(self, buffered_since: Collection[float]) -> int:
+        """Return the wait of the next fetch, given when the batches arrived that the app has not taken yet."""
+        wait_ms = self.wait_ms
+        if not buffered_since or wait_ms > BACKLOG_WAIT_MS:
+            return wait_ms
+        age_ms = 1000 * (self._clock() - max(buffered_since))
+        return min(max(wait_ms, round(BACKPRESSURE_FACTOR * age_ms)), MAX_BACKPRESSURE_WAIT_MS)
 
     @property
     def is_idle(self) -> bool:

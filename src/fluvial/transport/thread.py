@@ -163,7 +163,7 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
             fetcher._fetcher_timeout = 2 * IDLE_WAIT_MS / 1000  # after which it plans again without a response
         else:
             fetcher._fetch_min_bytes = consumer._fetch_min_bytes
-            fetcher._fetch_max_wait_ms = self._pace.wait_ms
+            fetcher._fetch_max_wait_ms = self._pace.choose_wait_ms([one._created for one in fetcher._records.values()])
             fetcher._fetcher_timeout = consumer._consumer_timeout
         requests, *other_actions = plan(assignment)
         return [(node, PackedFetch(request)) for node, request in requests], *other_actions

@@ -94,3 +94,11 @@ def test_many_partitions_are_fetched_less_often_except_in_a_backlog(partitions, 
     assert pace.wait_ms == wait_ms
     pace.note_fetch([0], unread_offsets=1)
     assert pace.wait_ms == BACKLOG_WAIT_MS
+
+
+def test_wait_in_a_backlog_grows_while_the_app_takes_nothing() -> None:
+    process = Process()
+    assert process.pace.choose_wait_ms([-1.0]) == 100
+    process.pace.note_fetch([0], unread_offsets=1)
+    waits = [process.pace.choose_wait_ms(arrivals) for arrivals in ([], [-1.0, 0.0], [-0.02], [-1.0])]
+    assert waits == [BACKLOG_WAIT_MS, BACKLOG_WAIT_MS, 60, 250]
