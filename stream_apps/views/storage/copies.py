@@ -1,15 +1,15 @@
 """Local copies of segments. A file is deleted with its object, so an eviction never takes it away from a reader."""
 
 import weakref
-import zlib
 from contextlib import suppress
 from pathlib import Path
 
+import google_crc32c
 import pyarrow as pa
 
 
 class MemoryCopy:
-    """Stands in for a file while the disk is full."""
+    """Stands in for a file while the disk is full, or until a cold segment is packed."""
 
     def __init__(self, content: pa.Buffer) -> None:
         self.size_bytes = content.size
@@ -50,18 +50,18 @@ class PackedFile:
 
     def read(self) -> pa.Buffer:
         """Return the verified bytes, or raise `OSError`."""
-        content = pa.py_buffer(self.path.read_bytes())
+        content = self.path.read_bytes()
         if compute_checksum(content) != self.checksum:
             raise OSError(f"{self.path} is damaged")
-        return content
+        return pa.py_buffer(content)
 
 
 Copy = MemoryCopy | DecodedFile | PackedFile
 
 
-def compute_checksum(content: pa.Buffer) -> str:
+def compute_checksum(content: bytes | pa.Buffer) -> str:
     """Return the checksum in the name of a `PackedFile`."""
-    return f"{zlib.crc32(content):08x}"
+    return f"{google_crc32c.value(bytes(content)):08x}"
 
 
 def remove_file(path: Path) -> None:

@@ -21,11 +21,15 @@ import pyarrow as pa
 import pyarrow.ipc
 import pyarrow.parquet as pq
 
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.storage.hashing import as_array
+from fluvial.formats.columnar.records import F64, I64
+from fluvial.stream_apps.views.storage.hashing import as_array, as_integers
 
 # So many values decide the encoding of a column. Smaller files are not worth a reduction.
 SAMPLE_ROWS = 2048
+# For so few values, NumPy keeps the GIL. Getting it back would take longer than the work.
+_DIFFERENCE_ROWS = 500
+# Equal neighbours are a run from this mean length on.
+_RUN_ROWS = 16
 _METADATA_KEY = b"fluvial"
 _PARQUET_MAGIC = b"PAR1"
 # A stream of up to this size is put together from its messages. Arrow's stream classes would take most of the time.
@@ -38,6 +42,7 @@ _DICTIONARY = "RLE_DICTIONARY"
 _DELTA = "DELTA_BINARY_PACKED"
 _PLAIN = "PLAIN"
 _WORD_TYPES = (pa.int64(), pa.timestamp("us"), pa.timestamp("us", "UTC"))
+_TEXT_TYPES = (pa.large_string(), pa.large_binary())
 # Parquet is known to keep these. Files with other types are checked.
 _EXACT_TYPES = frozenset(
     (*_WORD_TYPES, pa.bool_(), pa.int8(), pa.int32(), pa.float64(), pa.date32(), pa.large_string(), pa.large_binary())
@@ -118,7 +123,7 @@ def unpack_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.
     for name, source in sources.items():
         values = as_array(rows[source])
         if source in reductions:
-            values = pa.array(_as_words(values) * reductions[source]["step"] + reductions[source]["base"])
+            values = pa.array(as_integers(values) * reductions[source]["step"] + reductions[source]["base"])
         # Parquet renames the items of lists, which only a view undoes.
         arrays.append(values.cast(fields[name].type).view(fields[name].type))
     return pa.Table.from_arrays(arrays, schema=pa.schema(fields.values(), schema.metadata))
@@ -136,7 +141,9 @@ def _write_parquet(rows: pa.Table) -> pa.Buffer:
     columns = dict(zip(names, map(as_array, rows.columns), strict=True))
     reductions = _reduce_columns(columns) if len(rows) >= SAMPLE_ROWS else {}
     encodings = {name: _choose_encoding(values) for name, values in columns.items()}
-    stored = pa.table(columns)
+    # Parquet spends time on each value of an optional column. Declared ones must be alike in all files, for other readers.
+    fields = [pa.field(name, one.type, bool(one.null_count) or not _is_internal(name)) for name, one in columns.items()]
+    stored = pa.table(columns, pa.schema(fields))
     sink = pa.BufferOutputStream()
     with pq.ParquetWriter(
         sink,
@@ -145,7 +152,8 @@ def _write_parquet(rows: pa.Table) -> pa.Buffer:
         compression_level=1,
         use_dictionary=[name for name in names if encodings[name] == _DICTIONARY],
         column_encoding={name: _DELTA for name in names if encodings[name] == _DELTA},
-        write_statistics=[name for name in names if not _is_internal(name)],
+        # Rows are in no order of their texts, whose bounds would take as long as their encoding.
+        write_statistics=[one.name for one in fields if not _is_internal(one.name) and one.type not in _TEXT_TYPES],
     ) as writer:
         writer.write_table(stored)
         metadata = {"schema": base64.b64encode(rows.schema.serialize()).decode(), "reductions": reductions}
@@ -157,11 +165,6 @@ def _is_internal(name: str) -> bool:
     return name.startswith("__")
 
 
-def _as_words(values: pa.Array) -> I64:
-    words: I64 = values.view(pa.int64()).to_numpy()
-    return words
-
-
 def _reduce_columns(columns: dict[str, pa.Array]) -> dict[str, _Reduction]:
     """Replace internal columns with smaller ones, and return how to restore these."""
     reductions: dict[str, _Reduction] = {}
@@ -170,9 +173,10 @@ def _reduce_columns(columns: dict[str, pa.Array]) -> dict[str, _Reduction]:
         values = columns[name]
         if values.type not in _WORD_TYPES or values.null_count:
             continue
-        words = _as_words(values)
+        words = as_integers(values)
         if _is_internal(name):
-            if repeated := next((other for other in originals if np.array_equal(originals[other], words)), None):
+            candidates = (other for other in originals if originals[other][0] == words[0])
+            if repeated := next((other for other in candidates if np.array_equal(originals[other], words)), None):
                 reductions[name] = {"equals": repeated}
                 columns[name] = pa.nulls(len(values), values.type)
             elif (step := _find_step(words)) > 1:
@@ -191,18 +195,23 @@ def _find_step(words: I64) -> int:
 
 def _choose_encoding(values: pa.Array) -> str:
     kind = values.type
-    if pa.types.is_nested(kind) or pa.types.is_boolean(kind):
+    if pa.types.is_nested(kind) or pa.types.is_boolean(kind) or values.null_count == len(values):
         return _PLAIN
-    sample = values[:SAMPLE_ROWS].drop_null()
-    distinct = len(sample.unique())
+    sample = values[:SAMPLE_ROWS].drop_null() if values.null_count else values[:SAMPLE_ROWS]
     if not (pa.types.is_integer(kind) or pa.types.is_timestamp(kind) or pa.types.is_date32(kind)):
-        return _DICTIONARY if distinct < 0.95 * len(sample) else _PLAIN
+        return _DICTIONARY if len(sample.unique()) < 0.95 * len(sample) else _PLAIN
     if len(sample) < 2:
         return _PLAIN
-    numbers = sample.to_numpy(zero_copy_only=False).astype(np.int64).astype(np.float64)
-    differences = np.diff(numbers)
-    delta_bits = np.log2(1 + 4 * np.median(np.abs(differences - np.median(differences))))
-    if distinct < 0.5 * len(sample) and np.log2(distinct) < delta_bits:
+    numbers = as_integers(sample)
+    differences = np.diff(numbers[:_DIFFERENCE_ROWS].astype(np.float64))
+    if _RUN_ROWS * np.count_nonzero(differences) < len(differences):  # the compression finds such runs faster
+        return _PLAIN
+    delta_bits = np.log2(1 + 4 * _find_median(np.abs(differences - _find_median(differences))))
+    if delta_bits and (distinct := len(sample.unique())) < 0.5 * len(sample) and np.log2(distinct) < delta_bits:
         return _DICTIONARY
     is_hash = delta_bits > 56
     return _PLAIN if is_hash else _DELTA
+
+
+def _find_median(numbers: F64) -> float:
+    return float(np.sort(numbers)[len(numbers) // 2])

@@ -24,6 +24,8 @@ def include_keys(divisor: int, keys: pa.ChunkedArray, partition: int) -> int:
     """Return the divisor of a partition that also has these keys."""
     if divisor == ANY_KEY or not _is_hashed(keys.type):
         return ANY_KEY
+    if pa.types.is_integer(keys.type):  # printing a number takes longer than finding its repetitions
+        keys = pa.chunked_array([keys.unique()])
     remainders = _find_remainders(divisor, keys.drop_null(), partition)
     return int(np.gcd.reduce(remainders[remainders != 0], initial=divisor))
 
