@@ -1,5 +1,7 @@
 """The unit in which the operators of a stage advance."""
 
+import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from fluvial.plan.steps import Step
@@ -23,6 +25,7 @@ class Branch:
         repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
         saved: the frozen branch of its last snapshot, to which it goes back if it fails.
         pause: its failure, until it has got past that.
+        seconds: how long its last batch has taken.
     """
 
     step: Step
@@ -36,6 +39,7 @@ class Branch:
     skipped: int = 0
     saved: "Branch | None" = None
     pause: Pause | None = None
+    seconds: float = 0.0
 
     @property
     def is_frozen(self) -> bool:
@@ -49,6 +53,19 @@ class Branch:
 
     def process(self, flow: Flow) -> None:
         """Pass a batch through the operators."""
+        started = time.perf_counter()
         for part in self.head.split(flow):
             for operator in self.operators:
                 operator.process(part)
+        self.seconds = time.perf_counter() - started
+
+
+def group_by_shared_work(branches: Sequence[Branch]) -> list[list[Branch]]:
+    """Return groups that share no work, the slowest first. Within each, the branches keep their order."""
+    groups: list[set[str]] = []
+    for branch in branches:
+        names = {branch.step.name, *branch.step.shared_names}
+        linked = [group for group in groups if group & names]
+        groups = [*(group for group in groups if not group & names), names.union(*linked)]
+    members = ([branch for branch in branches if branch.step.name in group] for group in groups)
+    return sorted(members, key=lambda group: -sum(branch.seconds for branch in group))

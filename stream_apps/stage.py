@@ -1,8 +1,10 @@
 """Process the records of one partition of a source topic: validate them, and pass them through the operators."""
 
 import copy
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import numpy as np
@@ -13,7 +15,7 @@ from fluvial.formats.columnar.records import EventColumns, RecordColumns, RowErr
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.branch import Branch
+from fluvial.stream_apps.branch import Branch, group_by_shared_work
 from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of, part_of
 from fluvial.stream_apps.isolation.frozen import FrozenOperator, Pause, can_pause
@@ -33,6 +35,7 @@ from fluvial.stream_apps.operators.registry import build_operator
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, operator_owners
 from fluvial.stream_apps.shared_state import SHARES, SOURCE, SOURCE_HISTORY, has_equal_source, is_attached
+from fluvial.stream_apps.spare_thread import has_spare_thread, run_jobs
 from fluvial.stream_apps.validation import Rejection, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
@@ -44,6 +47,8 @@ if TYPE_CHECKING:
 __all__ = ["Branch", "EventDecoder", "PartitionStage"]
 
 _Operator = TypeVar("_Operator", bound=Operator)
+# Views can fail in both threads of a batch.
+_REPLACING_BRANCHES = threading.Lock()
 
 
 class EventDecoder(Protocol):
@@ -435,7 +440,8 @@ class PartitionStage:
         """Put branches in the places of others."""
         replacements = dict(zip(old, new, strict=True))
         # A new list, because other threads may be reading this one.
-        self.branches = [replacements.get(branch, branch) for branch in self.branches]
+        with _REPLACING_BRANCHES:
+            self.branches = [replacements.get(branch, branch) for branch in self.branches]
 
     # --- creating and running branches
 
@@ -474,6 +480,21 @@ class PartitionStage:
         branches = [one for one in branches if one.next_offset < records.next_offset and not one.is_frozen]
         if self.stopwatch is not None:
             self.save([branch for branch in branches if branch.step.can_be_isolated and branch.saved is None])
+        views = [branch for branch in branches if branch.step.can_be_isolated] if has_spare_thread() else []
+        rejections = self._run_in_order([branch for branch in branches if branch not in views], whole)
+        groups = group_by_shared_work(views)
+        flows = [replace(whole, output=StageOutput()) for _ in groups]
+        jobs = [partial(self._run_in_order, group, flow) for group, flow in zip(groups, flows, strict=True)]
+        for flow, own_rejections in zip(flows, run_jobs(jobs), strict=True):
+            whole.output.extend(flow.output)
+            rejections += own_rejections
+        if views and rejections:  # a dead letter must not depend on which view was slowest
+            places = {branch.head.name: place for place, branch in enumerate(branches)}
+            rejections.sort(key=lambda rejection: places.get(rejection.pipeline, 0))
+        whole.output.dead.extend(dead_letters(records, list(self._errors_of(records, rejections))))
+
+    def _run_in_order(self, branches: Sequence[Branch], whole: Flow) -> list[Rejection]:
+        records = whole.records
         offsets = {branch.next_offset for branch in branches}
         batches = {offset: _from_offset(whole.batch, offset) for offset in offsets}
         unseen_counts = {offset: len(records) - int(records.offset.searchsorted(offset)) for offset in offsets}
@@ -493,7 +514,7 @@ class PartitionStage:
             if newest_ms is not None:
                 branch.newest_record_ms = newest_ms
             rejections += flow.rejections
-        whole.output.dead.extend(dead_letters(records, list(self._errors_of(records, rejections))))
+        return rejections
 
     def _end_lap(self) -> None:
         if self.stopwatch is not None:

@@ -40,6 +40,7 @@ from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
 from fluvial.stream_apps.publishing import publish_output, publisher_of, wait_for_deliveries
+from fluvial.stream_apps.spare_thread import offer_threads
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.catch_up import CatchUpReader
@@ -349,7 +350,7 @@ class Worker:
             try:
                 if stage.plan.views and self._are_small_and_live([batch]) and not self.clients.is_simulated:
                     return await self._turns.run_alone(run_stage)
-                output: _BatchOutput = await self._in_thread(run_stage)
+                output: _BatchOutput = await self.in_thread(run_stage)
                 return output
             except RegistryUnavailableError as e:  # raised before the state changes
                 if not self.app.flow_control.is_active():  # a rebalance or a stop waits for this batch
@@ -365,7 +366,8 @@ class Worker:
         records = self._parse(batch)
         span = self._start_span(batch, records) if self._traces.on else None
         try:
-            with self._watching(stage):
+            is_alone = self.clients.is_simulated or self._are_small_and_live([batch])
+            with self._watching(stage), nullcontext() if is_alone else offer_threads(self._pool):
                 out = process(stage, records, batch.log_end)
             output = self._encode(stage, out)
         except BaseException as e:
@@ -478,11 +480,11 @@ class Worker:
                 return
             stage = state.stage  # a reload may have replaced it meanwhile
             if stage.has_restored_copies:
-                await self._in_thread(self._share_sources, stage)
+                await self.in_thread(self._share_sources, stage)
             now = state.flushed_at = self.clients.clock()
             request = Flush(FlushReason.TIMER, now, self.clients.is_simulated, starts_epochs)
             if any(step.flushes_rows and isinstance(step, kind or Step) for step in stage.plan.steps):
-                output = await self._in_thread(lambda: self._encode(stage, stage.flush(request, kind)))
+                output = await self.in_thread(lambda: self._encode(stage, stage.flush(request, kind)))
             else:  # waiting for a thread would take far longer
                 output = self._encode(stage, stage.flush(request, kind))
             if deliveries := await publish_output(output, await self._ensure_publisher()):
@@ -542,7 +544,7 @@ class Worker:
     async def _flush_at_end(self, state: PartitionState, kind: type[Step] | None) -> dict[str, dict[str, int]]:
         request = Flush(FlushReason.END_OF_RUN)
         async with state.lock:
-            output = await self._in_thread(lambda: self._encode(state.stage, state.stage.flush(request, kind)))
+            output = await self.in_thread(lambda: self._encode(state.stage, state.stage.flush(request, kind)))
             ledger = state.stage.ledger()
             await self.publish_and_wait(output)
         return ledger
@@ -654,7 +656,8 @@ class Worker:
             for pool in (self._pool, self._turns.own_thread):
                 asyncio.get_running_loop().run_in_executor(None, pool.shutdown)
 
-    async def _in_thread(self, call: Any, *args: Any) -> Any:
+    async def in_thread(self, call: Any, *args: Any) -> Any:
+        """Return the result of a call in one of the threads that process batches."""
         return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)
 
 

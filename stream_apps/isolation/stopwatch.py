@@ -4,8 +4,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from fluvial.transport.clients import Clients
@@ -22,13 +23,16 @@ class StepInterruptedError(Exception):
         self.view = view
 
 
-class _Lap(NamedTuple):
-    """The readings of the clocks at its start."""
+@dataclass(slots=True)
+class _Lap:
+    """The readings of the clocks at its start, and the function that ends its running statement."""
 
     view: str
     thread_seconds: float
     process_seconds: float
     wall_seconds: float
+    interrupt: Callable[[], None] | None = None
+    is_overdue: bool = False
 
 
 class Stopwatch:
@@ -44,12 +48,11 @@ class Stopwatch:
         self._clients = clients
         self.long_laps: list[tuple[str, float]] = []
         self.interrupted: dict[str, str] = {}
-        self.compilations = 0
+        self._compilations = 0
         self._lock = threading.Lock()
-        self._lap: _Lap | None = None
-        self._overdue_lap: _Lap | None = None
         self._is_cancelled = False
-        self._interrupt: Callable[[], None] | None = None
+        # By thread, because a large batch runs views in two.
+        self._laps: dict[int, _Lap] = {}
 
     @contextmanager
     def measuring(self, view: str) -> Iterator[None]:
@@ -60,8 +63,12 @@ class Stopwatch:
             yield
             self.end_lap()
         finally:
-            self._lap = None
+            del self._laps[threading.get_ident()]
             _running.reset(token)
+
+    @property
+    def _lap(self) -> _Lap | None:
+        return self._laps.get(threading.get_ident())
 
     def end_lap(self) -> None:
         """End a lap, and start the next."""
@@ -69,6 +76,17 @@ class Stopwatch:
             seconds = self._start_lap(lap.view).thread_seconds - lap.thread_seconds
             if seconds > LONG_LAP_SECONDS:
                 self.long_laps.append((lap.view, seconds))
+
+    def note_compilation_start(self) -> None:
+        """Interrupt nothing until the compilation ends."""
+        with self._lock:
+            self._compilations += 1
+
+    def note_compilation_end(self) -> None:
+        """Leave the compilation out of the lap."""
+        self.restart_lap()
+        with self._lock:
+            self._compilations -= 1
 
     def restart_lap(self) -> None:
         """Forget the time of the lap so far."""
@@ -78,37 +96,41 @@ class Stopwatch:
 
     def _start_lap(self, view: str) -> _Lap:
         clients = self._clients
-        self._lap = _Lap(view, clients.view_clock(), clients.process_clock(), clients.clock())
-        return self._lap
+        lap = _Lap(view, clients.view_clock(), clients.process_clock(), clients.clock())
+        if (former := self._lap) is not None:  # a function in a statement may load a kernel
+            lap.interrupt = former.interrupt
+        self._laps[threading.get_ident()] = lap
+        return lap
 
     def interrupt_after(self, limit_seconds: float) -> None:
-        """If the lap has exceeded a limit, make its running or next statement fail."""
+        """If a lap has exceeded a limit, make its running or next statement fail."""
         with self._lock:
-            lap = self._lap
-            if lap is None or self.compilations:
-                return
-            # Not every system tells the CPU time of another thread. It is at most each of these.
-            process_seconds = self._clients.process_clock() - lap.process_seconds
-            wall_seconds = self._clients.clock() - lap.wall_seconds
-            if min(process_seconds, wall_seconds) > limit_seconds:
-                self._overdue_lap = lap
-                if self._interrupt is not None:
-                    self._interrupt()
+            for lap in () if self._compilations else self._laps.copy().values():
+                # Not every system tells the CPU time of another thread. It is at most each of these.
+                process_seconds = self._clients.process_clock() - lap.process_seconds
+                wall_seconds = self._clients.clock() - lap.wall_seconds
+                if min(process_seconds, wall_seconds) > limit_seconds:
+                    lap.is_overdue = True
+                    if lap.interrupt is not None:
+                        lap.interrupt()
 
     def cancel(self) -> None:
         """Make all statements fail from now on. One that is just starting may need a second call."""
         with self._lock:
             self._is_cancelled = True
-            if self._interrupt is not None:
-                self._interrupt()
+            for lap in self._laps.copy().values():
+                if lap.interrupt is not None:
+                    lap.interrupt()
 
     def set_interrupt(self, interrupt: Callable[[], None] | None) -> None:
         """Note the start or end of a statement, or raise `StepInterruptedError`."""
+        if (lap := self._lap) is None:
+            return
         with self._lock:
-            self._interrupt = None
-            if self._lap is not None and (self._is_cancelled or self._lap is self._overdue_lap):
-                raise StepInterruptedError(self._lap.view) from None
-            self._interrupt = interrupt
+            lap.interrupt = None
+            if self._is_cancelled or lap.is_overdue:
+                raise StepInterruptedError(lap.view) from None
+            lap.interrupt = interrupt
 
 
 _running = ContextVar[Stopwatch | None]("stopwatch", default=None)
@@ -140,11 +162,10 @@ def _ignore_compilation() -> None:
     class CompilationListener(event.Listener):  # type: ignore[misc]
         def on_start(self, _: Any) -> None:
             if (stopwatch := _running.get()) is not None:
-                stopwatch.compilations += 1
+                stopwatch.note_compilation_start()
 
         def on_end(self, _: Any) -> None:
             if (stopwatch := _running.get()) is not None:
-                stopwatch.restart_lap()
-                stopwatch.compilations -= 1
+                stopwatch.note_compilation_end()
 
     event.register("numba:compiler_lock", CompilationListener())

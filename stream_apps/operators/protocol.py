@@ -20,7 +20,7 @@ workers may briefly run the same partition.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Self
 
 from numpy.typing import NDArray
@@ -136,6 +136,12 @@ class StageOutput:
     marks: list[ProducerRecord] = field(default_factory=list)
     # Reports of rows for which an expression fails. Their records are valid, so the ledger does not count them.
     failures: list[DeadLetter] = field(default_factory=list)
+
+    def extend(self, other: "StageOutput") -> None:
+        """Add what other operators have made of the same batch."""
+        for part in fields(self):
+            if isinstance(items := getattr(self, part.name), list):
+                items.extend(getattr(other, part.name))
 
 
 def ignore_progress() -> None:

@@ -95,7 +95,8 @@ class CacheTasks:
             self._checkpoint.fire()
 
     async def _pack_ahead(self) -> None:
-        while await asyncio.to_thread(self._cache.pack_ahead):
+        # In the threads of the batches, whose pauses it fills. A third thread would mostly interrupt them.
+        while await self._worker.in_thread(self._cache.pack_ahead):
             pass
         if any(state.lock.locked() for state in self._worker.list_states()):  # a large merge fills the tier many times
             self.on_batch()

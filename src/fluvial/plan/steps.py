@@ -45,6 +45,11 @@ class Step(ABC):
         return ()
 
     @property
+    def shared_names(self) -> tuple[str, ...]:
+        """The names of the work that it may share with other steps, apart from its `source`."""
+        return ()
+
+    @property
     def output_topics(self) -> tuple[str, ...]:
         """The topics to which it publishes, apart from those for late events, dead letters and alerts.
 

@@ -30,7 +30,7 @@ class SharedBatch:
         """Return the one of a flow. Views at other offsets get a batch of another length."""
         name = f"parts:{len(flow.batch)}"
         if name not in flow.shared:
-            flow.shared[name] = cls(flow.batch, place)
+            flow.shared.setdefault(name, cls(flow.batch, place))  # another thread may have been quicker
         shared: SharedBatch = flow.shared[name]
         return shared
 

@@ -133,6 +133,10 @@ class ViewStep(Step):
         return tuple(view.name for view in self.view.upstream)
 
     @property
+    def shared_names(self) -> tuple[str, ...]:
+        return tuple(part.name for part in self.view.parts)
+
+    @property
     def can_skip_records(self) -> bool:
         # Shuffled records are differences. Without one of them, rows stay that follow from no input.
         return self.place != SHUFFLE

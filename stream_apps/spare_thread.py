@@ -1,0 +1,75 @@
+"""Lets a large batch use a second thread of the worker, as long as no other partition needs that."""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, wait
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from typing import Any, TypeVar
+
+_Result = TypeVar("_Result")
+_Other = TypeVar("_Other")
+_pool = ContextVar[Executor | None]("spare_threads", default=None)
+
+
+@contextmanager
+def offer_threads(pool: Executor) -> Iterator[None]:
+    """Let the calling thread pass jobs to a pool. It may belong to that pool itself."""
+    token = _pool.set(pool)
+    try:
+        yield
+    finally:
+        _pool.reset(token)
+
+
+def has_spare_thread() -> bool:
+    """Return whether `run_jobs` may use a second thread."""
+    return _pool.get() is not None
+
+
+def run_jobs(jobs: Sequence[Callable[[], _Result]]) -> list[_Result]:
+    """Return the results of independent jobs, which start in their order. The calling thread runs the first.
+
+    It never waits for a thread to become free, so jobs can call it too. After an error, no further job starts, and the error
+    is raised once the other thread has ended its job.
+    """
+    pool = _pool.get()
+    if pool is None or len(jobs) < 2:
+        return [job() for job in jobs]
+    waiting = deque(enumerate(jobs[1:], 1))
+    results: dict[int, _Result] = {}
+    try:
+        helper = pool.submit(copy_context().run, _work_off, waiting, results)
+    except RuntimeError:  # the worker is stopping
+        return [job() for job in jobs]
+    try:
+        results[0] = jobs[0]()
+        _work_off(waiting, results)
+    finally:
+        waiting.clear()
+        if not helper.cancel():
+            wait([helper])
+    if not helper.cancelled():
+        helper.result()
+    # A cancelled helper stays in the pool's queue, and must not keep the results in memory.
+    return [results.pop(number) for number in range(len(jobs))]
+
+
+def run_both(first: Callable[[], _Result], second: Callable[[], _Other]) -> tuple[_Result, _Other]:
+    """Like `run_jobs`, for two jobs with different kinds of results."""
+    jobs: list[Callable[[], Any]] = [first, second]
+    first_result, second_result = run_jobs(jobs)
+    return first_result, second_result
+
+
+def _work_off(waiting: deque[tuple[int, Callable[[], _Result]]], results: dict[int, _Result]) -> None:
+    while True:
+        try:
+            number, job = waiting.popleft()
+        except IndexError:
+            return
+        try:
+            results[number] = job()
+        except BaseException:
+            waiting.clear()
+            raise
