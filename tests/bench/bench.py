@@ -107,7 +107,7 @@ class Sizes:
     warm_up_events: int = 1_000_000
     live_series: int = 25_000
     live_minutes: int = 1
-    nexmark_events: int = 1_000_000
+    nexmark_events: int = 5_000_000
     join_events: int = 10_000_000
     json_orders: int = 5_000_000
     view_records: int = 10_000_000

@@ -1,6 +1,7 @@
 """The backfill of ``buildings.sql``, next to DuckDB and Flink SQL, and a new view over its stored table."""
 
 import asyncio
+import re
 
 import flink_sql
 import load
@@ -19,6 +20,7 @@ FROM readings GROUP BY ALL"""
 WARM_UP_SHARE = 0.1
 DUCKDB_SECONDS = "seconds in which DuckDB computes all views"
 NEW_VIEW_SECONDS = "seconds until a new view is in Cassandra"
+COMPUTING_SECONDS = "of these, from the worker's first read until Kafka has the rows"
 DUCKDB_NEW_VIEW_SECONDS = "seconds in which DuckDB computes that view"
 
 
@@ -31,10 +33,17 @@ def measure_fluvial(bench: Bench) -> Result:
             backfill = application.catch_up()
         application.add_view(f"CREATE MATERIALIZED VIEW {NEW_VIEW} AS {NEW_SELECT};")
         figures[NEW_VIEW_SECONDS] = application.deployment.run("apply", "--yes").seconds
+        figures[COMPUTING_SECONDS] = _measure_computing(application.deployment.log.read_text())
         figures[DUCKDB_NEW_VIEW_SECONDS] = application.time_over_files(NEW_SELECT)
         check = f"all {asyncio.run(application.check()):,} rows equal SQL"
         figures[DUCKDB_SECONDS] = sum(application.duckdb_seconds.values()) - application.duckdb_seconds[NEW_VIEW]
     return Result("", events, backfill.seconds, backfill.cpu_seconds, backfill.peak_mb, check, figures=figures)
+
+
+def _measure_computing(log: str) -> float:
+    """Return the seconds between the first and the last report of the last worker's position."""
+    times = re.findall(r"\[ *([\d.]+) s\] worker:", log.rpartition("worker: starting")[2])
+    return float(times[-1]) - float(times[0])
 
 
 def measure_flink(bench: Bench) -> Result:

@@ -24,6 +24,7 @@ from fluvial.transport.groups import GroupProgress
 
 # As in `fluvial.run.together`, which would also load the sink.
 POLL_SECONDS = 0.01
+MAX_RECORDS_PER_SECOND = 10_000_000
 
 
 async def main(settings: Settings) -> None:
@@ -58,8 +59,8 @@ async def _wait_for_ends(worker: Worker, progress: GroupProgress, group: str) ->
         ends = {TP(position.topic, position.partition): position.end for position in positions}
         if ends == reached_ends:
             return
-        while any(worker.stages[partition].next_offset < end for partition, end in ends.items()):  # noqa: ASYNC110 — no event
-            await asyncio.sleep(POLL_SECONDS)
+        while lag := sum(max(end - worker.stages[tp].next_offset, 0) for tp, end in ends.items()):  # noqa: ASYNC110 — no event
+            await asyncio.sleep(max(lag / MAX_RECORDS_PER_SECOND, POLL_SECONDS))
         await worker.finish()
         reached_ends = ends
 

@@ -19,7 +19,7 @@ from bench import Bench, Result, change_settings
 from flink_sql import FlinkSession
 from nexmark_events import generate_events
 from nexmark_flink_queries import FLINK_QUERIES
-from nexmark_queries import QUERIES, declare_view
+from nexmark_queries import QUERIES, TABLES, declare_view
 from releases import ENVIRONMENT
 
 from fluvial.formats.avro.registry import Registry
@@ -59,7 +59,7 @@ class _Suite:
         self._stamp = bench.stamp
         self._expected_digests: dict[str, pa.Table] = {}
         bench.resources.callback(lambda: load.delete_topics(bench.kafka().kafka, self._topic_prefix))
-        settings = self._configure(FIRST_QUERY)
+        settings = self._configure("tables", TABLES, storage_url="")
         catalog = load_catalog(settings)
         self._input_topics = [table.topic for table in catalog.tables.values()]
         load.provision(settings, catalog)
@@ -109,16 +109,17 @@ class _Suite:
 
     @contextmanager
     def _deploy(self, name: str) -> Iterator[Settings]:
-        """Yield the settings of a run, and delete its topics afterwards."""
-        settings = self._configure(name)
-        try:
-            yield settings
-        finally:
-            load.delete_topics(settings.kafka, self._topic_prefix, except_for=self._input_topics)
+        """Yield the settings of a run, and delete its topics and files afterwards. The next run would restore its tables."""
+        with tempfile.TemporaryDirectory(dir=self._bench.build) as storage:
+            settings = self._configure(name, declare_view(name), storage)
+            try:
+                yield settings
+            finally:
+                load.delete_topics(settings.kafka, self._topic_prefix, except_for=self._input_topics)
 
-    def _configure(self, name: str) -> Settings:
+    def _configure(self, name: str, declarations: str, storage_url: str) -> Settings:
         path = self._bench.log(f"nexmark-{name}").with_suffix(".sql")
-        path.write_text(declare_view(name))
+        path.write_text(declarations)
         return change_settings(
             self._bench.servers(),  # a new worker asks Cassandra for the rows of earlier ones
             {
@@ -128,6 +129,7 @@ class _Suite:
                     "id_prefix": f"bench.{self._bench.stamp}.",
                 },
                 "cassandra": {"keyspace": f"bench_{self._stamp}"},
+                "storage": {"url": storage_url},
                 "worker": {"declarations": str(path), "shipped": False},
             },
         )

@@ -4,6 +4,8 @@ Where the original leaves ties open (q6, q9, q18, q19), the order has further co
 The tables have no identity, because the original counts every record.
 """
 
+import re
+
 TABLES = """
 CREATE TABLE person (
     id BIGINT NOT NULL, name VARCHAR NOT NULL, email_address VARCHAR NOT NULL, credit_card VARCHAR NOT NULL,
@@ -157,5 +159,7 @@ QUERIES = {
 
 
 def declare_view(name: str) -> str:
-    """Return the SQL of the tables and of one query's view."""
-    return f"{TABLES}\nCREATE MATERIALIZED VIEW {name} AS {QUERIES[name]};\n"
+    """Return the SQL of one query's view, and of the tables that it reads. Flink's job reads no others either."""
+    names = re.findall(r"(?:FROM|JOIN) (?:\w+\()?(\w+)", QUERIES[name])
+    tables = [statement for statement in TABLES.strip().split("\n\n") if statement.split()[2] in names]
+    return "\n\n".join([*tables, f"CREATE MATERIALIZED VIEW {name} AS {QUERIES[name]};\n"])

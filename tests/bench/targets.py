@@ -87,6 +87,12 @@ TARGETS = (
         buildings_backfill.DUCKDB_NEW_VIEW_SECONDS,
         3,
     ),
+    _slower_than_duckdb(
+        "new view, without the start and the writes",
+        lambda result: result.figures[buildings_backfill.COMPUTING_SECONDS],
+        buildings_backfill.DUCKDB_NEW_VIEW_SECONDS,
+        3,
+    ),
     _faster("application", "flink-application", 2),
     *_list_live_targets("application-live", 1_000, 2_000),
     _at_most("application-live", buildings_live.BUSY_CORES, 0.5),
