@@ -63,7 +63,7 @@ FROM (SELECT *, epoch(event_time - lag(event_time) OVER (PARTITION BY id ORDER B
 GROUP BY id, label;
 CREATE MATERIALIZED VIEW counts AS
 SELECT id, date_trunc('minute', event_time) AS minute, count(*) AS events FROM samples GROUP BY ALL;
-CREATE MATERIALIZED VIEW firsts AS SELECT id FROM samples QUALIFY rank() OVER (PARTITION BY id ORDER BY event_time) = 1;
+CREATE MATERIALIZED VIEW firsts AS SELECT id FROM samples QUALIFY rank() OVER (PARTITION BY id, label ORDER BY event_time) = 1;
 """
 
 

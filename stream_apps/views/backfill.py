@@ -1,4 +1,4 @@
-"""Feeds a view the rows that its table had when the view began, a portion at each refresh.
+"""Feeds a view the rows that its table had when the view began, in portions.
 
 All workers restore the same fork, from the view's first checkpoint. So its files may decide where a portion ends.
 """
@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes import portions
+from fluvial.stream_apps.views.nodes.portions import can_grow
 from fluvial.stream_apps.views.storage.changes import measure_rows
 from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -32,14 +32,20 @@ class Backfill:
         inputs = []
         row_count = 0
         size = 0
-        while self.unread_parts and 2 * row_count < portions.ROWS_PER_REFRESH and 2 * size < portions.BYTES_PER_REFRESH:
-            rows = self._fork.read_part(self._next_part, self._projection.fields)
+        while self.unread_parts and can_grow(row_count, size):
+            rows = self._read_part(self._next_part)
             self._next_part += 1
             if len(rows):
                 inputs.append(self._projection.project(rows))
                 row_count += len(rows)
                 size += measure_rows(inputs[-1])
-        return self._projection.consolidate(pa.concat_tables(inputs)) if inputs else None
+        return self._combine(pa.concat_tables(inputs)) if inputs else None
+
+    def _read_part(self, number: int) -> pa.Table:
+        return self._fork.read_part(number, self._projection.fields)
+
+    def _combine(self, inputs: pa.Table) -> pa.Table:
+        return self._projection.consolidate(inputs)
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
@@ -52,3 +58,13 @@ class Backfill:
         """Take over what `state` has returned."""
         [self._next_part] = arrays["next_part"].tolist()
         self._fork.restore(part_of("fork", arrays))
+
+
+class UnorderedBackfill(Backfill):
+    """Leaves events in the order of their files, instead of sorting them by their arrival."""
+
+    def _read_part(self, number: int) -> pa.Table:
+        return self._fork.read_stored_part(number, self._projection.fields)
+
+    def _combine(self, inputs: pa.Table) -> pa.Table:
+        return inputs.combine_chunks()

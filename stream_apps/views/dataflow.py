@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain
 
 import numpy as np
@@ -10,7 +11,8 @@ import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.backfill import Backfill
+from fluvial.stream_apps.spare_thread import run_both
+from fluvial.stream_apps.views.backfill import Backfill, UnorderedBackfill
 from fluvial.stream_apps.views.erase.state import Purges
 from fluvial.stream_apps.views.nodes.accumulating import Accumulator
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
@@ -18,7 +20,7 @@ from fluvial.stream_apps.views.nodes.folding import Folder
 from fluvial.stream_apps.views.nodes.joining import Joiner
 from fluvial.stream_apps.views.nodes.map_queue import MapQueue
 from fluvial.stream_apps.views.nodes.mapping import Mapper
-from fluvial.stream_apps.views.nodes.portions import INITIAL_MEMORY_MB
+from fluvial.stream_apps.views.nodes.portions import INITIAL_MEMORY_MB, can_grow
 from fluvial.stream_apps.views.nodes.ranking import Ranker
 from fluvial.stream_apps.views.nodes.recomputing import Recomputer
 from fluvial.stream_apps.views.nodes.reducing import Reducer
@@ -128,6 +130,12 @@ class Dataflow:
             for number, node in own.items()
             if isinstance(node, Recompute)
         }
+        # Their output is usually much smaller than their input, and their time is predictable.
+        self._only_aggregates = (
+            bool(self.stateful)
+            and not self._remembering
+            and all(isinstance(runner, Accumulator | Folder | Reducer) for runner in self.stateful.values())
+        )
         self.purges = Purges(view, place)
         #: The changes since the last refresh.
         self.inbox: dict[int, list[Segment]] = {}
@@ -217,7 +225,13 @@ class Dataflow:
     def begin_with(self, table: StoredTable) -> None:
         """Make the rows of a table the first input. It must not have received anything."""
         self.table = table
-        self.backfill = Backfill(table.fork(), self.projection)
+        self.backfill = self._open_backfill(table)
+
+    def _open_backfill(self, table: StoredTable) -> Backfill:
+        # Other nodes sort their input themselves, or only their rounding depends on its order.
+        needs_order = any(isinstance(runner, Folder | Reducer) for runner in self.stateful.values())
+        kind = UnorderedBackfill if self._view.batches_backlogs and not needs_order else Backfill
+        return kind(table.fork(), self.projection)
 
     def receive_rows(self, changes: pa.Table) -> None:
         """Keep changes of the table for the next refresh."""
@@ -247,19 +261,24 @@ class Dataflow:
     def refresh(self, *, is_backlog: bool) -> Refreshed:
         """Run all nodes. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
         view = self._view
+        passes: list[Refreshed] = []
         if self.backfill is not None:
-            portion = self.backfill.take_portion()
-            arrived = {} if portion is None else {TABLE: portion}
+            arrived = _as_arrived(self.backfill.take_portion())
+            while view.batches_backlogs and self.backfill.unread_parts and self._can_take_more(passes):
+                compute = partial(self._run_nodes, arrived, is_backlog=True)
+                refreshed, portion = run_both(compute, self.backfill.take_portion)
+                passes.append(refreshed)
+                arrived = _as_arrived(portion)
             if self.backfill.unread_parts:
                 is_backlog = True
             else:
                 self.backfill = None
-        elif is_backlog and TABLE in self.inbox and view.fold_of(self._place) and can_wait(self._open_table_inbox()):
+        elif is_backlog and TABLE in self.inbox and self._can_collect_more():
             return Refreshed()
         else:
             arrived = {channel: self._read_inbox(channel) for channel in self.inbox}
             self.inbox = {}
-        passes = [self._run_nodes(arrived, is_backlog=is_backlog)]
+        passes.append(self._run_nodes(arrived, is_backlog=is_backlog))
         # Joined rows are larger than their records, but later nodes often reduce them again.
         while self._has_nodes_behind and len(passes) < PASSES_PER_REFRESH and _measure_output(passes) < OUTPUT_BYTES:
             passes.append(self._run_nodes({}, is_backlog=is_backlog))
@@ -275,6 +294,23 @@ class Dataflow:
             dirty = [number for number, runner in self.stateful.items() if runner.is_dirty]
             refreshed.purged = self.purges.advance(self.stores, [*dirty, *self._unfinished_nodes])
         return refreshed
+
+    def _can_collect_more(self) -> bool:
+        """Return whether a backlog should add to the inbox first. The columns that a view reads are often a small part."""
+        if self._view.fold_of(self._place):
+            return can_wait(self._open_table_inbox())
+        if not self._view.batches_backlogs or not self.stateful or self._postponed or self._has_nodes_behind:
+            return False
+        if self._view.tables[self._place].primary_key:
+            return False
+        changes = self._open_table_inbox()
+        return can_grow(len(changes), measure_rows(changes))
+
+    def _can_take_more(self, passes: list[Refreshed]) -> bool:
+        """Return whether a backfill should read a further portion while the nodes work on the present one."""
+        if not self._only_aggregates or self._postponed:
+            return False
+        return len(passes) + 1 < PASSES_PER_REFRESH and _measure_output(passes) < OUTPUT_BYTES
 
     def _add_keys(self, failures: list[Failure], table_changes: pa.Table | None) -> list[Failure]:
         """Name the oversized rows of the table by their keys, which a node lacks if the query does not read them."""
@@ -408,7 +444,7 @@ class Dataflow:
         self.purges.restore(arrays)
         if backfill_arrays := part_of("backfill", arrays):
             assert self.table is not None
-            self.backfill = Backfill(self.table.fork(), self.projection)
+            self.backfill = self._open_backfill(self.table)
             self.backfill.restore(backfill_arrays)
         for channel, number in sorted(tuple(map(int, name.split("."))) for name in part_of("inbox", arrays)):
             segments = self._maps[channel].waiting if channel in self._maps else self.inbox.setdefault(channel, [])
@@ -435,6 +471,10 @@ def serialize_for_scan(scan: ViewScan, last_changes: pa.Table) -> pa.Buffer:
     """Return what a reader must `Dataflow.receive` for changes of a view. Its size follows from the rows alone."""
     changes = name_results(scan.view, last_changes).select([ID, SIGN, *(scan.fields[one] for one in scan.columns)])
     return serialize_rows(changes.combine_chunks().take(np.arange(len(changes))))
+
+
+def _as_arrived(portion: pa.Table | None) -> dict[int, pa.Table]:
+    return {} if portion is None else {TABLE: portion}
 
 
 def _measure_output(passes: list[Refreshed]) -> int:

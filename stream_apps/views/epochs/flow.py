@@ -19,8 +19,9 @@ from fluvial.stream_apps.views.epochs.recent import RecentChanges
 from fluvial.stream_apps.views.expiry.horizons import Horizons
 from fluvial.stream_apps.views.marks import LOCAL_EPOCH
 from fluvial.stream_apps.views.nodes import portions
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Node, ViewScan
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN, Exchange, Node, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.storage.changes import REMOVED, numbers_of
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -33,6 +34,8 @@ EPOCH_CHANNEL = -2
 TABLE_BATCHES_PER_REFRESH = 2
 # Fewer changes stay in the table's own arrays, which all views share. Storing a batch has a fixed cost for each view.
 COLLECTED_ROWS = 1_000
+# Once this part of the changes of a refresh are removals, the rows of a backlog wait for its end.
+HELD_REMOVAL_SHARE = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +102,7 @@ class EpochFlow:
         self._collected: list[pa.Table] = []
         self._outbox = Outbox(workspace, view.nodes[-1].columns, view.types)
         self._holds_output = view.has_transient_rows
+        self._holds_updates = view.has_transient_rows and view.batches_backlogs
         self.has_epochs = view.begins_with_epochs
         self.left_out = 0
         self.refreshes = 0
@@ -281,7 +285,7 @@ class EpochFlow:
         barriers = self._end_exchanges(aligned) if is_due else {}
         is_aligned = is_due and aligned == self._channels
         is_exact = (is_aligned or self.is_local) and not dataflow.is_dirty
-        if is_exact:
+        if is_exact and not (is_backlog and not is_due and self._expects_replacement(refreshed.last_changes)):
             refreshed.last_changes = self._outbox.release(refreshed.last_changes)
         elif self._holds_output:
             self._outbox.hold(refreshed.last_changes)
@@ -292,6 +296,14 @@ class EpochFlow:
         ends_purge = self.has_purged
         self.has_purged = False
         return EpochStep(refreshed, barriers, self._aligner.finish(), ends_purge)
+
+    def _expects_replacement(self, changes: pa.Table | None) -> bool:
+        """Return whether the rest of a backlog will probably replace many of the rows that could be published now."""
+        if not self._holds_updates:
+            return False
+        if changes is None or self._outbox:
+            return True
+        return bool(np.count_nonzero(numbers_of(changes, SIGN) == REMOVED) >= HELD_REMOVAL_SHARE * len(changes))
 
     def _run_nodes(self, *, is_backlog: bool) -> Refreshed:
         self.has_purged |= bool(self._dataflow.purges.pending)

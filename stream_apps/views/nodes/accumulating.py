@@ -27,7 +27,10 @@ class Accumulator(Summary):
 
     def __init__(self, node: Accumulate, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         schema = workspace.schema_of([*KEY_COLUMNS, *node.groups, *node.partials], types)
-        output = Store(workspace, schema, is_by_time=node.accesses[0].position is not None, policy=FREQUENT_LOOKUPS)
+        [access] = node.accesses
+        output = Store(
+            workspace, schema, is_by_time=access.position is not None, policy=FREQUENT_LOOKUPS.adapt_to(access)
+        )
         super().__init__(node, output, list(node.partials))
         self._node = node
         self._partition = partition

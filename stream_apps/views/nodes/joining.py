@@ -35,7 +35,7 @@ from fluvial.stream_apps.views.storage.changes import (
     with_columns,
 )
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
-from fluvial.stream_apps.views.storage.hashing import hash_rows, mix, positions_of
+from fluvial.stream_apps.views.storage.hashing import hash_rows, mix, positions_of, scopes_of
 from fluvial.stream_apps.views.storage.kernels import expand_ranges
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -76,7 +76,8 @@ class Joiner(StatefulNode):
         self._empty = workspace.schema_of([ID, SIGN, *node.columns], types).empty_table()
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
         schemas = [workspace.schema_of([*KEY_COLUMNS, *one.columns], types) for one in node.inputs]
-        self.stores = [Store(workspace, schema, is_by_time=is_by_time, policy=WIDE_ROWS) for schema in schemas]
+        policy = WIDE_ROWS.adapt_to(node.accesses[0])
+        self.stores = [Store(workspace, schema, is_by_time=is_by_time, policy=policy) for schema in schemas]
         self._waiting = [ChangeQueue(workspace, [ID, SIGN, *one.columns]) for one in node.inputs]
         self._started = [ChangeQueue(workspace, schema.names) for schema in schemas]
         self.queues = [*self._waiting, *self._started]
@@ -127,7 +128,7 @@ class Joiner(StatefulNode):
         for column in access.scope:
             if changes[column].null_count:  # null equals nothing
                 changes = changes.filter(changes[column].is_valid())
-        keys = {SCOPE: hash_rows(changes, access.scope), POSITION: positions_of(changes, access)}
+        keys = {SCOPE: scopes_of(changes, access), POSITION: positions_of(changes, access)}
         self._started[side].append(drop_unchanged(self.stores[side].write(with_columns(changes, keys))))
         self._side = side
 

@@ -29,6 +29,11 @@ def count_portion_rows(row_bytes: int) -> int:
     return min(ROWS_PER_REFRESH, 1 + BYTES_PER_REFRESH // max(row_bytes, 1))
 
 
+def can_grow(row_count: int, size_bytes: int) -> bool:
+    """Return whether some rows are still within a portion if as many are added."""
+    return 2 * row_count < ROWS_PER_REFRESH and 2 * size_bytes < BYTES_PER_REFRESH
+
+
 def count_changes(stores: Sequence[Store], regions: Regions) -> I64:
     """Return the stored changes in each region."""
     return sum((store.count(regions) for store in stores), np.zeros(len(regions), np.int64))

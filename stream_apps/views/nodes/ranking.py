@@ -40,7 +40,7 @@ class Ranker(Summary):
         self._ranks = {column: node.select[column] for column in node.columns if column not in values}
         self._types = {**types, SOURCE_ID: "BIGINT", _NUMBER: "BIGINT"}
         schema = workspace.schema_of([*KEY_COLUMNS, SOURCE_ID, *values, *self._ranks], self._types)
-        output = Store(workspace, schema, is_by_time=False, policy=WIDE_ROWS)
+        output = Store(workspace, schema, is_by_time=False, policy=WIDE_ROWS.adapt_to(node.accesses[0]))
         super().__init__(node, output, [SOURCE_ID, *self._ranks])
         self._workspace = workspace
         self._partition = partition

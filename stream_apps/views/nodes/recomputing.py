@@ -4,6 +4,7 @@ A late event, an update and a deletion are all just changes. The stored output s
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -89,7 +90,8 @@ class Recomputer(StatefulNode):
         self._query = f"SELECT {select_list(node.select, types)} {node.clauses}"
         self.isolator = FailureIsolator(node, types, workspace)
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
-        policy = WIDE_ROWS if node.merges_rarely else MergePolicy()
+        policy = replace(WIDE_ROWS, spares_newest=node.batches_backlogs) if node.merges_rarely else MergePolicy()
+        self._awaits_complete_groups = node.batches_backlogs and node.kind == "aggregate"
         self.stores = [
             Store(workspace, workspace.schema_of([*KEY_COLUMNS, *columns], types), is_by_time=is_by_time, policy=policy)
             for columns in (*(one.columns for one in node.inputs), self._values)
@@ -122,6 +124,7 @@ class Recomputer(StatefulNode):
         outputs = [self._output.empty]
         changed_rows = 0
         changed_bytes = 0
+        affected = NO_REGIONS
         for changes, access, store in zip(inputs, self._node.accesses, self.stores, strict=False):
             if changes is None:
                 continue
@@ -137,18 +140,31 @@ class Recomputer(StatefulNode):
                 outputs.append(self._update_totals(changes))
             else:
                 self._observe_keys(changes, access)
-                self.dirty |= self._shared.widen(find_affected(store, access, list_changed(store, access, changes)))
+                affected = self._shared.widen(find_affected(store, access, list_changed(store, access, changes)))
+                self.dirty |= affected
         self._credit += READS_PER_CHANGE * changed_rows
         self.rows_read = 0
+        growing = self._take_growing(affected) if is_backlog else NO_REGIONS
         if len(self.dirty):
             # At least twice the changes, in order to keep up with them.
             most_rows = max(count_portion_rows(self._row_bytes), 2 * changed_bytes // self._row_bytes)
             most_rows = min(most_rows, self._fitting_rows // 2)
             outputs.append(self._recompute_dirty(most_rows, failures, is_backlog=is_backlog))
             self.dirty = limit_regions(self.dirty)
+        if len(growing):
+            self.dirty |= growing
         self._shared.forget_clean(self.dirty)
         self._credit = max(self._credit - self.rows_read, 0) if len(self.dirty) else 0
         return concat_rows(outputs).select([ID, SIGN, *self._node.columns])
+
+    def _take_growing(self, affected: Regions) -> Regions:
+        """Remove and return the dirty groups that have just got rows. The next records of a backlog will add more."""
+        if not self._awaits_complete_groups or not len(affected) or len(self.dirty) > MOST_DIRTY_REGIONS:
+            return NO_REGIONS
+        is_growing = affected.merged().contain(self.dirty.scopes, self.dirty.firsts)
+        growing = self.dirty[is_growing]
+        self.dirty = self.dirty[~is_growing]
+        return growing
 
     def set_memory(self, memory_mb: int) -> None:
         """Apply a memory limit that the log has set. With a higher one, compute again what was too large."""

@@ -21,7 +21,10 @@ class Reducer(Summary):
         select = {column: text for column, text in node.select.items() if column != IS_STALE}
         values = [column for column in select if column not in KEY_COLUMNS]
         schema = workspace.schema_of([*KEY_COLUMNS, *values], types)
-        output = Store(workspace, schema, is_by_time=node.accesses[0].position is not None, policy=FREQUENT_LOOKUPS)
+        [access] = node.accesses
+        output = Store(
+            workspace, schema, is_by_time=access.position is not None, policy=FREQUENT_LOOKUPS.adapt_to(access)
+        )
         super().__init__(node, output, values)
         self._query = f"SELECT {select_list(select, types)} {node.clauses}"
         self._groups = node.groups

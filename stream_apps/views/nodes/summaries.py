@@ -25,7 +25,7 @@ from fluvial.stream_apps.views.storage.changes import (
     take_rows,
     with_columns,
 )
-from fluvial.stream_apps.views.storage.hashing import LAST, hash_rows, positions_of
+from fluvial.stream_apps.views.storage.hashing import LAST, positions_of, scopes_of
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import Store
 
@@ -71,7 +71,7 @@ class Summary(StatefulNode):
         # A time among the columns of the scope lets reads skip older segments. Other orders are not stored.
         access = self._access
         positions = positions_of(changes, access if access.position in access.scope else Access())
-        return with_columns(changes, {SCOPE: hash_rows(changes, access.scope), POSITION: positions})
+        return with_columns(changes, {SCOPE: scopes_of(changes, access), POSITION: positions})
 
     def _drop_stale(self, changes: pa.Table) -> pa.Table:
         if self._can_subtract or not (len(self._stale_scopes) or has_removals(changes)):

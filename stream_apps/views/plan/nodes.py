@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 # Columns that workers add. All are BIGINT, but for the sign.
 ID = "__id"  # identifies a row among those of its node
 SIGN = "__sign"  # 1: the row is added; −1: it is removed
-SCOPE = "__scope"  # a hash of the row's scope
+SCOPE = "__scope"  # a hash of the row's scope; see `scopes_of`
 POSITION = "__position"  # orders the rows of a scope
 # Columns that statements return.
 IDENTITY = "__identity"  # the prefix of those that tell the rows of one scope and position apart
@@ -133,6 +133,7 @@ class Access:
         after: or so far after it.
         head: if not 0, only so many rows from the start of the scope.
         spread: if not 0, a row's id moves its position on by less than this, so that rows with equal times can be divided.
+        leading: the integer column of the scope in whose order scopes are stored, if there is one.
     """
 
     scope: tuple[str, ...] = ()
@@ -143,6 +144,7 @@ class Access:
     is_descending: bool = False
     has_nulls_first: bool = False
     spread: int = 0
+    leading: str | None = None
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -207,6 +209,7 @@ class Recompute(Node):
         fallback: why it runs a whole query, if it does.
         grouping_sets: the columns of each, if it is an aggregate.
         merges_rarely: whether its stores put off large merges, because most reads end in the newest run.
+        batches_backlogs: whether it puts off the work that the next records of a backlog would make it repeat.
         rank_limit: the greatest rank that it keeps, if it is a top N by rank.
         reads_top_rows: whether its input has only the rows of a top N.
     """
@@ -217,6 +220,7 @@ class Recompute(Node):
     accesses: tuple[Access, ...]
     has_rows_without_input: bool = False
     merges_rarely: bool = False
+    batches_backlogs: bool = False
     fallback: Fallback | None = field(default=None, repr=False)
     grouping_sets: Sequence[Sequence[str]] = field(default=(), repr=False)
     rank_limit: int = field(default=0, repr=False)

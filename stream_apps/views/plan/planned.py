@@ -85,7 +85,7 @@ class PlannedView:
         event_times: the time field of the topic of each table.
         alert_columns: of an alert, those of the last node with its key as a text, its time in ms, its value and its bound.
         earlier_plans: its ``nodes`` in each earlier version of the planner.
-        faults: those of its plans before version 4. Without any, it has no fourth plan.
+        faults: those of its plans before version 4. Without any, it skips that version.
         declared_layout: the one that its options ask for, if it has any of these.
         place_columns: that of the last node with the `PLACE` of a row, if its table has one.
     """
@@ -126,9 +126,14 @@ class PlannedView:
         return self.versions[0]
 
     @property
+    def corrected(self) -> "PlannedView":
+        """Of a view with the newest plan: itself with the first plan that has no ``faults``. That is version 3 or 4."""
+        return self.versions[-2]
+
+    @property
     def has_improved_plan(self) -> bool:
-        """Whether its nodes differ from those of `original`."""
-        return replace(self, earlier_plans=()).digest != self.original.digest
+        """Of a view with the newest plan: whether it has other steps than `original`."""
+        return replace(self.corrected, earlier_plans=()).digest != self.original.digest
 
     @property
     def digests(self) -> set[str]:
@@ -192,6 +197,11 @@ class PlannedView:
     def has_transient_rows(self) -> bool:
         """Whether its nodes can have rows in the middle of an epoch that follow from no prefix of the input."""
         return self.nodes[-1].traits.is_changing and any(isinstance(node, Recompute | ViewScan) for node in self.nodes)
+
+    @cached_property
+    def batches_backlogs(self) -> bool:
+        """Whether it has the rules of version 5 for backlogs."""
+        return any(isinstance(node, Recompute) and node.batches_backlogs for part in self.parts for node in part.nodes)
 
     @property
     def begins_with_epochs(self) -> bool:

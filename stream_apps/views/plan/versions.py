@@ -3,21 +3,25 @@
 Another plan has another state and other ids of rows. So a view keeps the version with which it began, until it is rebuilt, and a
 released version never changes. All plans of a view have the same result topic and the same table.
 
-Version 4 has the rules of version 3, and corrects the `faults` of the others.
+Version 4 has the rules of version 3, and corrects the `faults` of the others. Version 5 has the same steps, which do less
+work in a backlog, and order integer keys.
 """
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import replace
 from functools import partial
 
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.builder import Builder
 from fluvial.stream_apps.views.plan.mergeable import is_mergeable
-from fluvial.stream_apps.views.plan.nodes import Node
+from fluvial.stream_apps.views.plan.nodes import Node, Recompute, ViewScan
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.pruning import prune_columns
 from fluvial.stream_apps.views.plan.rules.distinct_counts import split_distinct_counts
 from fluvial.stream_apps.views.plan.rules.eager_aggregation import aggregate_before_join
 from fluvial.stream_apps.views.plan.rules.folds import fold_totals
 from fluvial.stream_apps.views.plan.rules.membership import match_distinct_keys, split_nullable_in
+from fluvial.stream_apps.views.plan.rules.ordered_scopes import order_scopes
 from fluvial.stream_apps.views.plan.rules.panes import aggregate_panes
 from fluvial.stream_apps.views.plan.rules.partial_results import keep_partial_results, split_grouping_sets
 from fluvial.stream_apps.views.plan.rules.running_values import carry_running_values
@@ -25,7 +29,7 @@ from fluvial.stream_apps.views.plan.rules.shared_subplans import share_subplans
 from fluvial.stream_apps.views.plan.rules.summaries import drop_stored_input, summarize
 from fluvial.stream_apps.views.plan.rules.unused_columns import prune_unused
 from fluvial.stream_apps.views.plan.rules.window_limits import filter_in_window, order_top_rows, put_off_merges
-from fluvial.stream_apps.views.plan.traversal import as_tree, rewrite_nodes
+from fluvial.stream_apps.views.plan.traversal import as_tree, list_nodes, rewrite_nodes
 
 
 def apply_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> list[Node]:
@@ -38,6 +42,20 @@ def apply_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping
 def apply_newest_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
     """Return the last node in version 3 or 4, whose nodes may scan other views."""
     return _add_version_3(_plan_version_2(builder, as_tree(root), outputs, tables))
+
+
+def add_version_5(view: PlannedView, upstream: Sequence[PlannedView]) -> PlannedView:
+    """Return a view of version 3 or 4 with the next plan. The views that it may scan have that already."""
+    by_name = {other.name: other for other in upstream}
+
+    def upgrade(node: Node) -> Node:
+        if isinstance(node, ViewScan):
+            scanned = by_name[node.view_name]
+            return replace(node, view=scanned, view_digest=scanned.plan_digest)
+        return order_scopes(view.types, replace(node, batches_backlogs=True)) if isinstance(node, Recompute) else node
+
+    nodes = list_nodes(rewrite_nodes(view.nodes[-1], upgrade))
+    return replace(view, nodes=nodes, earlier_plans=(*view.earlier_plans, view.nodes))
 
 
 def _plan_version_1(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:

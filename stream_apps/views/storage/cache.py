@@ -7,6 +7,8 @@ Each copy is in one of four tiers, which evict the least recently used one:
     unsent      packed, not uploaded. These cannot be evicted: the worker limits them by checkpoints and backpressure
     uploaded    packed; it has the rest of the limit
 
+A *cold* segment, which no batch will read, gets no decoded file. It waits in memory until it is packed.
+
 No method waits for room, because only a checkpoint makes some, and that waits for the batch.
 """
 
@@ -18,7 +20,7 @@ import time
 import weakref
 from collections import OrderedDict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pyarrow as pa
@@ -60,6 +62,8 @@ FULL_DISK_SHARE = 0.8
 FULL_DISK_SECONDS = 60.0
 # What cannot be written stays in memory until it is uploaded.
 MAX_UNWRITTEN_BYTES = 256 << 20
+# Beyond this, the batches pack their cold segments themselves.
+MAX_COLD_BYTES = 16 << 20
 
 
 class ViewResourceError(FluvialError):
@@ -98,6 +102,8 @@ class CacheEntry:
     is_removed: bool = False
     used_at: float = 0.0
     lookups: int = 0
+    # Both threads of a merge need the same segments at the same time.
+    decoding: threading.Lock = field(default_factory=threading.Lock)
 
     @property
     def promoted_until(self) -> float:
@@ -149,9 +155,10 @@ class DiskCache:
         self.frequent = Tier()
         self.unsent = Tier()
         self.uploaded = Tier()
+        self._cold = Tier()
         self.misses = 0
         self.fetched_bytes = 0
-        self._tiers = (self.recent, self.frequent, self.unsent, self.uploaded)
+        self._tiers = (self._cold, self.recent, self.frequent, self.unsent, self.uploaded)
         self._max_bytes = max_bytes
         self._full_disk_bytes = 0
         self._full_disk_until = float("-inf")
@@ -166,8 +173,8 @@ class DiskCache:
 
     @property
     def used_bytes(self) -> int:
-        """The size of all copies."""
-        return sum(tier.size_bytes for tier in self._tiers)
+        """The size of all copies, apart from cold ones."""
+        return sum(tier.size_bytes for tier in self._tiers if tier is not self._cold)
 
     @property
     def _recent_limit(self) -> float:
@@ -180,6 +187,13 @@ class DiskCache:
         if not self._add_decoded(entry, content):
             self.pack(entry, content)
 
+    def add_cold(self, entry: CacheEntry, content: pa.Buffer) -> None:
+        """Like `add_new`, for a cold segment."""
+        if self._cold.size_bytes + content.size <= min(MAX_COLD_BYTES, self._recent_limit):
+            self._add(self._cold, entry, MemoryCopy(content))
+        else:
+            self.pack(entry, content)
+
     def add_leftover(self, entry: CacheEntry) -> None:
         """Take over the copy that an earlier process has left of an uploaded segment, if there is one."""
         assert entry.stored_file is not None
@@ -190,7 +204,7 @@ class DiskCache:
 
     def read_decoded(self, entry: CacheEntry) -> pa.Buffer:
         """Return the Arrow stream of a segment, and cache it."""
-        content = self._read(entry, self.recent, self.frequent)
+        content = self._read(entry, self.recent, self.frequent, self._cold)
         if content is not None:
             return content
         packed = self._read(entry, self.unsent, self.uploaded)
@@ -199,6 +213,10 @@ class DiskCache:
             # The files of 0.3 are not compressed any more when they arrive.
             self._add_packed(entry, packed if is_parquet(packed) else pack_rows(unpack_rows(packed)))
         report_progress()
+        with entry.decoding:
+            return self._read(entry, self.recent, self.frequent) or self._decode(entry, packed)
+
+    def _decode(self, entry: CacheEntry, packed: pa.Buffer) -> pa.Buffer:
         content = serialize_rows(unpack_rows(packed))
         entry.was_unpacked = True
         self._add_decoded(entry, content)
@@ -221,6 +239,8 @@ class DiskCache:
         """Return the packed file for the Arrow stream of a segment, and cache it."""
         packed = pack_rows(deserialize_rows(content))
         self._add_packed(entry, packed)
+        with self._lock:
+            self._cold.pop(entry)
         return packed
 
     def mark_stored(self, entry: CacheEntry, file: StoredFile) -> None:
@@ -285,11 +305,11 @@ class DiskCache:
 
     @property
     def can_pack_ahead(self) -> bool:
-        """Whether some recent copies may soon be displaced."""
-        return self.recent.size_bytes > PACK_AHEAD_SHARE * self._recent_limit
+        """Whether cold segments wait, or some recent copies may soon be displaced."""
+        return bool(self._cold.copies) or self.recent.size_bytes > PACK_AHEAD_SHARE * self._recent_limit
 
     def pack_ahead(self) -> bool:
-        """Pack a copy that will soon be displaced, so that no batch has to wait for that. Return whether there was one."""
+        """Pack a copy that is cold or soon displaced, so that no batch has to wait for that. Return whether there was one."""
         if (oldest := self._find_oldest_unpacked()) is None:
             return False
         entry, copy = oldest
@@ -302,6 +322,8 @@ class DiskCache:
     def _find_oldest_unpacked(self) -> tuple[CacheEntry, Copy] | None:
         with self._lock:
             self._drop_removed()
+            if self._cold.copies:
+                return next(iter(self._cold.copies.items()))
             newer_bytes = self.recent.size_bytes
             for entry, copy in self.recent.copies.items():
                 newer_bytes -= copy.size_bytes

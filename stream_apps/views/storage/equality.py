@@ -5,7 +5,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.views.storage.hashing import as_array, as_double_bits, find_valid, mix
+from fluvial.stream_apps.views.storage.hashing import as_array, as_double_bits, find_valid, mix, view_texts
+from fluvial.stream_apps.views.storage.kernels import repeats_texts
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 
 
@@ -31,6 +32,9 @@ def make_distinct(ids: I64) -> I64:
 def _differ_from_first(rows: pa.Table, index: PairIndex) -> Mask:
     first_rows = index.first_rows[index.numbers]
     is_different = np.zeros(len(first_rows), np.bool_)
+    rows = rows.select([number for number, column in enumerate(rows.columns) if not _repeats(column, first_rows)])
+    if not rows.num_columns:
+        return is_different
     compared: slice | I64 = slice(None)
     own = rows
     if 2 * len(index.first_rows) > len(first_rows):  # most rows would be compared with themselves
@@ -40,6 +44,13 @@ def _differ_from_first(rows: pa.Table, index: PairIndex) -> Mask:
         if not values.equals(others):
             is_different[compared] |= ~_are_equal(as_array(values), as_array(others))
     return is_different
+
+
+def _repeats(column: pa.ChunkedArray, first_rows: I64) -> bool:
+    """Return whether it has texts, of which each equals that of its first row. That is usual, and needs no copies."""
+    if column.null_count or not pa.types.is_large_string(column.type):
+        return False
+    return bool(repeats_texts(*view_texts(as_array(column)), first_rows))
 
 
 def _are_equal(left: pa.Array, right: pa.Array) -> Mask:

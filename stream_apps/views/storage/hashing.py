@@ -9,7 +9,7 @@ import pyarrow.compute as pc
 from fluvial.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.hashing import hash_spans
-from fluvial.formats.columnar.records import F64, I64, Mask, Spans
+from fluvial.formats.columnar.records import F64, I64, U8, Mask, Spans
 from fluvial.stream_apps.views.plan.nodes import ID, Access
 from fluvial.stream_apps.views.storage.kernels import mix_into, mix_strings_into
 
@@ -59,16 +59,32 @@ def _hash_columns(rows: pa.Table, columns: Iterable[str], seed: int, zero: float
         if type_id in _WORD_TYPES:
             mix_into(hashes, _view_words(values, len(hashes)))
         elif type_id in _LARGE_STRING_TYPES:
-            text = np.frombuffer(memoryview(values.buffers()[2] or b"").toreadonly(), np.uint8)
-            mix_strings_into(hashes, text, _view_words(values, len(hashes) + 1), seed)
+            mix_strings_into(hashes, *view_texts(values), seed)
         else:
             mix_into(hashes, read_only(_hash_values(values, seed, zero)))
     return hashes
 
 
+def view_texts(values: pa.Array) -> tuple[U8, I64]:
+    """Return the bytes and the offsets of at least one large string, as read-only arrays."""
+    text = np.frombuffer(memoryview(values.buffers()[2] or b"").toreadonly(), np.uint8)
+    return text, _view_words(values, len(values) + 1)
+
+
 def _view_words(values: pa.Array, count: int) -> I64:
     """Return the values of 64 bits, or the offsets of large strings, as a read-only array."""
     return np.frombuffer(memoryview(values.buffers()[1]).toreadonly(), np.int64, count, 8 * values.offset)
+
+
+def scopes_of(rows: pa.Table, access: Access) -> I64:
+    """Return a hash of each row's scope. It ascends with any leading column; beside other columns, in stretches of 2³²."""
+    if access.leading is None:
+        return hash_rows(rows, access.scope)
+    ids = _hash_values(as_array(rows[access.leading]), 0, 0.0)
+    if len(access.scope) == 1:
+        return ids
+    scopes: I64 = mix(ids >> 32, 0) + (ids << 32) + (hash_rows(rows, access.scope) & 0xFFFFFFFF)
+    return scopes
 
 
 def positions_of(rows: pa.Table, access: Access) -> I64:

@@ -3,7 +3,7 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.compiling import allocating, inlined, kernel, non_negative
+from fluvial.compiling import allocating, inlined, kernel, leading_zeros, load_word, non_negative
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.hashing import xxh64
 from fluvial.formats.columnar.records import I64, U8, Mask
@@ -16,15 +16,15 @@ _LEAST_ID: int = -(1 << 63)
 
 def sort_keys(keys: Keys) -> I64:
     """Return the rows in the order of their keys; equal ones keep their order. Sorted stretches are only merged."""
-    scopes = keys[0]
-    if len(scopes) <= _FEW_ROWS or np.count_nonzero(scopes[1:] < scopes[:-1]) <= _MOST_STRETCHES:
-        order: I64 = _merge_sort(*map(read_only, keys))
-        return order
-    # NumPy sorts single words several times as fast. These have the high bits of the scope, and then the number of the row.
-    row_mask = (1 << len(scopes).bit_length()) - 1
-    order = np.sort(scopes & ~row_mask | np.arange(len(scopes))) & row_mask
-    order = order[_merge_sort(*(read_only(numbers[order]) for numbers in keys))]
-    return order
+    scopes, positions, ids = map(read_only, keys)
+    order = np.arange(len(ids))
+    row_bits = len(ids).bit_length()
+    # NumPy sorts single words several times as fast.
+    if _prefix_keys(scopes, positions, ids, row_bits, order):
+        order.sort()
+        order &= (1 << row_bits) - 1
+    merged: I64 = _merge_sort(scopes, positions, ids, order)
+    return merged
 
 
 def search_keys(keys: Keys, sought: Keys) -> I64:
@@ -36,7 +36,7 @@ def search_keys(keys: Keys, sought: Keys) -> I64:
 def sort_net_changes(keys: Keys, is_removal: Mask) -> I64:
     """Like `sort_keys`, but without the changes that cancel each other."""
     scopes, positions, ids = map(read_only, keys)
-    order = _merge_sort(scopes, positions, ids) if len(ids) <= _FEW_ROWS else sort_keys(keys)
+    order = sort_keys(keys)
     return order[: _drop_cancelled(scopes, positions, ids, is_removal, order)]
 
 
@@ -49,17 +49,40 @@ def _is_less(scope: int, position: int, row_id: int, other_scope: int, other_pos
     return row_id < other_id
 
 
+@kernel
+def _prefix_keys(scopes: I64, positions: I64, ids: I64, row_bits: int, rows: I64) -> bool:
+    """Put the high bits of the first key that varies before the number of each row, unless it has few sorted stretches."""
+    if len(rows) <= _FEW_ROWS:
+        return False
+    for numbers in (scopes, positions, ids):
+        least = greatest = numbers[0]
+        descents = 0
+        for row in range(len(numbers) - 1):
+            least = min(least, numbers[row + 1])
+            greatest = max(greatest, numbers[row + 1])
+            descents += numbers[row + 1] < numbers[row]
+        if least == greatest:
+            continue
+        if descents <= _MOST_STRETCHES:
+            return False
+        # The sign bit stays free.
+        dropped_bits = np.uint64(max(1 + row_bits - leading_zeros(np.uint64(greatest) - np.uint64(least)), 0))
+        for row in range(len(numbers)):
+            rows[row] |= np.int64((np.uint64(numbers[row]) - np.uint64(least)) >> dropped_bits) << row_bits
+        return True
+    return False
+
+
 @allocating
-def _merge_sort(scopes: I64, positions: I64, ids: I64) -> I64:
+def _merge_sort(scopes: I64, positions: I64, ids: I64, order: I64) -> I64:
     count = len(scopes)
-    order = np.arange(count)
     merged = np.empty(count, np.int64)
     bounds = np.zeros(count + 2, np.int64)
     stretches = 0
     for row in range(1, count + 1):
-        if row == count or _is_less(
-            scopes[row], positions[row], ids[row], scopes[row - 1], positions[row - 1], ids[row - 1]
-        ):
+        a = order[min(row, count - 1)]
+        b = order[row - 1]
+        if row == count or _is_less(scopes[a], positions[a], ids[a], scopes[b], positions[b], ids[b]):
             stretches += 1
             bounds[stretches] = row
     while stretches > 1:
@@ -277,5 +300,35 @@ def mix_into(hashes: I64, values: I64) -> None:
 @kernel
 def mix_strings_into(hashes: I64, text: U8, offsets: I64, seed: int) -> None:
     """Let each hash also cover the XXH64 of the text between two offsets."""
+    hashed = np.uint64(0)
     for row in range(len(hashes)):
-        hashes[row] = _mix(hashes[row], xxh64(text, offsets[row], offsets[row + 1] - offsets[row], np.uint64(seed)))
+        if row == 0 or not _are_texts_equal(text, offsets, row, row - 1):  # stored rows mostly repeat their keys
+            hashed = xxh64(text, offsets[row], offsets[row + 1] - offsets[row], np.uint64(seed))
+        hashes[row] = _mix(hashes[row], hashed)
+
+
+@kernel
+def repeats_texts(text: U8, offsets: I64, other_rows: I64) -> bool:
+    """Return whether the text of each row equals that of another one."""
+    for row in range(len(other_rows)):  # noqa: SIM110 — numba has no generators
+        if not _are_texts_equal(text, offsets, row, other_rows[row]):
+            return False
+    return True
+
+
+@inlined
+def _are_texts_equal(text: U8, offsets: I64, row: int, other_row: int) -> bool:
+    start = offsets[non_negative(row)]
+    other_start = offsets[non_negative(other_row)]
+    length = offsets[non_negative(row + 1)] - start
+    if length != offsets[non_negative(other_row + 1)] - other_start:
+        return False
+    if length < 8:
+        while length and text[non_negative(start + length - 1)] == text[non_negative(other_start + length - 1)]:
+            length -= 1
+        return bool(length == 0)
+    # From the end, where ids differ. The first word may overlap the second.
+    for at in range(length - 8, 0, -8):
+        if load_word(text, start, at) != load_word(text, other_start, at):
+            return False
+    return bool(load_word(text, start, 0) == load_word(text, other_start, 0))

@@ -195,6 +195,7 @@ class RunSize(NamedTuple):
     rows: int
     removals: int
     value_bytes: int
+    least_scope: int
 
 
 class RunTotals(NamedTuple):

@@ -22,8 +22,10 @@ MOST_BYTES_IN_MEMORY = 64 << 10
 class Segment(Immutable):
     """Its local copies are deleted with this object. Small and short-lived ones stay in memory if there is room."""
 
-    def __init__(self, workspace: Workspace, content: pa.Buffer | StoredFile, *, is_brief: bool = False) -> None:
-        """``content`` is an Arrow stream, or a file that is not read yet."""
+    def __init__(
+        self, workspace: Workspace, content: pa.Buffer | StoredFile, *, is_brief: bool = False, is_cold: bool = False
+    ) -> None:
+        """``content`` is an Arrow stream, or a file that is not read yet. No batch is expected to read a cold one."""
         self._cache = workspace.cache
         self._entry = CacheEntry()
         self._content: pa.Buffer | None = None
@@ -36,7 +38,8 @@ class Segment(Immutable):
             if (self.is_small or is_brief) and workspace.segment_memory.reserve(content.size, self):
                 self._content = content
                 return
-            self._cache.add_new(self._entry, content)
+            add = self._cache.add_cold if is_cold else self._cache.add_new
+            add(self._entry, content)
         weakref.finalize(self, self._cache.remove, self._entry)
 
     @classmethod

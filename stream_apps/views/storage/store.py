@@ -2,13 +2,14 @@
 
 Each write is a sorted *run* of changes. A read finds its regions in every run by binary search, and consolidates what it finds.
 Runs of similar size are merged, so their number grows with the logarithm of the rows. If positions are times, large runs are
-left as they are instead: most reads skip them by their range of positions.
+left as they are instead: most reads skip them by their range of positions. The same holds for scopes that keep growing.
 """
 
 import copy
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import accumulate
 
 import numpy as np
@@ -17,7 +18,8 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.spare_thread import run_jobs
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.cache import FREQUENT_SHARE
 from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, consolidate, keys_of, numbers_of, take_rows
@@ -72,12 +74,26 @@ class MergePolicy:
         sealed_scale: multiplies `SEALED_ROWS`.
         sealed_bytes: a run of this size is sealed too.
         max_removed_share: all runs are merged when this share of their rows are removals.
+        spares_newest: whether a large merge leaves out the newest run, in which the next reads will end.
+        has_ordered_scopes: whether a large run is sealed while the writes have only greater scopes.
+        is_only_scanned: whether no batch looks up its rows, so that sealed runs need no decoded files.
     """
 
     large_merge_factor: int = MERGE_FACTOR
     sealed_scale: int = 1
     sealed_bytes: float = np.inf
     max_removed_share: float = 0.3
+    spares_newest: bool = False
+    has_ordered_scopes: bool = False
+    is_only_scanned: bool = False
+
+    def adapt_to(self, access: Access) -> "MergePolicy":
+        """Return the policy for a store with these scopes."""
+        return replace(self, has_ordered_scopes=access.leading is not None)
+
+    def is_large(self, rows: int, value_bytes: int) -> bool:
+        """Return whether a run has the size to be sealed."""
+        return rows >= self.sealed_scale * SEALED_ROWS or value_bytes >= self.sealed_bytes
 
 
 _BALANCED = MergePolicy()
@@ -150,7 +166,9 @@ class Store:
         changes = take_rows(changes, order)
         if len(changes):
             removals = int(np.count_nonzero(is_removal[order]))
-            self._add_run(changes, RunSize(len(changes), removals, self._format.measure(changes)))
+            self._add_run(
+                changes, RunSize(len(changes), removals, self._format.measure(changes), int(keys[0][order[0]]))
+            )
         return changes
 
     def read(self, regions: Regions, columns: Sequence[str] | None = None) -> pa.Table:
@@ -368,7 +386,8 @@ class Store:
     def _create_page(self, rows: pa.Table, value_bytes: int) -> Page:
         content = serialize_rows(rows)
         is_brief = len(rows) < SMALL_ROWS and content.size <= BRIEF_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
-        segment = Segment(self._workspace, content, is_brief=is_brief)
+        is_cold = self._policy.is_only_scanned and self._policy.is_large(len(rows), value_bytes)
+        segment = Segment(self._workspace, content, is_brief=is_brief, is_cold=is_cold)
         # Rows that stay open must use the memory of the segment, and no further buffers.
         changes = KeyedRows.of(self._format.deserialize(content) if segment.is_in_memory else rows)
         page = Page(segment, compute_statistics(changes, value_bytes), self._format, self._workspace.page_memory)
@@ -396,8 +415,13 @@ class Store:
 
     def _merge_runs(self, runs: list[Run]) -> Run:
         pages = _pages_of(runs)
-        parts = (merge_range(pages, keys, self.empty) for keys in divide_keys(pages, SEGMENT_BYTES))
-        return Run([page for rows in parts for page in self._cut(rows)])
+        return Run(self._merge_ranges(pages, divide_keys(pages, SEGMENT_BYTES)))
+
+    def _merge_ranges(self, pages: Sequence[Page], ranges: Sequence[KeyRange]) -> list[Page]:
+        def merge(keys: KeyRange) -> list[Page]:
+            return self._cut(merge_range(pages, keys, self.empty))
+
+        return [page for merged in run_jobs([partial(merge, keys) for keys in ranges]) for page in merged]
 
     def _add_run(self, changes: pa.Table, size: RunSize) -> None:
         """Add consolidated changes. If a small merge is due, they go into it without becoming a segment first."""
@@ -415,6 +439,8 @@ class Store:
     def _merge_from(self, first: int) -> None:
         """Begin to merge a run with any newer ones, and continue a long merge."""
         end = len(self._runs)
+        if self._policy.spares_newest and end - first > MIN_FAN_IN and self._runs[-1].value_bytes >= LARGE_BYTES:
+            end -= 1
         if first < end - 1:
             if self._long_merge is None:
                 steps = 1 + sum(run.value_bytes for run in self._runs[first:]) // MERGE_STEP_BYTES
@@ -430,8 +456,9 @@ class Store:
         if merge.remaining is None:
             merge.inputs = _pages_of(self._limit_fan_in(self._runs[merge.first : merge.end]))
             merge.remaining = divide_keys(merge.inputs, SEGMENT_BYTES)
-        for _ in range(len(merge.remaining) // merge.steps):
-            merge.merged += self._cut(merge_range(merge.inputs, merge.remaining.pop(0), self.empty))
+        count = len(merge.remaining) // merge.steps
+        merge.merged += self._merge_ranges(merge.inputs, merge.remaining[:count])
+        del merge.remaining[:count]
         merge.steps -= 1
         if not merge.steps:
             self._replace_runs(merge.first, merge.end, [Run(merge.merged)] if merge.merged else [])
@@ -447,16 +474,21 @@ class Store:
         newer_rows = 0
         for number in reversed(range(oldest, len(runs) + 1)):
             run = runs[number] if number < len(runs) else newest
-            is_large = (
-                run.rows >= self._policy.sealed_scale * SEALED_ROWS or run.value_bytes >= self._policy.sealed_bytes
-            )
-            if self._is_by_time and is_large and 10 * run.removals < run.rows:
+            if self._is_sealed(run, newest):
                 break
             factor = self._policy.large_merge_factor if run.value_bytes >= LARGE_BYTES else MERGE_FACTOR
             if factor * run.rows <= newer_rows or run.rows + newer_rows <= SMALL_ROWS:
                 first = number
             newer_rows += run.rows
         return first
+
+    def _is_sealed(self, run: Run | RunSize, newest: RunSize) -> bool:
+        if 10 * run.removals >= run.rows:
+            return False
+        if self._is_by_time and self._policy.is_large(run.rows, run.value_bytes):
+            return True
+        is_passed = isinstance(run, Run) and run.pages[-1].last_key[0] < newest.least_scope
+        return self._policy.has_ordered_scopes and is_passed and run.value_bytes >= LARGE_BYTES
 
 
 def _pages_of(runs: Sequence[Run]) -> list[Page]:

@@ -30,7 +30,7 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, St
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, RECORD_OFFSET, ROWS, StoredTable, match_names
 
 # Wide rows fill a file before they are many.
-SEALED_BYTES = 4 << 20
+SEALED_BYTES = 2 << 20
 # Events whose offsets are unknown, or of another partition, are numbered from here. So they precede all others.
 FIRST_RENUMBERED_OFFSET = -(1 << 46)
 IDENTITIES = "identities"
@@ -47,7 +47,9 @@ class EventTable(StoredTable):
 
     def _open_stores(self) -> dict[str, Store]:
         schema = self._derive_schema({**KEY_TYPES, **self.history.types})
-        policy = MergePolicy(sealed_bytes=SEALED_BYTES)
+        policy = MergePolicy(
+            sealed_bytes=SEALED_BYTES, is_only_scanned=self.declared.time not in self.declared.identity
+        )
         stores = {ROWS: Store(self._workspace, schema, is_by_time=True, policy=policy, adapt=match_names)}
         if self.declared.identity and self.declared.time not in self.declared.identity:
             stores[IDENTITIES] = Store(self._workspace, self._derive_schema(KEY_TYPES), is_by_time=False)
@@ -114,12 +116,14 @@ class EventTable(StoredTable):
         return len(self.store.runs)
 
     def read_part(self, number: int, fields: Sequence[str] | None = None) -> pa.Table:
+        rows = self.read_stored_part(number, fields)
+        return take_rows(rows, np.argsort(numbers_of(rows, ID)))
+
+    def read_stored_part(self, number: int, fields: Sequence[str] | None = None) -> pa.Table:
         pages = self.store.runs[number].pages
         if fields is None:
-            rows = pa.concat_tables(page.open() for page in pages).drop_columns([SCOPE, POSITION])
-        else:
-            rows = pa.concat_tables(page.open([ID, SIGN, *fields]) for page in pages)
-        return take_rows(rows, np.argsort(numbers_of(rows, ID)))
+            return pa.concat_tables(page.open() for page in pages).drop_columns([SCOPE, POSITION])
+        return pa.concat_tables(page.open([ID, SIGN, *fields]) for page in pages)
 
     def _find_times(self, events: pa.Table) -> I64:
         return positions_of(events, Access(position=self.declared.time))

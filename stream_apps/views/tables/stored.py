@@ -90,6 +90,10 @@ class StoredTable(ABC):
     def read_part(self, number: int, fields: Sequence[str] | None = None) -> pa.Table:
         """Return some rows as additions, with all fields or these. The files decide where parts end, but not the order."""
 
+    def read_stored_part(self, number: int, fields: Sequence[str] | None = None) -> pa.Table:
+        """Like `read_part`, but the files may also decide the order."""
+        return self.read_part(number, fields)
+
     def note_keys(self, rows: pa.Table) -> None:
         """Include the keys of rows in `key_divisor`, before these are stored."""
         if self.declared.key in rows.schema.names:

@@ -40,7 +40,7 @@ class FirstStep:
     @cached_property
     def digest(self) -> str:
         """Equal for steps that can continue each other's states, in any view and with any version of planner or DuckDB."""
-        nodes = [*self.plan.nodes[:-1], replace(self.node, columns=(), merges_rarely=False)]
+        nodes = [*self.plan.nodes[:-1], replace(self.node, columns=(), merges_rarely=False, batches_backlogs=False)]
         return digest_plan(nodes, self.part.types)
 
     @property

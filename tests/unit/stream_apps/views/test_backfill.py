@@ -32,6 +32,7 @@ VIEWS = {
 @pytest.mark.parametrize("name", VIEWS)
 def test_updates_erasures_and_restarts_during_a_backfill(name, monkeypatch):
     use_tiny_thresholds(monkeypatch)
+    monkeypatch.setattr("fluvial.stream_apps.views.dataflow.PASSES_PER_REFRESH", 1)
     view = plan(VIEWS[name])
     records = random_records(random.Random(1), count=120)
     partitions = Partitions(view)

@@ -43,7 +43,8 @@ def test_view_tells_colliding_keys_apart(case, keys, monkeypatch):
     assert len(set(hash_rows(pa.Table.from_pylist(keys), "ab"))) == 1
     monkeypatch.setattr("support.dataflows.PARTITIONS", 1)
     [view] = Catalog([Declaration.from_sql(f"{TABLES} CREATE MATERIALIZED VIEW v AS {VIEWS[case]}")]).views
-    partitions = Partitions(view)
+    # In the order of the column a, only the keys with a null still collide.
+    partitions = Partitions(view.corrected if keys is PAIRS else view)
     sent = []
 
     def check(records):
@@ -73,3 +74,12 @@ def test_values_of_every_type_are_compared():
     for name in values.schema.names:
         numbers = group_equal_rows(pa.concat_tables([values.select([name])] * 2), hashes, hashes).numbers
         assert numbers.tolist() == 2 * ([0, 0, 1] if "nan" in name or name == "empty_struct" else [0, 1, 2]), name
+
+
+@pytest.mark.parametrize("length", [1, 7, 8, 9, 16, 17, 30])
+def test_texts_that_differ_in_one_byte_stay_apart(length):
+    for other in ["a" * (length - 1), *("a" * place + "b" + "a" * (length - place - 1) for place in range(length))]:
+        rows = pa.table({"text": pa.array(["x", "a" * length, other, other], pa.large_string())})[1:]
+        zeros = np.zeros(3, np.int64)
+        assert group_equal_rows(rows, zeros, zeros).numbers.tolist() == [0, 1, 1]
+        assert hash_rows(rows, ["text"]).tolist() == [hash_rows(rows.slice(row, 1), ["text"])[0] for row in range(3)]

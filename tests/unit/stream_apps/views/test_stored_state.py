@@ -20,7 +20,7 @@ from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.views.plan.nodes import Access
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.changes import measure_rows
-from fluvial.stream_apps.views.storage.hashing import hash_rows, positions_of
+from fluvial.stream_apps.views.storage.hashing import hash_rows, positions_of, scopes_of
 from fluvial.stream_apps.views.workspace import Workspace
 from fluvial.transport.messages import PlainRecord, columns_of
 from support.dataflows import shared_workspace
@@ -52,6 +52,16 @@ PINNED = {
     "{'a': 1, 'b': 'x'}": (4926756057508311145, 17),
     "MAP {'a': 1}": (39758214690588382, 25),
 }
+
+
+def test_ordered_scopes_never_change():
+    rows = shared_workspace().run("SELECT unnest([-7, 8, NULL]) AS id, DATE '2024-02-29' AS day", [], {})
+    assert scopes_of(rows, Access(("id",), leading="id")).tolist() == [-7, 8, 0x2F6B7C1D5A3E9481]
+    assert scopes_of(rows, Access(("day", "id"), leading="id")).tolist() == [
+        -1500176925823541689,
+        6238072784654171855,
+        -2946496284798172981,
+    ]
 
 
 @pytest.mark.parametrize("value", PINNED)

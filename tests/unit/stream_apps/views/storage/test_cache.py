@@ -279,3 +279,17 @@ def test_writes_pack_nothing_that_was_packed_ahead(tmp_path):
             pass
     assert 20 < len(process.cache.unsent.copies) < 30
     assert sum(map(len, process.store.scan())) == 30 * PAGE_ROWS
+
+
+def test_cold_pages_get_no_decoded_files_and_little_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(cache, "MAX_COLD_BYTES", 100 * PAGE_ROWS)
+    process = Process(tmp_path, LARGE)
+    process.store._policy = store.MergePolicy(is_only_scanned=True)
+    for number in range(5):
+        process.store.write(page_rows(number))
+    assert len(process.cache.unsent.copies) == 3
+    assert process.store.read(region(0, 0))[ID].to_pylist() == [0]
+    while process.cache.can_pack_ahead:
+        assert process.cache.pack_ahead()
+    assert len(list_files(tmp_path)) == len(process.cache.unsent.copies) == 5
+    assert process.has_pages(5)

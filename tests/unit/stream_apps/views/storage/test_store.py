@@ -237,3 +237,35 @@ def test_shuffled_rows_arrive_once_through_repetitions_and_restarts(rng, monkeyp
         ]
         state = receiver.state()
     assert list_items(*received[0]) == list_items(*received[1]) == list_items(*sent)
+
+
+@pytest.mark.parametrize("constant_keys", range(4))
+@pytest.mark.parametrize("bits", [5, 50, 63])
+def test_sort_begins_with_the_first_key_that_varies(constant_keys, bits):
+    keys = np.random.default_rng(bits).integers(-1 << bits, 1 << bits, (3, 5_000))
+    keys[:constant_keys] = -7
+    assert sort_keys(tuple(keys)).tolist() == np.lexsort(keys[::-1]).tolist()
+
+
+def write_runs(policy, scopes_of_runs):
+    store = stores.Store(shared_workspace(), SCHEMA, is_by_time=False, policy=policy)
+    for number, scopes in enumerate(scopes_of_runs):
+        store.write(
+            pa.Table.from_pylist([{SCOPE: scope, POSITION: 0, ID: number, SIGN: 1} for scope in scopes], SCHEMA)
+        )
+    assert sum(map(len, store.scan())) == sum(map(len, scopes_of_runs))
+    return [run.rows for run in store.runs]
+
+
+def test_growing_scopes_are_not_merged_unlike_repeated_ones(monkeypatch):
+    monkeypatch.setattr(stores, "LARGE_BYTES", 1_000)
+    policy = stores.MergePolicy(has_ordered_scopes=True)
+    assert write_runs(policy, [range(first, first + 600) for first in range(0, 4_000, 500)]) == [600] * 8
+    assert write_runs(policy, [range(600)] * 8) == [2_400] * 2
+
+
+def test_large_merge_can_spare_the_newest_run(monkeypatch):
+    monkeypatch.setattr(stores, "LARGE_BYTES", 1_000)
+    monkeypatch.setattr(stores, "SEGMENT_BYTES", 50_000)
+    policy = stores.MergePolicy(large_merge_factor=10, spares_newest=True)
+    assert write_runs(policy, [range(600)] * 11) == [6_000, 600]
