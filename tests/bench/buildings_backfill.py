@@ -16,7 +16,7 @@ from fluvial.stream_apps.loading import load_catalog
 NEW_VIEW = "state_hour"
 NEW_SELECT = """SELECT device, state, date_trunc('hour', event_time) AS hour, count(*) AS readings, avg(power) AS power
 FROM readings GROUP BY ALL"""
-# Before the measured job, Flink runs the same one on this share of the events.
+# Before the measured run, each program processes this share of the events. For fluvial, that only warms the servers up.
 WARM_UP_SHARE = 0.1
 DUCKDB_SECONDS = "seconds in which DuckDB computes all views"
 NEW_VIEW_SECONDS = "seconds until a new view is in Cassandra"
@@ -27,6 +27,7 @@ DUCKDB_NEW_VIEW_SECONDS = "seconds in which DuckDB computes that view"
 def measure_fluvial(bench: Bench) -> Result:
     """From the start of the process until all rows are in Cassandra, and the last checkpoint is written."""
     events = bench.sizes.application_events
+    _warm_up_servers(bench)
     with open_application(bench, Setup(events, is_kept=True)) as application:
         application.provide_history(events)
         with bench.server_usage() as figures:
@@ -38,6 +39,15 @@ def measure_fluvial(bench: Bench) -> Result:
         check = f"all {asyncio.run(application.check()):,} rows equal SQL"
         figures[DUCKDB_SECONDS] = sum(application.duckdb_seconds.values()) - application.duckdb_seconds[NEW_VIEW]
     return Result("", events, backfill.seconds, backfill.cpu_seconds, backfill.peak_mb, check, figures=figures)
+
+
+def _warm_up_servers(bench: Bench) -> None:
+    if not bench.sizes.warm_up_events:
+        return
+    events = int(WARM_UP_SHARE * bench.sizes.application_events)
+    with open_application(bench, Setup(events)) as application:
+        application.provide_history(events)
+        application.catch_up()
 
 
 def _measure_computing(log: str) -> float:
