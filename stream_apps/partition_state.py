@@ -39,6 +39,8 @@ class PartitionState:
     waiting_is_due: asyncio.Event = field(default_factory=asyncio.Event)
     # Keeps batches in order while they wait without `lock`.
     queue: asyncio.Lock = field(default_factory=asyncio.Lock)
+    # Held by the batch that is next in the queue.
+    next_in_queue: asyncio.Lock = field(default_factory=asyncio.Lock)
     silent_keys: SilentKeys = field(init=False)
 
     def __post_init__(self) -> None:

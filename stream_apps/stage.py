@@ -107,6 +107,7 @@ class PartitionStage:
         self.stopwatch: Stopwatch | None = None
         # The live offset, in case all branches are frozen.
         self._read_offset = 0
+        self._validated_ahead: dict[int, tuple[RecordColumns, tuple[StageBatch, list[RowError]]]] = {}
         self._left_out: Components = {}
         self._left_out_declarations: dict[str, Any] = {}
         self.branches = [self._new_branch(step) for step in plan.steps]
@@ -187,7 +188,8 @@ class PartitionStage:
             PipelineError: a function of a pipeline fails.
         """
         live_offset = self.live_offset
-        batch, errors = self.validate(records)
+        early = self._validated_ahead.pop(records.next_offset, None)
+        batch, errors = early[1] if early and early[0] is records else self.validate(records)
         errors = [error for error in errors if records.offset[error.row] >= live_offset]
         self._limit.note(records.topic, records.partition, len(records), np.array([e.row for e in errors], np.int64))
         self.records += int((records.offset >= live_offset).sum())
@@ -473,6 +475,15 @@ class PartitionStage:
         return validate_records(
             records, events, self.plan, max_ahead_ms=self.max_ahead_ms, upstream_partitions=self._upstream_partitions
         )
+
+    def validate_ahead(self, records: RecordColumns) -> None:
+        """Do the first part of a later `process` of these records. Safe to call while records are processed."""
+        validated = self.validate(records)
+        live_offset = self.live_offset
+        for offset in list(self._validated_ahead):
+            if offset <= live_offset:  # a rebalance has dropped that batch
+                self._validated_ahead.pop(offset, None)
+        self._validated_ahead[records.next_offset] = (records, validated)
 
     def _run(self, branches: Sequence[Branch], whole: Flow) -> None:
         """Pass each branch that is not frozen the records that it has not processed yet."""

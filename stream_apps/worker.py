@@ -9,7 +9,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -18,6 +18,7 @@ from faust.types import TP
 
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
+from fluvial.errors import FluvialError
 from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.formats.columnar.records import Longs, RecordColumns
 from fluvial.plan.plans import TopicPlan
@@ -292,13 +293,28 @@ class Worker:
     @asynccontextmanager
     async def _waiting_in_queue(self, state: PartitionState, batches: list[FetchedBatch]) -> AsyncIterator[None]:
         """Wait until batches are next in their partition, and due. Meanwhile, further ones can join them."""
-        async with state.queue:
+        async with AsyncExitStack() as turn:
+            async with state.next_in_queue:
+                if self._is_worth_decoding_ahead(state.stage, batches):
+                    await self.in_thread(self._decode_ahead, state.stage, batches[0])
+                await turn.enter_async_context(state.queue)
             if state.waiting is batches:
                 await state.waiting_is_due.wait()
             view_count = len(state.stage.plan.views)
             takes_turns = view_count and self._are_small_and_live(batches)
             async with self._turns.taking_turn(view_count) if takes_turns else nullcontext():
                 yield
+
+    def _is_worth_decoding_ahead(self, stage: PartitionStage, batches: Sequence[FetchedBatch]) -> bool:
+        """In the backlog of a table with one partition, the second thread is idle while the rows are stored."""
+        [batch, *others] = batches
+        is_backlog = not others and stage.live_offset < batch.next_offset < batch.log_end
+        is_alone = bool(stage.plan.tables) and self.partitions[batch.topic] == 1
+        return is_backlog and is_alone and not self.clients.is_simulated
+
+    def _decode_ahead(self, stage: PartitionStage, batch: FetchedBatch) -> None:
+        with suppress(FluvialError):  # processing reports it
+            stage.validate_ahead(batch.keep_columns())
 
     def _announce_batch(self, state: PartitionState) -> None:
         self._wake_extensions(state.stage)

@@ -84,7 +84,7 @@ class FetchedBatch:
         return self._columns()
 
     def keep_columns(self) -> RecordColumns:
-        """Like `columns`, which returns the same object from now on. For small batches."""
+        """Like `columns`, which returns the same object from now on. They take far more memory than the batch."""
         records = self._columns()
         self._columns = lambda: records
         return records

@@ -47,7 +47,7 @@ from fluvial.stream_apps.views.storage.folder import CacheFolder
 
 log = logging.getLogger(__name__)
 
-MAX_RECENT_BYTES = 192 << 20
+MAX_RECENT_BYTES = 384 << 20
 # The parts of the limit that decoded copies may take.
 RECENT_SHARE = 0.25
 FREQUENT_SHARE = 0.4

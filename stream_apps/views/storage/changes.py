@@ -12,11 +12,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
-from fluvial.stream_apps.views.storage.hashing import hash_contents
-from fluvial.stream_apps.views.storage.kernels import Keys, sort_keys, sort_net_changes
+from fluvial.stream_apps.views.storage.hashing import as_array, hash_contents, view_texts
+from fluvial.stream_apps.views.storage.kernels import Keys, gather_texts, sort_keys, sort_net_changes
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
 
 ADDED = 1
@@ -24,6 +25,7 @@ REMOVED = -1
 _ARROW_TYPES: dict[np.dtype[Any], pa.DataType] = {np.dtype(np.int8): pa.int8(), np.dtype(np.int64): pa.int64()}
 _TAKE = pc.get_function("take")
 _FEW_ROWS = 512
+MANY_ROWS = 8_192
 _UNCHECKED = pc.TakeOptions(boundscheck=False)
 _VARIABLE_TYPES = (pa.large_string(), pa.large_binary(), pa.string(), pa.binary())
 
@@ -95,7 +97,28 @@ def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
         return rows.combine_chunks()
     # Arrow checks the bounds for each column, which takes longer than copying many numbers.
     is_inside = len(numbers) > _FEW_ROWS and numbers.view(np.uint64).max() < len(rows)
-    return _TAKE.call([rows, _to_arrow(numbers)], _UNCHECKED if is_inside else None)
+    if not is_inside or len(numbers) < MANY_ROWS:
+        return _TAKE.call([rows, _to_arrow(numbers)], _UNCHECKED if is_inside else None)
+    places = [place for place, column in enumerate(rows.columns) if not _has_only_texts(column)]
+    others = _TAKE.call([rows.select(places), _to_arrow(numbers)], _UNCHECKED)
+    if len(places) == rows.num_columns:
+        return others
+    taken = dict(zip(places, others.columns, strict=True))
+    columns = [
+        taken[place] if place in taken else take_texts(as_array(column), numbers)
+        for place, column in enumerate(rows.columns)
+    ]
+    return pa.Table.from_arrays(columns, schema=rows.schema)
+
+
+def _has_only_texts(column: pa.ChunkedArray) -> bool:
+    return bool(pa.types.is_large_string(column.type)) and not column.null_count
+
+
+def take_texts(texts: pa.Array, rows: I64) -> pa.Array:
+    """Return some large strings, none of which is null. Arrow would copy each one on its own, into a growing buffer."""
+    content, offsets = gather_texts(*view_texts(texts), read_only(np.ascontiguousarray(rows)))
+    return pa.Array.from_buffers(texts.type, len(rows), [None, pa.py_buffer(offsets), pa.py_buffer(content)], 0)
 
 
 def is_ascending(numbers: I64) -> bool:

@@ -3,7 +3,7 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.compiling import allocating, inlined, kernel, leading_zeros, load_word, non_negative
+from fluvial.compiling import allocating, copy_bytes, inlined, kernel, leading_zeros, load_word, non_negative
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.hashing import xxh64
 from fluvial.formats.columnar.records import I64, U8, Mask
@@ -305,6 +305,23 @@ def mix_strings_into(hashes: I64, text: U8, offsets: I64, seed: int) -> None:
         if row == 0 or not _are_texts_equal(text, offsets, row, row - 1):  # stored rows mostly repeat their keys
             hashed = xxh64(text, offsets[row], offsets[row + 1] - offsets[row], np.uint64(seed))
         hashes[row] = _mix(hashes[row], hashed)
+
+
+@allocating
+def gather_texts(text: U8, offsets: I64, rows: I64) -> tuple[U8, I64]:
+    """Return the bytes and the offsets of the texts in some rows. Consecutive ones are copied together."""
+    ends = np.empty(len(rows) + 1, np.int64)
+    ends[0] = size = 0
+    for number in range(len(rows)):
+        size += offsets[non_negative(rows[number] + 1)] - offsets[non_negative(rows[number])]
+        ends[number + 1] = size
+    content = np.empty(size, np.uint8)
+    first = 0
+    for end in range(1, len(rows) + 1):
+        if end == len(rows) or rows[end] != rows[end - 1] + 1:
+            copy_bytes(content, ends[first], text, offsets[non_negative(rows[first])], ends[end] - ends[first])
+            first = end
+    return content, ends
 
 
 @kernel

@@ -13,7 +13,7 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.cache import Budget
-from fluvial.stream_apps.views.storage.changes import REMOVED, consolidate, keys_of, numbers_of, starts_of
+from fluvial.stream_apps.views.storage.changes import REMOVED, consolidate, keys_of, numbers_of, starts_of, take_rows
 from fluvial.stream_apps.views.storage.kernels import Keys, mark_slots, search_keys
 from fluvial.stream_apps.views.storage.page_format import PageFormat, match_positions
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -267,7 +267,7 @@ def merge_range(pages: Sequence[Page], keys: KeyRange, empty: pa.Table) -> pa.Ta
         else:
             page.segment.demote()
         # A slice keeps the file mapped, with more memory than the slice has. That adds up over many pages.
-        parts.append(rows[begin:end] if 8 * (end - begin) > len(rows) else rows.take(np.arange(begin, end)))
+        parts.append(rows[begin:end] if 8 * (end - begin) > len(rows) else take_rows(rows, np.arange(begin, end)))
     return consolidate(pa.concat_tables(parts))
 
 

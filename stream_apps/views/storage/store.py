@@ -372,21 +372,21 @@ class Store:
             if page.greatest_position >= least and page.least_position <= greatest and page.slots & slots
         ]
 
-    def _cut(self, rows: pa.Table) -> list[Page]:
+    def _cut(self, rows: pa.Table, *, is_cold: bool = False) -> list[Page]:
         if not len(rows):
             return []
         value_bytes = self._format.measure(rows)
         count = round(value_bytes / SEGMENT_BYTES)
         if count <= 1:
-            return [self._create_page(rows, value_bytes)]
+            return [self._create_page(rows, value_bytes, is_cold=is_cold)]
         size = -(-len(rows) // count)
         parts = [rows.slice(first, size) for first in range(0, len(rows), size)]
-        return [self._create_page(part, self._format.measure(part)) for part in parts]
+        return [self._create_page(part, self._format.measure(part), is_cold=is_cold) for part in parts]
 
-    def _create_page(self, rows: pa.Table, value_bytes: int) -> Page:
+    def _create_page(self, rows: pa.Table, value_bytes: int, *, is_cold: bool) -> Page:
         content = serialize_rows(rows)
         is_brief = len(rows) < SMALL_ROWS and content.size <= BRIEF_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
-        is_cold = self._policy.is_only_scanned and self._policy.is_large(len(rows), value_bytes)
+        is_cold = (is_cold or self._policy.is_only_scanned) and self._policy.is_large(len(rows), value_bytes)
         segment = Segment(self._workspace, content, is_brief=is_brief, is_cold=is_cold)
         # Rows that stay open must use the memory of the segment, and no further buffers.
         changes = KeyedRows.of(self._format.deserialize(content) if segment.is_in_memory else rows)
@@ -417,9 +417,9 @@ class Store:
         pages = _pages_of(runs)
         return Run(self._merge_ranges(pages, divide_keys(pages, SEGMENT_BYTES)))
 
-    def _merge_ranges(self, pages: Sequence[Page], ranges: Sequence[KeyRange]) -> list[Page]:
+    def _merge_ranges(self, pages: Sequence[Page], ranges: Sequence[KeyRange], *, is_cold: bool = False) -> list[Page]:
         def merge(keys: KeyRange) -> list[Page]:
-            return self._cut(merge_range(pages, keys, self.empty))
+            return self._cut(merge_range(pages, keys, self.empty), is_cold=is_cold)
 
         return [page for merged in run_jobs([partial(merge, keys) for keys in ranges]) for page in merged]
 
@@ -457,7 +457,8 @@ class Store:
             merge.inputs = _pages_of(self._limit_fan_in(self._runs[merge.first : merge.end]))
             merge.remaining = divide_keys(merge.inputs, SEGMENT_BYTES)
         count = len(merge.remaining) // merge.steps
-        merge.merged += self._merge_ranges(merge.inputs, merge.remaining[:count])
+        is_cold = self._policy.spares_newest and merge.end < len(self._runs)
+        merge.merged += self._merge_ranges(merge.inputs, merge.remaining[:count], is_cold=is_cold)
         del merge.remaining[:count]
         merge.steps -= 1
         if not merge.steps:

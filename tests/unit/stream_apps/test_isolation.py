@@ -255,3 +255,22 @@ def test_loading_a_kernel_does_not_advance_a_simulated_clock():
     with stopwatch.measuring("view"):
         stopwatch.restart_lap()
         assert clock.call_count == 1
+
+
+async def test_batches_of_a_backlog_are_decoded_once_and_ahead_of_their_turn(partition):
+    stage = partition.state.stage
+    write = partition.stages.deployment.writer("sales").write
+    first = stage.live_offset
+    aggregated = stage.ledger()["other"]["aggregated"]
+    values = [b"bad" if n == 2 else write({"shop": "a", "n": n, "t": 0}) for n in range(4)]
+    log = partition.log[:first] + [PlainRecord(0, 1, b"a", value) for value in values]
+    batches = [batch_of(fetch(stage, log, offset, offset + 1), offset) for offset in range(first, len(log))]
+    for batch in batches:
+        batch.log_end = len(log)
+    stage.validate = mock.Mock(wraps=stage.validate)
+    stage.validate_ahead = mock.Mock(wraps=stage.validate_ahead)
+    await asyncio.gather(*(partition.worker._start(partition.state, [one], PartitionStage.process) for one in batches))
+    partition.app.fail_stop.assert_not_called()
+    assert (stage.validate.call_count, stage.validate_ahead.call_count) == (4, 3)
+    assert (stage.dead_lettered, stage.ledger()["other"]["aggregated"]) == (1, aggregated + 3)
+    assert not stage._validated_ahead

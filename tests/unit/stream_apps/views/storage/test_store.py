@@ -269,3 +269,21 @@ def test_large_merge_can_spare_the_newest_run(monkeypatch):
     monkeypatch.setattr(stores, "SEGMENT_BYTES", 50_000)
     policy = stores.MergePolicy(large_merge_factor=10, spares_newest=True)
     assert write_runs(policy, [range(600)] * 11) == [6_000, 600]
+
+
+@pytest.mark.parametrize("names", [["text"], ["number"], ["text", "number", "optional", "empty"]])
+def test_many_rows_are_taken_as_arrow_takes_them(names):
+    texts = pa.array(["ä" * (number % 19) for number in range(9_000)], pa.large_string())
+    columns = {
+        "text": texts,
+        "number": np.arange(9_000),
+        "optional": texts.take([1, None] * 4_500),
+        "empty": texts.take([0] * 9_000),
+    }
+    rows = pa.table(columns).select(names)[7:]
+    numbers = np.concatenate([np.random.default_rng(1).integers(len(rows), size=5_000), np.arange(100, len(rows))])
+    for source in (rows, pa.concat_tables([rows[:9], rows[9:]])):
+        taken = take_rows(source, numbers)
+        taken.validate(full=True)
+        assert taken == source.take(numbers)
+        assert segments.serialize_rows(taken).size == segments.serialize_rows(source.take(numbers)).size
