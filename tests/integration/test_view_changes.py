@@ -441,3 +441,21 @@ def test_views_are_rebuilt_erased_and_audited_while_events_arrive(shop):
         selling.result()
     assert "missing: item=null total=8" in output
     assert "Problems found: 0 in the ledger, 1 in the views" in output
+
+
+@pytest.mark.extended
+def test_running_services_wait_for_apply_when_partitions_are_added(shop):
+    views = shop.views
+
+    def count_waiting() -> int:
+        return sum("waiting for `fluvial apply`" in log.read_text() for log in views.commands.folder.glob("*.log"))
+
+    with views.commands.started("worker") as worker, views.commands.started("sink") as sink:
+        shop.sell(SALES)
+        until(lambda: not views.differences(), 120)
+        views.add_partition([shop.topic("sales")])
+        until(lambda: count_waiting() == 2, 120)
+        assert "worker: starting" not in views.commands.run("apply", "--yes").err
+        shop.sell(SALES)
+        until(lambda: not views.differences(), 120)
+        assert (worker.poll(), sink.poll()) == (None, None)

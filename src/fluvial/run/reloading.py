@@ -56,6 +56,11 @@ class Reloader:
         self._revision = Revision(narrowed or settings, catalog, deployment)
         self._restart_reasons = asyncio.Queue[str]()
 
+    @property
+    def revision(self) -> Revision:
+        """The newest one that the service follows."""
+        return self._revision
+
     async def run(self, service: Service) -> None:
         """Run a service until it ends."""
         while True:

@@ -10,6 +10,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.operations.rebuild import UnfinishedError
 from fluvial.operations.rebuild.progress import Backlog, RebuildProgress
 from fluvial.plan.graph import Catalog
+from fluvial.run.added_partitions import has_waiting_workers
 from fluvial.run.lifecycle import run_apps
 from fluvial.run.sink import build_sink
 from fluvial.run.together import run_until_caught_up
@@ -55,8 +56,9 @@ class Services:
         self._catalog = catalog
         self._report = report
         self._admin = KafkaAdmin.connect(settings.kafka)
-        self._had_workers = self._has_workers()
-        self._had_sinks = bool(self._admin.describe_group(settings.sink.group).members)
+        are_waiting = has_waiting_workers(settings)
+        self._had_workers = are_waiting or self._has_workers()
+        self._had_sinks = are_waiting or bool(self._admin.describe_group(settings.sink.group).members)
         # Checkpoints from before this run may be those of outdated workers whose successors have not written any yet.
         self._outdated_patience_seconds = START_SECONDS + settings.worker.checkpoint_seconds
 

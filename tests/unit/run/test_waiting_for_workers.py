@@ -30,6 +30,7 @@ def clock(monkeypatch):
     monkeypatch.setattr(waiting, "time", VirtualTime())
     admin = SimpleNamespace(describe_group=lambda _: GroupDescription("stable", {"member": "host"}))
     monkeypatch.setattr(KafkaAdmin, "connect", lambda _: admin)
+    monkeypatch.setattr(waiting, "has_waiting_workers", lambda _: False)
     return waiting.time
 
 

@@ -198,8 +198,6 @@ class YearTrial(LongTrial):
     def _add_partitions(self) -> None:
         """Follow docs/sizing.md."""
         self._wait_for_views()
-        for name in self.SERVICES:
-            self.stop(name)
         kafka = self.settings.kafka
         topics = {kafka.topic("readings"), kafka.topic("transfers")}
         counts = {topic: count + 1 for topic, count in partition_counts(kafka, topics).items() if topic in topics}
@@ -210,8 +208,6 @@ class YearTrial(LongTrial):
             producer.wait_for_partitions(counts)
         self._start_command("apply", "--yes")
         self._finish_command("apply", lambda: self.wait(1.0))
-        for name in self.SERVICES:
-            self.start(name)
 
     def _without(self, view: str) -> str:
         text = self._sql_file.read_text()

@@ -1,0 +1,64 @@
+"""Lets workers and sinks wait for `fluvial apply` when a topic gets more partitions, instead of exiting."""
+
+import asyncio
+import json
+import logging
+from contextlib import suppress
+
+from fluvial.errors import FluvialError
+from fluvial.run.reloading import Revision
+from fluvial.settings import Settings
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.control import ControlTopic
+from fluvial.transport.deployment import deployment_topic, read_deployment
+
+log = logging.getLogger(__name__)
+
+# In the deployment topic. Its value is the revision in which workers have left their group in order to wait.
+WAITING_KEY = "waiting-workers"
+
+
+class PartitionWatch:
+    """Remembers how many partitions each input had when the service began to read it. Creating it blocks."""
+
+    def __init__(self, revision: Revision) -> None:
+        self._counts = _count_partitions(revision)
+        self.revision = revision
+
+    async def follow(self, revision: Revision) -> None:
+        """Also watch the new inputs of a revision."""
+        self._counts = await asyncio.to_thread(_count_partitions, revision) | self._counts
+        self.revision = revision
+
+    def list_grown_topics(self) -> list[str]:
+        """Return the inputs that have more partitions now; none if Kafka does not answer. Blocking."""
+        with suppress(FluvialError):
+            counts = _count_partitions(self.revision)
+            return sorted(topic for topic, count in self._counts.items() if counts.get(topic, 0) > count)
+        return []
+
+
+def _count_partitions(revision: Revision) -> dict[str, int]:
+    counts = KafkaAdmin.connect(revision.settings.kafka).partition_counts()
+    return {
+        topic: counts[topic] for topic in revision.catalog.plans(revision.settings.worker.pipelines) if topic in counts
+    }
+
+
+def announce_waiting_workers(settings: Settings, revision: int) -> None:
+    """Tell `fluvial apply` that it need not do their work. Blocking."""
+    try:
+        _open_records(settings).write({WAITING_KEY: revision})
+    except FluvialError as error:
+        log.warning("cannot record that this worker waits: %s", error.message)
+
+
+def has_waiting_workers(settings: Settings) -> bool:
+    """Return whether workers have announced that they will return with the next revision. Blocking."""
+    revision = _open_records(settings).read_newest(WAITING_KEY)
+    return revision is not None and revision == read_deployment(settings).revision
+
+
+def _open_records(settings: Settings) -> ControlTopic[int]:
+    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
+    return ControlTopic(settings.kafka, topic, lambda revision: json.dumps(revision).encode(), json.loads)
