@@ -307,10 +307,10 @@ class Worker:
 
     def _is_worth_decoding_ahead(self, stage: PartitionStage, batches: Sequence[FetchedBatch]) -> bool:
         """In the backlog of a table with one partition, the second thread is idle while the rows are stored."""
-        [batch, *others] = batches
-        is_backlog = not others and stage.live_offset < batch.next_offset < batch.log_end
-        is_alone = bool(stage.plan.tables) and self.partitions[batch.topic] == 1
-        return is_backlog and is_alone and not self.clients.is_simulated
+        if not stage.plan.tables or len(batches) > 1 or self.clients.is_simulated:
+            return False
+        [batch] = batches
+        return self.partitions[batch.topic] == 1 and stage.live_offset < batch.next_offset < batch.log_end
 
     def _decode_ahead(self, stage: PartitionStage, batch: FetchedBatch) -> None:
         with suppress(FluvialError):  # processing reports it

@@ -19,7 +19,7 @@ def batch(first, end, log_end=0, is_brokers=True):
 
 
 async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_a_seek():
-    state, acknowledged = PartitionState(Mock(plan=Mock(views=())), "id"), []
+    state, acknowledged = PartitionState(Mock(plan=Mock(views=(), tables=())), "id"), []
     worker = Worker.__new__(Worker)
     metrics = Mock(unfinished=0)
     vars(worker).update(
