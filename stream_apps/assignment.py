@@ -152,6 +152,9 @@ class Assignment:
 
     async def _restore(self, tp: TP, snapshot: Mapping[str, Any] | None) -> None:
         stage = self.factory.new_stage(tp.topic, tp.partition)
+        if snapshot is not None and self._is_of_replaced_topic(stage, snapshot):
+            log.warning("%s[%d]: ignoring a checkpoint that an outdated worker has written during a rebuild", *tp)
+            snapshot = None
         if snapshot is not None:
             self._check_identity(tp, snapshot)
         stage.report_progress = partial(
@@ -253,6 +256,14 @@ class Assignment:
             # The partition's next owner must not choose another offset.
             state.checkpointed = -1
             await self.checkpoints.write(state)
+
+    def _is_of_replaced_topic(self, stage: PartitionStage, snapshot: Mapping[str, Any]) -> bool:
+        """`fluvial apply` deletes such checkpoints, but cannot wait for a worker that is outside its group."""
+        topic_ids = {snapshot.get("topic_id"), self._topic_id(TP(stage.plan.topic, stage.partition))}
+        is_outdated = snapshot.get("revision", 0) < self.factory.deployment.revision
+        return (
+            all(topic_ids) and len(topic_ids) == 2 and is_outdated and not stage.rebuilds.current_components(snapshot)
+        )
 
     def _check_identity(self, tp: TP, snapshot: Mapping[str, Any]) -> None:
         now = self._shape_of(tp)
