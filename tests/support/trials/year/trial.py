@@ -42,7 +42,8 @@ CACHE_MB = 8
 DISK_CEILING_BYTES = 4 * CACHE_MB * MB
 MEDIAN_DELAY_SECONDS = 20
 LONGEST_DELAY_SECONDS = 300
-STEP_SECONDS = 600.0
+# Beside other tests, running workers need over ten minutes to rebuild all views.
+STEP_SECONDS = 1200.0
 # A fault can interrupt a command, which must then be run again.
 ATTEMPTS = 4
 # The retention of the table ``transfers`` passes so often, if that leaves it two minutes.
