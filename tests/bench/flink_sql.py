@@ -22,7 +22,7 @@ from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.connection import librdkafka_config
 
-# A fixed heap with room for the state of all queries. See java/JvmUsage.java for the memory that is reported.
+# A fixed heap. See java/JvmUsage.java for the memory that is reported.
 HEAP = ("-Xms4g", "-Xmx4g", "-XX:+AlwaysPreTouch", "-XX:-UseAdaptiveSizePolicy", "-XX:SurvivorRatio=6")
 JOB_SECONDS = 900
 # Of its topics. With one, only one of its slots could read and decode.

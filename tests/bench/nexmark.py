@@ -16,6 +16,7 @@ import nexmark_rows
 import processes
 import pyarrow as pa
 from bench import Bench, Result, change_settings
+from environments import UnavailableError
 from flink_sql import FlinkSession
 from nexmark_events import generate_events
 from nexmark_flink_queries import FLINK_QUERIES
@@ -34,6 +35,9 @@ from fluvial.transport.publisher import Publisher
 # Before each measured job, Flink runs the same one on this share of the events.
 WARM_UP_SHARE = 0.25
 FIRST_QUERY = "q0"
+# With five million events, Flink's JVM only collects garbage.
+LARGEST_QUERY = "q23"
+MAX_EVENTS_OF_LARGEST_QUERY = 1_000_000
 
 
 def measure_fluvial(name: str, bench: Bench) -> Result:
@@ -43,6 +47,10 @@ def measure_fluvial(name: str, bench: Bench) -> Result:
 
 def measure_flink(name: str, bench: Bench) -> Result:
     """A job of Flink SQL, in the JVM that has run the earlier ones."""
+    if name == LARGEST_QUERY and bench.sizes.nexmark_events > MAX_EVENTS_OF_LARGEST_QUERY:
+        raise UnavailableError(
+            f"its state may not fit into Flink's heap; use --nexmark-events {MAX_EVENTS_OF_LARGEST_QUERY}"
+        )
     return _open_suite(bench).measure_job(name)
 
 
