@@ -42,9 +42,16 @@ class Release:
     @cached_property
     def can_bulk_load(self) -> bool:
         """Whether it has the setting ``cassandra.bulk_load``, which older releases would refuse."""
+        return self._can_run("from fluvial.settings import CassandraSettings; CassandraSettings().bulk_load")
+
+    @cached_property
+    def has_storage(self) -> bool:
+        """The same for the section ``storage``."""
+        return self._can_run("from fluvial.settings import Settings; Settings.model_fields['storage']")
+
+    def _can_run(self, probe: str) -> bool:
         if self.suffix != OTHER:
             return True
-        probe = "from fluvial.settings import CassandraSettings; CassandraSettings().bulk_load"
         return subprocess.run([self.python, "-c", probe], capture_output=True, check=False).returncode == 0
 
     def environment(self, settings: Settings) -> dict[str, str]:
@@ -57,6 +64,7 @@ class Release:
         configured = {
             f"{ENV_PREFIX}{section}__{name}".upper(): str(value)
             for section, values in settings.model_dump(mode="json", exclude_defaults=True).items()
+            if section != "storage" or self.has_storage
             for name, value in values.items()
         }
         return inherited | configured | ENVIRONMENT
