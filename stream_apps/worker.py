@@ -45,7 +45,7 @@ from fluvial.stream_apps.spare_thread import offer_threads
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.catch_up import CatchUpReader
-from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
+from fluvial.stream_apps.tasks.checkpoint_writer import AWAITED_SHARE, CHECKPOINT_SHARE, CheckpointWriter
 from fluvial.stream_apps.tasks.file_retries import BatchFileWaiter
 from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard
 from fluvial.stream_apps.tasks.turns import SMALL_BATCH_BYTES, Turns
@@ -446,7 +446,8 @@ class Worker:
     # --- timers
 
     def _start_timers(self) -> None:
-        self.app.timer(self._settings.checkpoint_seconds, name="fluvial.checkpoints")(self._checkpoints.write_if_due)
+        write_checkpoints = partial(self._checkpoints.write_if_due, CHECKPOINT_SHARE)
+        self.app.timer(self._settings.checkpoint_seconds, name="fluvial.checkpoints")(write_checkpoints)
         if self._settings.checkpoint_seconds > PROGRESS_SECONDS:
             self.app.timer(PROGRESS_SECONDS, name="fluvial.progress")(self._checkpoint_rebuilds)
         self.app.timer(SWEEP_SECONDS, name="fluvial.files")(self._checkpoints.tend_files)
@@ -457,7 +458,8 @@ class Worker:
 
     async def _checkpoint_rebuilds(self) -> None:
         if any(map(self.deployment.is_held, self.deployment.rebuilds)):
-            await self._checkpoints.write_if_due()
+            has_backlog = any(stage.is_backlog for stage in self.stages.values())
+            await self._checkpoints.write_if_due(CHECKPOINT_SHARE if has_backlog else AWAITED_SHARE)
 
     async def _check_topics(self) -> None:
         if self._guard is not None:

@@ -29,6 +29,8 @@ GROUP_BYTES = 32 << 20
 BYTES_PER_RECORD = 1_000
 # The share of CPU time that checkpoints may take; if they would take more, they are written less often.
 CHECKPOINT_SHARE = 0.05
+# The share while tables get no rows until `fluvial apply` has seen several checkpoints, one for each repartition.
+AWAITED_SHARE = 0.25
 # After this time, partitions that would be slow to recover get a checkpoint regardless of that share.
 LONG_PAUSE_SECONDS = 60.0
 STORAGE_RETRY_SECONDS = 2.0
@@ -53,21 +55,23 @@ class CheckpointWriter:
     metrics: WorkerMetrics
     clients: Clients
     _cost: float = 0.0
-    _not_before: float = 0.0
+    _last_round_at: float = 0.0
+    _last_round_cost: float = 0.0
     _paused_at: float = 0.0
 
     def id_of(self, tp: TP) -> StateId:
         """Return the id of a partition's checkpoints."""
         return StateId(tp.topic, tp.partition, self.generation)
 
-    async def write_if_due(self) -> None:
-        """Write checkpoints, unless they would take too much of the CPU time. A failure is only logged."""
+    async def write_if_due(self, cpu_share: float) -> None:
+        """Write checkpoints, unless they would take more of the CPU time. A failure is only logged."""
         now = self.clients.clock()
         try:
-            if now >= self._not_before:
+            if now >= self._last_round_at + self._last_round_cost / cpu_share:
                 self._cost = 0.0
                 await self.write_each(self.states())
-                self._not_before = self.clients.clock() + self._cost / CHECKPOINT_SHARE
+                self._last_round_at = self.clients.clock()
+                self._last_round_cost = self._cost
             elif now >= self._paused_at + LONG_PAUSE_SECONDS:
                 await self.write_each(worth_a_checkpoint(self.states()))
             else:

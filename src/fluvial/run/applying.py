@@ -331,6 +331,8 @@ class Application:
         self._deployment = replace(self._deployment, rebuilds={**rebuilds, **released})
         if pipelines := [pipeline for pipeline in self._catalog.pipelines if pipeline.name in names]:
             asyncio.run(self._write_corrected_rows(pipelines))
+        else:
+            self._can_reload = True  # whatever needed a restart has had it when the rebuild began
         failpoints.hit("apply.after-corrected-rows")
         self._announce()
 

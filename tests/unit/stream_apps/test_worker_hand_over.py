@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -15,6 +16,8 @@ from fluvial.stream_apps.hand_over import HandOver
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.tasks import catch_up
 from fluvial.stream_apps.tasks.checkpoint_writer import LONG_PAUSE_SECONDS, CheckpointWriter
+from fluvial.stream_apps.worker import Worker
+from fluvial.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.transport.timeouts import running_timeout
 
 
@@ -135,8 +138,33 @@ async def test_busy_partition_gets_a_checkpoint_during_a_long_pause() -> None:
     quiet, busy = partition(1000, 1000), partition(1000, 10**7)
     clients = SimpleNamespace(clock=lambda: LONG_PAUSE_SECONDS)
     writer: Any = SimpleNamespace(
-        states=lambda: [quiet, busy], clients=clients, _paused_at=0, _not_before=3600, write_each=AsyncMock()
+        states=lambda: [quiet, busy],
+        clients=clients,
+        _paused_at=0,
+        _last_round_at=0,
+        _last_round_cost=180,
+        write_each=AsyncMock(),
     )
-    await CheckpointWriter.write_if_due(writer)
-    await CheckpointWriter.write_if_due(writer)
+    await CheckpointWriter.write_if_due(writer, 0.05)
+    await CheckpointWriter.write_if_due(writer, 0.05)
     writer.write_each.assert_awaited_once_with([busy])
+
+
+@pytest.mark.parametrize(("is_backlog", "checkpoints"), [(False, 1), (True, 0)])
+async def test_costly_checkpoint_does_not_hold_up_the_end_of_a_rebuild(is_backlog: bool, checkpoints: int) -> None:
+    writer: Any = SimpleNamespace(
+        states=list,
+        clients=SimpleNamespace(clock=lambda: 10),
+        _paused_at=0,
+        _last_round_at=0,
+        _last_round_cost=2,
+        write_each=AsyncMock(),
+    )
+    writer.write_if_due = partial(CheckpointWriter.write_if_due, writer)
+    worker: Any = SimpleNamespace(
+        deployment=DeploymentRecord(rebuilds={"totals": Rebuild("", 1, is_held=True)}),
+        stages={0: SimpleNamespace(is_backlog=is_backlog)},
+        _checkpoints=writer,
+    )
+    await Worker._checkpoint_rebuilds(worker)
+    assert writer.write_each.await_count == checkpoints
