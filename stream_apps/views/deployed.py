@@ -3,15 +3,13 @@
 A catalog has the newest versions. Whoever follows the records of running views needs the deployed ones instead.
 """
 
-import json
 from collections.abc import Sequence
 
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import existing_topics
-from fluvial.transport.control import ControlTopic
-from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
+from fluvial.transport.deployment import DeploymentRecord, open_worker_records, read_deployment
 
 
 def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: DeploymentRecord | None = None) -> Catalog:
@@ -39,20 +37,15 @@ def read_recorded_digests(
     rebuilds = {} if is_generation_raised else deployment.rebuilds
     digests = {view.name: rebuilds[view.name].digest for view in views if view.name in rebuilds}
     keys = {view.name: _name_record(settings, view) for view in views if view.name not in digests}
-    records = dict(_open_records(settings).read_all()) if keys else {}
+    records = dict(open_worker_records(settings).read_all()) if keys else {}
     return digests | {name: records[key] for name, key in keys.items() if key in records}
 
 
 def record_digests(settings: Settings, views: Sequence[PlannedView]) -> None:
     """Record the versions of views that have no rebuild. Blocking."""
-    _open_records(settings).write({_name_record(settings, view): view.digest for view in views})
+    open_worker_records(settings).write({_name_record(settings, view): view.digest for view in views})
 
 
 def _name_record(settings: Settings, view: PlannedView) -> str:
     # With the digest in the key, a start with an edited view decides nothing about the deployed one.
     return f"plan|{view.name}|{settings.worker.generation}|{view.original.digest}"
-
-
-def _open_records(settings: Settings) -> ControlTopic[str]:
-    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
-    return ControlTopic(settings.kafka, topic, lambda digest: json.dumps(digest).encode(), json.loads)

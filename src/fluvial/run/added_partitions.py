@@ -1,7 +1,6 @@
 """Lets workers and sinks wait for `fluvial apply` when a topic gets more partitions, instead of exiting."""
 
 import asyncio
-import json
 import logging
 from contextlib import suppress
 
@@ -9,8 +8,7 @@ from fluvial.errors import FluvialError
 from fluvial.run.reloading import Revision
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.control import ControlTopic
-from fluvial.transport.deployment import deployment_topic, read_deployment
+from fluvial.transport.deployment import open_worker_records, read_deployment
 
 log = logging.getLogger(__name__)
 
@@ -48,17 +46,12 @@ def _count_partitions(revision: Revision) -> dict[str, int]:
 def announce_waiting_workers(settings: Settings, revision: int) -> None:
     """Tell `fluvial apply` that it need not do their work. Blocking."""
     try:
-        _open_records(settings).write({WAITING_KEY: revision})
+        open_worker_records(settings).write({WAITING_KEY: revision})
     except FluvialError as error:
         log.warning("cannot record that this worker waits: %s", error.message)
 
 
 def has_waiting_workers(settings: Settings) -> bool:
     """Return whether workers have announced that they will return with the next revision. Blocking."""
-    revision = _open_records(settings).read_newest(WAITING_KEY)
+    revision = open_worker_records(settings).read_newest(WAITING_KEY)
     return revision is not None and revision == read_deployment(settings).revision
-
-
-def _open_records(settings: Settings) -> ControlTopic[int]:
-    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
-    return ControlTopic(settings.kafka, topic, lambda revision: json.dumps(revision).encode(), json.loads)

@@ -297,3 +297,9 @@ def _unpack_input(stored: Mapping[str, Any]) -> RebuildInput:
     return RebuildInput(
         stored["topic"], tuple(stored["first_offsets"]), tuple(stored["end_offsets"]), stored.get("seed", 0)
     )
+
+
+def open_worker_records(settings: Settings) -> ControlTopic[Any]:
+    """Return the deployment topic, for the JSON values that workers store in it under other keys."""
+    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
+    return ControlTopic(settings.kafka, topic, lambda value: json.dumps(value).encode(), json.loads)
