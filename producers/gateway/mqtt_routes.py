@@ -3,6 +3,7 @@
 They can be tested with a recorded message, without a broker, Kafka or the registry.
 """
 
+import base64
 import io
 import json
 import logging
@@ -10,6 +11,7 @@ import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from typing import Any
 
 import fastavro
@@ -18,6 +20,8 @@ from fluvial.errors import SettingsError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.formats.avro.sql_types import MICROS, SQL_TABLE
+from fluvial.formats.parsing.timestamps import iso
 from fluvial.producers.convert.mapping import PayloadMapping, metric_names
 from fluvial.producers.convert.written_values import parse_float
 from fluvial.producers.event_topics import EventTopic
@@ -225,4 +229,18 @@ def events_of_message(
     checked = validator.from_objects(events, now_ms)
     encoded = [io.BytesIO((checked.values.bytes_at(i) or b"")[5:]) for i in range(checked.accepted)]
     decoded: list[Any] = [fastavro.schemaless_reader(value, into.schema, None) for value in encoded]
+    for event in decoded if SQL_TABLE in into.schema else ():
+        if micros := event.pop(MICROS, 0):
+            event[into.event_time] += timedelta(microseconds=micros)
     return decoded, checked.rejected
+
+
+def format_event(event: Mapping[str, Any]) -> str:
+    """Return one of `events_of_message` as JSON."""
+    return json.dumps(event, default=_format_value, ensure_ascii=False)
+
+
+def _format_value(value: object) -> str:
+    if isinstance(value, datetime):
+        return iso(value) if value.tzinfo and not value.microsecond % 1000 else value.isoformat().replace("+00:00", "Z")
+    return base64.b64encode(value).decode() if isinstance(value, bytes) else str(value)

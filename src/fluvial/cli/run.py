@@ -1,6 +1,5 @@
 """The commands that run services: ``worker``, ``sink``, ``run``, ``ticker``, ``copier``, ``gateway`` and ``api``."""
 
-import json
 import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
@@ -10,7 +9,6 @@ import typer
 from fluvial.cli.console import progress
 from fluvial.cli.options import HttpPortOption
 from fluvial.cli.settings import settings_and_catalog
-from fluvial.formats.parsing.timestamps import iso
 
 if TYPE_CHECKING:
     from fluvial.plan.graph import Catalog
@@ -97,7 +95,7 @@ def worker(
     Results are exact across restarts. Ctrl-C or SIGTERM completes current batches, writes a checkpoint and stops the
     worker. Start several workers to distribute the partitions.
 
-    Example: fluvial worker --pipelines sensor_minute,sensor_hour
+    Example: fluvial worker --pipelines meter_hour,building_day
     """
     from fluvial.run.deployed import run_deployed
     from fluvial.run.worker import run_worker
@@ -142,7 +140,7 @@ def sink(
     While Cassandra does not answer, the sink pauses and resumes automatically. Ctrl-C or SIGTERM completes current
     writes and stops it. Start several sinks to distribute the partitions.
 
-    Example: fluvial sink --pipelines sensor_minute,sensor_hour
+    Example: fluvial sink --pipelines meter_hour,building_day
     """
     from fluvial.run.deployed import run_deployed
     from fluvial.run.sink import run_sink
@@ -253,7 +251,7 @@ def gateway(
 
 def _test_message(settings: "Settings", catalog: "Catalog", mqtt_topic: str) -> None:
     from fluvial.producers.event_topics import event_topic
-    from fluvial.producers.gateway.mqtt_routes import events_of_message
+    from fluvial.producers.gateway.mqtt_routes import events_of_message, format_event
     from fluvial.run.gateway import gateway_routes
 
     prefix = settings.kafka.topic_prefix
@@ -263,7 +261,7 @@ def _test_message(settings: "Settings", catalog: "Catalog", mqtt_topic: str) -> 
     ahead_ms = int(settings.worker.max_ahead_seconds * 1000)
     events, rejected = events_of_message(mqtt_topic, sys.stdin.buffer.read(), routes, topics, ahead_ms)
     for event in events:
-        typer.echo(json.dumps(event, default=iso, ensure_ascii=False))
+        typer.echo(format_event(event))
     for bad in rejected:
         typer.echo(f"rejected: {bad.reason}", err=True)
     if not events and not rejected:

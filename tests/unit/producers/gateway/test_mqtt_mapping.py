@@ -286,6 +286,27 @@ def test_message_can_be_tested_without_a_broker(monkeypatch: pytest.MonkeyPatch,
     assert "metric" in run.stderr
 
 
+def test_tested_message_shows_the_columns_of_a_table(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FLUVIAL_WORKER__DECLARATIONS", "views.sql")
+    Path("views.sql").write_text("""
+        CREATE TABLE readings (
+            meter VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, cost DECIMAL(5, 2), day DATE, raw BLOB, clock TIMESTAMP
+        ) WITH (key = 'meter', time = 'event_time');
+    """)
+    message = {
+        "event_time": "2026-03-01T12:45:00.000123Z",
+        "cost": "3.50",
+        "day": "2026-03-01",
+        "raw": "AAE=",
+        "clock": "2026-03-01T13:45:00",
+    }
+    command = ["gateway", "--mqtt-routes", "meters/{meter}=readings", "--test-message", "meters/m1"]
+    run = CliRunner().invoke(build_app(), command, input=json.dumps(message))
+    assert run.exit_code == 0, run.output
+    assert json.loads(run.stdout) == {"meter": "m1", **message}
+
+
 def test_keys_may_contain_dots_as_in_an_import() -> None:
     mapping = PayloadMapping(fields={"sensor_id": "{info.id}"})
     (event,) = mapping.readings("", {}, b'{"info.id": "a", "t": 1}', 1_700_000_000_000)
