@@ -321,6 +321,7 @@ class LocalCluster:
     ) -> None:
         """A port can be taken between its choice and the start of its server. The next attempt chooses another."""
         with self._exclusive():
+            is_new = read_state(self.state_file) is None
             for attempts_left in reversed(range(PORT_ATTEMPTS)):
                 try:
                     self._start_on_free_ports(names, report, settle)
@@ -328,6 +329,8 @@ class LocalCluster:
                 except PortTakenError:
                     if not attempts_left:
                         raise
+                if is_new:  # no ring has stored its ports yet
+                    self._save(replace(self._state(), servers={}))
                 report(ProgressStep("ports", "another program has taken a port meanwhile, starting again"))
 
     def _start_on_free_ports(

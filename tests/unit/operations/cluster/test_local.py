@@ -118,17 +118,22 @@ def test_failed_start_quotes_the_log_and_stops_all_servers(cluster: LocalCluster
     assert not any(s.running for s in cluster.status())
 
 
-def test_port_that_is_taken_during_the_start_is_replaced(cluster: LocalCluster, fake: FakeServers) -> None:
+@pytest.mark.parametrize(
+    ("server", "purpose"), [("registry", "http"), ("cassandra-1", "native"), ("cassandra-1", "storage")]
+)
+def test_port_that_is_taken_during_the_start_is_replaced(
+    cluster: LocalCluster, fake: FakeServers, server: str, purpose: str
+) -> None:
     def find_port() -> int:
-        return cluster.status()[-1].ports["http"]
+        return next(status.ports[purpose] for status in cluster.status() if status.name == server)
 
     def take_port(step: ProgressStep) -> None:
-        if (step.subject, step.message) == ("registry", "starting") and fake.commands.pop("registry", None):
+        if (step.subject, step.message) == (server, "starting") and fake.commands.pop(server, None):
             other_program.bind(("127.0.0.1", find_port()))
             other_program.listen()
 
-    fake.commands["registry"] = PORT_TAKEN_COMMAND
-    cluster = LocalCluster(cluster.directory, replace(SPEC, ports="any"))
+    fake.commands[server] = PORT_TAKEN_COMMAND
+    cluster = LocalCluster(cluster.directory, replace(SPEC, nodes=3, ports="any"))
     with socket.socket() as other_program:
         cluster.start(take_port)
         assert find_port() != other_program.getsockname()[1]
