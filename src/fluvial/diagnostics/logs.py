@@ -31,6 +31,7 @@ LIBRARIES = (
     "confluent_kafka",
     KAFKA_CLIENT,
     "numba",
+    "matplotlib",
     "asyncio",
     "jgo",
     "httpx2",

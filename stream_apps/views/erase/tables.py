@@ -50,9 +50,8 @@ class SubjectView:
         """Delete the stored versions of such rows. A view that is declared again continues with higher ones."""
         primary_key = (*self._layout.partition_key, *self._layout.clustering)
         where = " AND ".join(f"{protect_name(name)} = ?" for name in primary_key)
-        statement = self._session.prepare(
-            f"DELETE FROM {protect_name(self._layout.name)} USING TIMESTAMP ? WHERE {where}"  # noqa: S608 (quoted)
-        )
+        table = f"{protect_name(self._session.keyspace)}.{protect_name(self._layout.name)}"
+        statement = self._session.prepare(f"DELETE FROM {table} USING TIMESTAMP ? WHERE {where}")  # noqa: S608 (quoted)
         types = self._layout.cql_types
         values = [(row[VERSION], *(to_driver(row[name], types[name]) for name in primary_key)) for row in rows]
         execute_concurrent_with_args(self._session, statement, values, CONCURRENCY)
