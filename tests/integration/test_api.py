@@ -21,7 +21,8 @@ import pytest
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.run.api import build_api
 from fluvial.serving.api.app import api_app
-from fluvial.serving.api.live import LiveHub, ResultTopics
+from fluvial.serving.api.live import LiveHub
+from fluvial.serving.api.live_topics import ResultTopics
 from fluvial.serving.api.reader import CassandraReader
 from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import ApiSettings, CassandraSettings, KafkaSettings, RegistrySettings

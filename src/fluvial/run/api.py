@@ -30,7 +30,8 @@ from fluvial.serving.api.context import Api, ApiMetrics
 from fluvial.serving.api.declaration import describe_declaration
 from fluvial.serving.api.formats import json_rows
 from fluvial.serving.api.freshness import FreshnessService
-from fluvial.serving.api.live import LiveHub, ResultTopics
+from fluvial.serving.api.live import LiveHub
+from fluvial.serving.api.live_topics import ResultTopics
 from fluvial.serving.api.parameters import CursorSigner, Limits
 from fluvial.serving.api.reader import CassandraReader, SelectSession, reading_settings
 from fluvial.serving.api.statements import StatementRunner

@@ -9,7 +9,8 @@ import duckdb
 
 from fluvial.formats.avro.registry import Registry
 from fluvial.plan.graph import Catalog
-from fluvial.serving.api.live import LiveHub, ResultTopics
+from fluvial.serving.api.live import LiveHub
+from fluvial.serving.api.live_topics import ResultTopics
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 

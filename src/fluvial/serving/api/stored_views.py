@@ -9,8 +9,9 @@ from threading import Lock
 from typing import Any
 
 from fluvial.plan.graph import Catalog
-from fluvial.serving.api.live import LiveRow, Positions, encode_stored_rows
+from fluvial.serving.api.live import LiveRow, Positions
 from fluvial.serving.api.live_snapshots import StoredView, StreamEndedError, ViewGeneration
+from fluvial.serving.api.live_topics import encode_stored_rows
 from fluvial.serving.query.tables import stored_layouts
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.plan.planned import PlannedView

@@ -13,7 +13,7 @@ from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import RecordColumns
-from fluvial.serving.api.live import LiveRowEncoder, _TopicReader
+from fluvial.serving.api.live_topics import LiveRowEncoder, _TopicReader
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.offsets import PartitionId
 from support.running_sink import CATALOG, SCHEMA_ID, deletions, fetched

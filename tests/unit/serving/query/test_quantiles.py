@@ -20,7 +20,7 @@ from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.formats.columnar.columns import doubles, repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import RecordColumns
 from fluvial.plan.graph import Catalog
-from fluvial.serving.api.live import LiveRowEncoder
+from fluvial.serving.api.live_topics import LiveRowEncoder
 from fluvial.serving.query import QueryTable, TimeRange, describe_tables, plan
 from fluvial.serving.query.plan import QUANTILES, limited, limits
 from fluvial.stream_apps.pipelines.aggregates import Count, Max, Min, Quantile

@@ -9,7 +9,7 @@ from fluvial import Pipeline, Tumbling
 from fluvial.declare.topics import REPARTITION_SUFFIX
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.serving.api.live import LiveRowEncoder
+from fluvial.serving.api.live_topics import LiveRowEncoder
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.transport.messages import PlainRecord, columns_of
 from support.api import ROWS, SENSOR_COLUMNS, SENSOR_MINUTE, FakeReader, asked, minute, served

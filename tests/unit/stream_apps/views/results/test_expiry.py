@@ -11,7 +11,7 @@ from fluvial.cli.explain_views import describe_view, format_view
 from fluvial.errors import PipelineError
 from fluvial.operations.audit.options import RowSelection
 from fluvial.plan.graph import Catalog
-from fluvial.serving.api.live import LiveViewEncoder
+from fluvial.serving.api.live_topics import LiveViewEncoder
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.views.audit.comparison import ViewComparison
 from fluvial.stream_apps.views.results.expiry import compute_expiries

@@ -1,0 +1,239 @@
+"""Reads result topics for live streams, and encodes their rows as JSON."""
+
+import asyncio
+import time
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.errors import TransportError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import SchemaSource
+from fluvial.formats.columnar.records import I64, EventColumns, Longs, Mask, RecordColumns, take
+from fluvial.plan.graph import Catalog
+from fluvial.serving.api.formats import json_rows
+from fluvial.serving.api.live import LiveBatch, LiveReader, LiveRow
+from fluvial.serving.query import key_text
+from fluvial.serving.query.plan import limited
+from fluvial.settings import KafkaSettings
+from fluvial.storage.archive.erased_values import redact_values
+from fluvial.storage.archive.events import field_array, field_type
+from fluvial.storage.log.versions import MAX_OFFSET, version_of
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.views.results.expiry import compute_expiries
+from fluvial.stream_apps.views.results.layout import GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
+from fluvial.transport.admin import partition_counts
+from fluvial.transport.deletions import blank_fields, is_deletion
+from fluvial.transport.erased import ErasedRowFilter, ErasedWindows
+from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.offsets import PartitionId
+from fluvial.transport.reading import LogReader
+
+WAIT_SECONDS = 1.0
+PARTITION_BYTES = 1 << 20
+
+
+class ResultTopics:
+    """The result topics of a deployment. Implements `fluvial.serving.api.live.LiveSource`."""
+
+    def __init__(self, kafka: KafkaSettings, catalog: Catalog, schemas: SchemaSource) -> None:
+        self._kafka = kafka
+        self._catalog = catalog
+        self._schemas = schemas
+        self._pipelines = {p.table.name: p for p in catalog.pipelines}
+        self._views = {view.name: view for view in catalog.views}
+
+    def tables(self) -> Mapping[str, tuple[str, ...]]:
+        """Return the tables of all declared pipelines and views, with the names of their key columns."""
+        keys = {name: pipeline.table.partition_key for name, pipeline in self._pipelines.items()}
+        keys |= {name: view.layout.key for name, view in self._views.items()}
+        return dict(sorted(keys.items()))
+
+    def identify(self, table: str) -> object:
+        """Only views change while the API runs."""
+        view = self._views.get(table)
+        return None if view is None else (view.digest, view.layout)
+
+    def topic_of(self, table: str) -> str:
+        """Return a table's result topic."""
+        return (self._views.get(table) or self._pipelines[table]).result_topic
+
+    @asynccontextmanager
+    async def reading(self, table: str) -> AsyncIterator[LiveReader]:
+        """Open a reader of a table's result topic.
+
+        Raises:
+            FluvialError: Kafka does not answer, or the topic does not exist.
+        """
+        topic = self.topic_of(table)
+        partitions = (await asyncio.to_thread(partition_counts, self._kafka, {topic}))[topic]
+        schema = self._catalog.schema_of(topic)
+        decoder = Decoder(schema, self._schemas)
+        view = self._views.get(table)
+        rows = (
+            LiveViewEncoder(view.layout, decoder) if view else LiveRowEncoder(self._pipelines[table], schema, decoder)
+        )
+        async with LogReader(self._kafka, {topic}, partition_bytes=PARTITION_BYTES) as reader:
+            yield _TopicReader(
+                reader, rows, ErasedRowFilter(self._kafka, topic), [(topic, p) for p in range(partitions)]
+            )
+
+
+class _TopicReader:
+    """An open reader of a result topic."""
+
+    def __init__(self, reader: LogReader, rows: "_Encoder", erased: ErasedRowFilter, places: list[PartitionId]) -> None:
+        self._reader = reader
+        self._rows = rows
+        self._erased = erased
+        self._places = places
+
+    async def bounds(self) -> Mapping[int, tuple[int, int]]:
+        """Return the begin and end offset of each partition."""
+        return {place[1]: bounds for place, bounds in (await self._reader.bounds(self._places)).items()}
+
+    async def batches(self, start: Mapping[int, int]) -> AsyncIterator[LiveBatch]:
+        """Yield rows from these offsets on, and new ones as they arrive.
+
+        Raises:
+            TransportError: the log cannot be read, or partitions were added: open another reader.
+        """
+        topic = self._places[0][0]
+        self._reader.start({(topic, p): offset for p, offset in start.items()})
+        while len(self._reader.partitions(topic)) <= len(self._places):
+            if batches := await self._reader.fetch(WAIT_SECONDS):
+                await asyncio.to_thread(self._erased.refresh)
+            for fetched in batches:
+                yield await asyncio.to_thread(self._rows.of, fetched, self._erased)
+        raise TransportError(f"{topic} has more partitions than before", hint="reconnect to read all of them")
+
+
+class _Encoder(ABC):
+    """Converts fetched results to rows as JSON. Records that are not rows are skipped."""
+
+    def __init__(self, decoder: Decoder) -> None:
+        self._decoder = decoder
+
+    def of(self, fetched: FetchedBatch, erased: ErasedRowFilter) -> LiveBatch:
+        """Return the rows of a batch that are not erased. Call it in a thread."""
+        records = fetched.columns()
+        rows = self._decoder.decode(records)
+        is_erased = erased.find_erased(records, rows)
+        batch = self.of_columns(records, replace(rows, ok=rows.ok & ~is_erased), fetched.next_offset, erased.windows)
+        if is_erased.any() and len(deletions := records.offset[is_erased & is_deletion(records)]):
+            return replace(batch, gap_offset=int(deletions[0]))
+        return batch
+
+    @abstractmethod
+    def of_columns(
+        self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
+    ) -> LiveBatch:
+        """Return the rows of decoded results."""
+
+
+class LiveViewEncoder(_Encoder):
+    """Encodes the rows of a view: its columns, then the row's identity and version. A deletion has only key and time."""
+
+    def __init__(self, layout: ViewLayout, decoder: Decoder) -> None:
+        super().__init__(decoder)
+        self._layout = layout
+
+    def of_columns(
+        self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
+    ) -> LiveBatch:
+        """Return the rows of decoded results."""
+        from fluvial.stream_apps.views.results.rows import fields_to_cells  # loads DuckDB
+
+        layout = self._layout
+        good = np.flatnonzero(events.ok)
+        if layout.retention_ms:  # sinks skip the late updates of expired rows too
+            is_current = compute_expiries(layout, events.columns) > 1000 * time.time()
+            good = np.flatnonzero(events.ok & (is_current | is_deletion(records)))
+        cells = fields_to_cells(layout, {name: take(column, good) for name, column in events.columns.items()})
+        versions = version_of(*(events.longs(version_field).values[good] for version_field in VERSION_FIELDS))
+        batch = _read_view_values(layout, cells, versions)
+        rows = _list_view_rows(layout, cells, batch, records.offset[good] + 1, versions)
+        blank = [name for name, _ in layout.columns if name not in layout.identifying_columns]
+        return LiveBatch(
+            records.partition, _mark_deletions(rows, is_deletion(records)[good], batch, blank), next_offset
+        )
+
+
+def encode_stored_rows(layout: ViewLayout, cells: pa.Table, versions: I64) -> list[LiveRow]:
+    """Return rows of a view's table like those of its topic, but without offsets. Blocking."""
+    batch = _read_view_values(layout, cells, versions)
+    return _list_view_rows(layout, cells, batch, np.zeros(len(cells), np.int64), versions)
+
+
+def _read_view_values(layout: ViewLayout, cells: pa.Table, versions: I64) -> pa.RecordBatch:
+    from fluvial.stream_apps.views.results.values import read_values  # loads DuckDB
+
+    batch = read_values(layout, cells, [*dict(layout.columns), ROW])
+    generations, offsets = np.divmod(versions, MAX_OFFSET + 1)
+    return batch.append_column(GENERATION, pa.array(generations)).append_column(OFFSET, pa.array(offsets))
+
+
+def _list_view_rows(
+    layout: ViewLayout, cells: pa.Table, batch: pa.RecordBatch, next_offsets: I64, versions: I64
+) -> list[LiveRow]:
+    keys = _list_key_texts([cells[name] for name in layout.key], len(cells))
+    columns = (next_offsets.tolist(), json_rows(batch).to_pylist(), batch[ROW].to_pylist(), versions.tolist())
+    return [
+        LiveRow(key, next_offset, json, "row", identity, version)
+        for key, next_offset, json, identity, version in zip(keys, *columns, strict=True)
+    ]
+
+
+class LiveRowEncoder(_Encoder):
+    """Encodes the rows of a pipeline."""
+
+    def __init__(self, pipeline: PlannedPipeline, schema: Mapping[str, Any], decoder: Decoder) -> None:
+        super().__init__(decoder)
+        self._fields = {f["name"]: f["type"] for f in schema["fields"]}
+        self._key = pipeline.table.partition_key
+        self._aggregates = pipeline.short_form_columns
+
+    def of_columns(
+        self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
+    ) -> LiveBatch:
+        """Return the rows of decoded results."""
+        good = np.flatnonzero(events.ok)
+        columns = {}
+        for name, avro in self._fields.items():
+            column = take(events.columns[name], good)
+            columns[name] = field_array(column, field_type(avro, column))
+        columns = limited(redact_values(columns, erased), self._aggregates)
+        batch = pa.RecordBatch.from_arrays(list(columns.values()), list(columns))
+        keys = _list_key_texts([columns[name] for name in self._key], len(good))
+        rows = list(map(LiveRow, keys, (records.offset[good] + 1).tolist(), json_rows(batch).to_pylist()))
+        changes = _mark_deletions(rows, is_deletion(records)[good], batch, blank_fields(self._fields))
+        return LiveBatch(records.partition, changes, next_offset, _watermark(events, good))
+
+
+def _list_key_texts(key_columns: list[Any], row_count: int) -> list[str]:
+    keys = zip(*(column.to_pylist() for column in key_columns), strict=True) if key_columns else [()] * row_count
+    return list(map(key_text, keys))
+
+
+def _mark_deletions(
+    rows: list[LiveRow], is_deleted: Mask, batch: pa.RecordBatch, blank: list[str]
+) -> tuple[LiveRow, ...]:
+    """Turn some rows into deletions, which lack the ``blank`` columns."""
+    if len(deletions := np.flatnonzero(is_deleted)):
+        texts = json_rows(batch.take(deletions).drop_columns(blank)).to_pylist()
+        for row, text in zip(deletions.tolist(), texts, strict=True):
+            rows[row] = replace(rows[row], json=text, kind="delete")
+    return tuple(rows)
+
+
+def _watermark(events: EventColumns, good: "np.ndarray[tuple[int], np.dtype[np.int64]]") -> int | None:
+    ends, final = events.columns["window_end"], events.columns["final"]
+    assert isinstance(ends, Longs)
+    assert isinstance(final, Longs)
+    closed = ends.values[good][final.values[good] != 0]
+    return int(closed.max()) if len(closed) else None
