@@ -86,7 +86,7 @@ def archive(
 
     Object stores need the package obstore and credentials in the environment, such as AWS_ACCESS_KEY_ID.
 
-    Example: fluvial archive iot.readings social.posts --to /srv/archive
+    Example: fluvial archive readings meters --to /srv/archive
     """
     import asyncio
 

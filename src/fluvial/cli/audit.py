@@ -97,7 +97,7 @@ def audit(
     recomputes the rows from the log and compares them with Cassandra, including write timestamps. For a view, DuckDB
     runs its SELECT. Exit codes: 0 correct, 1 problems found, 2 could not be verified, or a view is incomplete.
 
-    Example: fluvial audit sensor_minute --recompute --sample 100
+    Example: fluvial audit building_day --recompute
     """
     from fluvial.operations.audit.auditor import Auditor
     from fluvial.operations.audit.options import RowAuditOptions, RowSelection, WindowStarts

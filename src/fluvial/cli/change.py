@@ -117,7 +117,7 @@ def apply(
     message names.
 
     Example: fluvial apply
-    Example: fluvial apply --rebuild sensor_hour --archive /srv/archive
+    Example: fluvial apply --rebuild building_day
     """
     from fluvial.operations.rebuild import UnfinishedError
     from fluvial.operations.rebuild.changes import PlanOptions

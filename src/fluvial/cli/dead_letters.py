@@ -89,7 +89,7 @@ def list_(
 
     The newest ones are also listed individually. A record that was rejected repeatedly counts once.
 
-    Example: fluvial dead-letters list iot.readings --stage decode --from -1d
+    Example: fluvial dead-letters list readings --stage decode --from -1d
     """
     from fluvial.operations.dead_letters.letters import DeadLetterSummary
     from fluvial.operations.dead_letters.redrive import summarize
@@ -118,7 +118,7 @@ def show(
 
     Shows the payload, also decoded as far as possible, the error, and whether the record would succeed now.
 
-    Example: fluvial dead-letters show iot.readings 1:7268
+    Example: fluvial dead-letters show readings 1:7268
     """
     from fluvial.operations.dead_letters.inspection import dead_letter_details as find
     from fluvial.operations.dead_letters.letters import parse_at
@@ -159,7 +159,7 @@ def redrive(
     again with the current schemas and settings are skipped. The exit code is 1 if any were skipped. Records of an
     external topic are converted by the current declaration, and their events are sent to its copy.
 
-    Example: fluvial dead-letters redrive iot.readings --error UnknownSchema --dry-run
+    Example: fluvial dead-letters redrive readings --error UnknownSchema --dry-run
     """
     from fluvial.operations.dead_letters.redrive import (
         BATCH,
@@ -224,7 +224,7 @@ def discard(
 
     Nothing is deleted: `list --state discarded` still shows them, `show` also the reason.
 
-    Example: fluvial dead-letters discard iot.readings --error AheadOfTime --reason "clock of site 7"
+    Example: fluvial dead-letters discard readings --error AheadOfTime --reason "clock of site 7"
     """
     from fluvial.operations.dead_letters.letters import in_batches
     from fluvial.operations.dead_letters.redrive import BATCH, OPEN, DeadLetterHandler, pending

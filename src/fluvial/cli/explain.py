@@ -35,7 +35,7 @@ def explain(
     Prints each event topic with its record key, and below it the pipelines that read it: their repartitions, windows and
     tables. Then each view follows, with its steps, what a change costs, and a CQL statement that reads it. No server is needed.
 
-    Example: fluvial explain sensor_hour
+    Example: fluvial explain building_day
     """
 
     from fluvial.cli.explain_saved import describe_saved, format_saved

@@ -47,10 +47,10 @@ def add(
     It is shown once; only its digest is stored. A key with --prefix can only publish events with such ids, and only
     read their rows and alerts, in tables whose key starts with the id. --read all does not include the rows of tables.
 
-    Example: fluvial keys add plant-7 --topic iot.readings --prefix plant-7/
+    Example: fluvial keys add plant-7 --topic readings --prefix plant-7/
     Example: fluvial keys add analysts --read all
     Example: fluvial keys add engineers --read all --read raw:readings
-    Example: fluvial keys add visitors --read sensor_hour --expires 90d
+    Example: fluvial keys add visitors --read building_day --expires 90d
     """
 
     until = _expiry(expires) if expires else None

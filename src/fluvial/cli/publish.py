@@ -146,7 +146,7 @@ def push(
     file without repeating a line. The exit code is 1 if events were rejected (stored, and listed on stderr) or are
     still waiting.
 
-    Example: fluvial push iot.readings < readings.ndjson
+    Example: fluvial push readings < readings.ndjson
     """
     from contextlib import closing
 

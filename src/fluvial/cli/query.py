@@ -119,7 +119,7 @@ def query(
     Data go to stdout, everything else to stderr. csv, json, parquet and arrow are written while rows are read, so their
     number is not limited by memory. Their times are UTC unless --zone is given.
 
-    Example: fluvial query sensor_minute sensor-0001 temperature --from -1h --plot
+    Example: fluvial query meter_hour m1 --from -1d --plot
     """
 
     settings = query_settings()
@@ -315,7 +315,7 @@ def plot(
     lines in one image, or as separate charts in the terminal. Early rows, whose window is still open, are dashed. The
     time axis is in UTC.
 
-    Example: fluvial plot sensor_minute s1 temperature --key s2,temperature --from -6h --output day.png
+    Example: fluvial plot meter_hour m1 --key m2 --from -6h --output day.png
     """
 
     from fluvial.storage.cassandra import connected
@@ -502,7 +502,7 @@ def series(
     The sink maintains this catalogue. --rebuild adds rows that are older than the catalogue; it reads the key of every
     partition, and can run at any time.
 
-    Example: fluvial series sensor_minute sensor-00 --limit 20
+    Example: fluvial series meter_hour m1 --limit 20
     """
     from fluvial.serving.query import QueryError, describe_table, describe_tables
     from fluvial.serving.query import series as listed

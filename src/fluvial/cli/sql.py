@@ -53,7 +53,7 @@ def sql(
     INSERT writes to a table, and DELETE to one with a primary key. Several statements run in order, until one fails.
     At the prompt, end each statement with a semicolon, and leave with Ctrl-D.
 
-    Example: fluvial sql "SELECT sensor_id, max(max) FROM sensor_hour WHERE window_start > now() - INTERVAL 7 DAY GROUP BY 1"
+    Example: fluvial sql "SELECT building, max(typical) FROM building_day WHERE day > now() - INTERVAL 7 DAY GROUP BY 1"
     Example: fluvial sql "INSERT INTO readings VALUES ('m1', now(), 2.5)"
     """
 
