@@ -99,7 +99,8 @@ def test_rows_follow_their_keys_into_added_partitions_and_outlive_their_topics(s
     assert not any("@" in topic for topic in shop.list_checkpointed_topics())
 
 
-def test_topics_keep_their_partitions_without_the_setting_even_if_they_are_lost(shop):
+@pytest.mark.parametrize("first_command", ["plan", "init"])
+def test_topics_keep_their_partitions_without_the_setting_even_if_they_are_lost(shop, first_command):
     environment = dict(shop.views.commands.environment)
     del environment["FLUVIAL_KAFKA__PARTITIONS"]
     environment["FLUVIAL_KAFKA__TOPIC_PARTITIONS"] = "*.checkpoints=2, *.dead-letter=2"
@@ -108,6 +109,7 @@ def test_topics_keep_their_partitions_without_the_setting_even_if_they_are_lost(
     assert "No changes" in commands.run("plan").out
 
     delete_topics(admin_client(shop.views.settings.kafka), shop.topics)
+    commands.run(first_command)
     commands.run("apply", "--yes")
     assert partition_counts(shop.views.settings.kafka, set(shop.topics)) == dict.fromkeys(shop.topics, 2)
     shop.sell()

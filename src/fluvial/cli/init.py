@@ -71,6 +71,7 @@ def init(
     Example: fluvial init
     """
     from fluvial.operations.provision.deployment import provision
+    from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
     from fluvial.settings import load_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
@@ -85,7 +86,8 @@ def init(
         _print_rights(settings, needed, output)
         return
     try_user_code(catalog)
-    report = provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
+    kafka = with_kept_partitions(settings, catalog).kafka
+    report = provision(kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
     created = _create_rights(settings, needed) if needed else ""
     if output == "json":
         typer.echo(json.dumps([asdict(f) for f in report.findings], indent=2))

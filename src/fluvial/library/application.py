@@ -22,6 +22,7 @@ from fluvial.library.services import catch_up, run_services
 from fluvial.library.threads import run_in_own_loop
 from fluvial.operations.provision import ProvisioningReport
 from fluvial.operations.provision.deployment import provision
+from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
 from fluvial.serving.freshness import wait_for_views
 from fluvial.serving.query import TimeRange, describe_table, plan, read
 from fluvial.serving.query.plan import Order
@@ -273,8 +274,8 @@ class Fluvial:
             self._services = None
 
     def _provision(self) -> ProvisioningReport:
-        settings = self.settings
         try_user_code(self.catalog)
+        settings = with_kept_partitions(self.settings, self.catalog)
         with _provisioning:
             report = provision(
                 settings.kafka, settings.registry, settings.cassandra, settings.worker.group, self.catalog

@@ -136,7 +136,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     table_topics = [table.topic for table in catalog.tables.values()]
     # Then it deletes the files that workers have replaced.
     view_erasure = (_topics([*table_topics, checkpoints, *segments], "Write"), *observed) if catalog.tables else ()
-    # To tell new views from existing ones.
+    # To tell new views from existing ones, and to find the partitions that a lost topic had.
     state_readers = (
         _topics([checkpoints, deployment], "Read"),
         _groups([worker, checkpoint_readers, readers["topics"]], "Describe"),
@@ -149,7 +149,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             (
                 _topics(provisioned, "Create", "Describe", "DescribeConfigs"),
                 _topics(retained_topics, "AlterConfigs"),
-                *(state_readers if catalog.views else ()),
+                *(state_readers if catalog.tables else ()),
                 _topics(sources, "Describe"),
             ),
             tuple(CqlGrant(p) for p in ("CREATE", "ALTER", "SELECT", "MODIFY")),
