@@ -7,6 +7,7 @@ import asyncio
 import csv
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -20,7 +21,7 @@ from unittest import mock
 import httpx
 import pytest
 from confluent_kafka import KafkaException
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, NewPartitions
 
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.formats.avro.registry import Registry
@@ -31,7 +32,7 @@ from fluvial.operations.cluster.artifacts import read_lock, resolve
 from fluvial.operations.cluster.java import find_java
 from fluvial.settings import RegistrySettings, Settings, load_settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import partition_counts
+from fluvial.transport.admin import admin_client, partition_counts
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.messages import write_records
 from fluvial.transport.publisher import Publisher
@@ -55,6 +56,21 @@ from fluvial.declare.declaration import Declaration
 
 DECLARATION = Declaration((), Path(__file__).parent, alerts=(AlertRule("hot", "sensor_minute", Threshold(above=90.0), "mean"),))
 """
+VIEWS = """
+CREATE TABLE visits (person VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, room VARCHAR NOT NULL)
+WITH (key = 'person', time = 'event_time', identity = 'person, event_time');
+
+CREATE TABLE rooms (room VARCHAR PRIMARY KEY, floor BIGINT NOT NULL);
+
+CREATE MATERIALIZED VIEW floors AS SELECT floor, count(*) AS visits FROM visits JOIN rooms USING (room) GROUP BY floor;
+
+CREATE MATERIALIZED VIEW absent WITH (alert = true) AS
+SELECT person, max(event_time) AS seen FROM visits GROUP BY person HAVING seen < now() - INTERVAL 1 HOUR;
+"""
+ADDED_VIEW = (
+    "CREATE MATERIALIZED VIEW people AS SELECT room, count(DISTINCT person) AS people FROM visits GROUP BY room;"
+)
+DENIAL = re.compile(r"authoriz|permission", re.IGNORECASE)
 
 
 class Secured:
@@ -280,3 +296,81 @@ def test_the_shop_example_only_reads_the_topics_of_its_services(secured: Secured
     copier = secured.settings("copier").kafka
     with pytest.raises(TransportError, match="authorization failed"):
         write_records(copier, "example-orders", {"key": b"{}"})
+
+
+@pytest.mark.timeout(1200)
+def test_views_and_their_changes_need_no_other_permissions(secured: Secured, tmp_path: Path) -> None:
+    declarations = tmp_path / "views.sql"
+    declarations.write_text(VIEWS)
+    gateway, api = (f"http://127.0.0.1:{PORTS.pick()}" for _ in range(2))
+    variables = {
+        "FLUVIAL_WORKER__DECLARATIONS": str(declarations),
+        "FLUVIAL_WORKER__SHIPPED": "false",
+        "FLUVIAL_KAFKA__ID_PREFIX": "team-c.",
+        "FLUVIAL_KAFKA__TOPIC_PREFIX": "team-c.",
+        "FLUVIAL_CASSANDRA__KEYSPACE": "office",
+        "FLUVIAL_API__URL": api,
+        "FLUVIAL_GATEWAY__HTTP_URL": gateway,
+        "FLUVIAL_GATEWAY__GRPC_TARGET": f"127.0.0.1:{PORTS.pick()}",
+        "FLUVIAL_GATEWAY__AUTH": "none",
+    }
+    administrator = Commands({**secured.administrator.environment, **variables}, tmp_path)
+    services: list[subprocess.Popen[bytes]] = []
+
+    def log_in(user: str) -> Commands:
+        return Commands(secured.commands(user, **variables).environment, tmp_path)
+
+    def run_as(user: str, *arguments: str) -> str:
+        output = log_in(user).run(*arguments)
+        assert not DENIAL.search(output.out + output.err), output
+        return output.out
+
+    def select(statement: str) -> list[str]:
+        _, *lines = run_as("api", "sql", "--wait", "--timeout", "300", "--format", "csv", statement).splitlines()
+        return list(map(",".join, csv.reader(lines)))
+
+    def is_accepted(url: str, body: object) -> bool:
+        assert [service.args for service in services if service.poll() is not None] == []
+        try:
+            return httpx.post(url, json=body, timeout=120).is_success
+        except httpx.TransportError:
+            return False
+
+    administrator.run("init", "--quiet", "--rights", "create")
+    assert " 0 differ" in run_as("init", "init")
+    with ExitStack() as running:
+        services += [running.enter_context(log_in(name).started(name)) for name in ("worker", "sink", "api", "gateway")]
+        (tmp_path / "rooms.csv").write_text("room,floor\nhall,1\n")
+        run_as("import", "import", "rooms", "rooms.csv")
+        run_as("import", "sql", "INSERT INTO rooms VALUES ('attic', 2)")
+        visits = [
+            {"person": person, "event_time": "2026-03-01T10:00:00Z", "room": room}
+            for person, room in (("p1", "hall"), ("p2", "hall"), ("p3", "attic"))
+        ]
+        until(lambda: is_accepted(f"{gateway}/v1/topics/visits/events", visits), 300, "the gateway accepts events")
+        assert select("SELECT floor, visits FROM floors ORDER BY floor") == ["1,2", "2,1"]
+        until(lambda: "absent" in run_as("api", "alerts", "list", "--from", "-1d"), 300, "the alert fires")
+
+        declarations.write_text(VIEWS.replace("count(*) AS visits", "10 * count(*) AS visits") + ADDED_VIEW)
+        administrator.run("init", "--quiet", "--rights", "create")
+        assert "the workers have caught up" in administrator.run("apply", "--yes").err
+        statement = {"sql": "FROM people JOIN visits USING (room)", "wait": 60}
+        until(lambda: is_accepted(f"{api}/v1/sql", statement), 300, "the API reads the new view and a table")
+
+        run_as("erase", "erase", "--key", "person=p2", "--yes")
+        assert select("SELECT person FROM visits ORDER BY person") == ["p1", "p3"]
+
+        admin = admin_client(secured.cluster.settings.kafka)
+        admin.create_partitions([NewPartitions("team-c.visits", 2)])["team-c.visits"].result(60)
+        worker_log = tmp_path / "fluvial-worker-1.log"
+        until(lambda: "waiting for `fluvial apply`" in worker_log.read_text(), 300, "the worker notices the partition")
+        assert "the workers have caught up" in administrator.run("apply", "--yes").err
+
+        assert select("SELECT floor, visits FROM floors ORDER BY floor") == ["1,10", "2,10"]
+        assert select("SELECT room, people FROM people ORDER BY room") == ["attic,1", "hall,1"]
+        assert worker_log.read_text().count(": restarting") <= 2, "the end of the rebuild needs no restart"
+        assert "people" in run_as("status", "status")
+        run_as("audit", "audit", "floors", "--recompute")
+        assert [service.args for service in services if service.poll() is not None] == []
+    lines = [line for log in tmp_path.glob("*.log") for line in log.read_text().splitlines()]
+    assert list(filter(DENIAL.search, lines)) == []
