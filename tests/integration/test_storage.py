@@ -83,7 +83,7 @@ def test_tables_are_read_by_other_tools_and_restored_after_each_kind_of_loss(clu
         assert len(variables["stored"]) == 8_010
 
         run("storage", "backup", "backup")
-        assert run("storage", "backup", "backup").out.count("copied 0 of") == 4
+        assert run("storage", "backup", "backup").out.count("and 0 of") == 4
         damaged = tables / next((tmp_path / "backup").glob("tables/sales/*/*.parquet")).relative_to(
             tmp_path / "backup" / "tables"
         )

@@ -77,7 +77,7 @@ def backup(
         typer.echo(
             f"{table.name}[{table.partition}]: {table.component['rows']:,} rows "
             f"before offset {table.component['next_offset']:,}; "
-            f"copied {len(copied.new_files):,} of {len(table.files):,} large files, {megabytes:,.1f} MB"
+            f"copied its recent rows, and {len(copied.new_files):,} of {len(table.files):,} older files ({megabytes:,.1f} MB)"
         )
     if unlisted_views:
         raise StorageError(
@@ -108,7 +108,7 @@ def restore(
         typer.echo(f"Table {name} is not declared, and is not restored.")
     if restoring.is_storage_lost:
         typer.echo(
-            f"{restoring.storage} is lost, and is set up again. Make sure that storage.url is right and mounted."
+            f"{restoring.storage} is lost, and will be set up again. Make sure that storage.url is right and mounted."
         )
     rows = [(one.table.name, one.table.partition, len(one.files), _describe(one)) for one in restores]
     typer.echo(columns(("table", "partition", "files", "action"), rows) if rows else "No table needs the backup.")
@@ -125,6 +125,10 @@ def restore(
         typer.echo(f"Next: fluvial apply{options}")
     elif restores:
         typer.echo("Restored. Restart the workers that have reported these files.")
+    elif restoring.is_storage_lost:
+        typer.echo(
+            "The storage is set up again. The checkpoints have all rows: start the workers, which write the files."
+        )
 
 
 def _describe(partition: "PartitionRestore") -> str:
