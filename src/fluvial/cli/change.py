@@ -68,6 +68,7 @@ def plan(
     why, what would happen, which windows can be computed again, and what would be lost. Nothing is changed.
 
     Example: fluvial plan
+
     Example: fluvial plan --archive /srv/archive
     """
 
@@ -117,6 +118,7 @@ def apply(
     message names.
 
     Example: fluvial apply
+
     Example: fluvial apply --rebuild building_day
     """
     from fluvial.operations.rebuild import UnfinishedError

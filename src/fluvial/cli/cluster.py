@@ -61,6 +61,7 @@ def up(
     servers automatically. The first run downloads Java and the servers, and caches them.
 
     Example: fluvial up views.sql
+
     Example: fluvial up --brokers 3 --nodes 3
     """
 

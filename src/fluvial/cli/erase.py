@@ -36,6 +36,7 @@ def erase(
     Workers and sinks erase the id from tables and views, and this command waits. If none are running, it does their work.
 
     Example: fluvial erase --author ada --archive /srv/archive --dry-run
+
     Example: fluvial erase --key meter=m1 --yes
     """
     from fluvial.operations.erase import Erasure

@@ -156,7 +156,9 @@ def import_(
     imported.
 
     Example: fluvial import readings readings.csv --wait
+
     Example: fluvial import readings - --format ndjson
+
     Example: fluvial import iot.readings weather.csv.gz --map sensor_id=site --map event_time=date_time
     --melt ambient_temperature,wind_speed --complete
     """

@@ -74,6 +74,7 @@ def infer(
     The options from --time-format on are for files, as in `fluvial import`.
 
     Example: fluvial infer readings.csv > views.sql
+
     Example: fluvial infer orders --sql > views.sql
     """
     if is_file_name(topic):

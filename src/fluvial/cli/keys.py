@@ -48,8 +48,11 @@ def add(
     read their rows and alerts, in tables whose key starts with the id. --read all does not include the rows of tables.
 
     Example: fluvial keys add plant-7 --topic readings --prefix plant-7/
+
     Example: fluvial keys add analysts --read all
+
     Example: fluvial keys add engineers --read all --read raw:readings
+
     Example: fluvial keys add visitors --read building_day --expires 90d
     """
 

@@ -230,6 +230,7 @@ def gateway(
     First create a key with `fluvial keys add`. Ctrl-C or SIGTERM completes current requests and stops the gateway.
 
     Example: fluvial gateway --auth none
+
     Example: fluvial gateway --mqtt-routes zigbee2mqtt --test-message zigbee2mqtt/kitchen < message.json
     """
     from fluvial.run.gateway import run_gateway

@@ -54,6 +54,7 @@ def sql(
     At the prompt, end each statement with a semicolon, and leave with Ctrl-D.
 
     Example: fluvial sql "SELECT building, max(typical) FROM building_day WHERE day > now() - INTERVAL 7 DAY GROUP BY 1"
+
     Example: fluvial sql "INSERT INTO readings VALUES ('m1', now(), 2.5)"
     """
 

@@ -23,7 +23,9 @@ def test_help_of_every_command_has_an_example(name: str, capsys: pytest.CaptureF
     with pytest.raises(SystemExit) as e:
         main([*name.split(), "--help"])
     assert e.value.code == 0
-    assert f"Example: fluvial {name}" in capsys.readouterr().out
+    text = capsys.readouterr().out
+    assert f"Example: fluvial {name}" in text
+    assert text.count("Example:") == text.count("\n\n  Example:"), "each example is a paragraph"
 
 
 def test_main_help_groups_all_commands_in_80_columns(
