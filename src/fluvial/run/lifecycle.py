@@ -243,4 +243,8 @@ def raise_open_file_limit(wanted: int) -> None:
     if soft != resource.RLIM_INFINITY and soft < limit:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
     if limit < wanted:
-        log.warning("only %d files may be open here, but the configured number of connections needs %d", limit, wanted)
+        log.warning(
+            "only %d files may be open here, but max_connections needs %d: lower it, or raise `ulimit -n`",
+            limit,
+            wanted,
+        )

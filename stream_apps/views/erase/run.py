@@ -34,7 +34,7 @@ from fluvial.operations.stores.marks import has_marks_table, read_marks
 from fluvial.plan.graph import Catalog
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.serving.query import parse_key
-from fluvial.serving.query.tables import stored_layouts
+from fluvial.serving.query.tables import CATALOGUE, stored_layouts
 from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.storage.archive.reader import Place
@@ -165,11 +165,13 @@ class ViewErasure:
 
             yield from list_frozen_remains(view, self._subject.field, horizons)
         if view.key and set(view.key).isdisjoint(id_columns_of_view(view, self._subject.field)):
-            until = "you delete them. They hold keys of the view, which may come from the erased records"
+            until = (
+                "you delete them from the table {}. They hold keys of the view, which may come from the erased records"
+            )
             if view.declared.alert:
-                yield Remaining(f"former alerts of {view.name}", until)
+                yield Remaining(f"former alerts of {view.name}", until.format("alerts"))
             if view.time:
-                yield Remaining(f"former series of {view.name}", until)
+                yield Remaining(f"former series of {view.name}", until.format(CATALOGUE))
         for place in self._archives:
             topics = _list_side_topics(view)
             # What has replaced a row from before a gap is unknown.

@@ -28,7 +28,7 @@ HISTORY_SECONDS = 10.0
 CHANGE_AT_SHARE = 0.15
 
 PEAK, WITH_LOW = '"peak": Max("power")}', '"peak": Max("power"), "low": Min("power")}'
-NOT_APPLIED_YET = "`fluvial apply` if a pipeline has changed"
+NOT_APPLIED_YET = "`fluvial apply` if a declaration has changed"
 CHANGED_STATEMENTS = STATEMENTS | {
     "meter_hour": STATEMENTS["meter_hour"].replace("max(power) AS peak", "max(power) AS peak, min(power) AS low")
 }

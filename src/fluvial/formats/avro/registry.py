@@ -179,7 +179,7 @@ class Registry:
         if found is None:
             raise SchemaError(
                 f"the registry at {self._url} does not have subject {subject} in this form",
-                hint="run `fluvial init`, or `fluvial apply` if a pipeline has changed",
+                hint="run `fluvial init`, or `fluvial apply` if a declaration has changed",
             )
         return found
 

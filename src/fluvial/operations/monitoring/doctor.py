@@ -288,7 +288,7 @@ def _registry(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
             "registry",
             f"{missing[0]}{more} not registered as declared",
             "workers and sinks do not start",
-            "`fluvial init`, or `fluvial apply` if a pipeline has changed",
+            "`fluvial init`, or `fluvial apply` if a declaration has changed",
         )
     else:
         yield Advice(

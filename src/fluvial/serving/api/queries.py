@@ -231,7 +231,8 @@ def find_table(tables: Sequence[QueryTable], name: str, access: ReadAccess) -> Q
         if table.name == name:
             return table
     names = ", ".join(t.name for t in tables if access.may_read(t.name))
-    raise ApiError("unknown-table", f"there is no table {name}", where="table", hint=f"available: {names or 'none'}")
+    hint = f"available: {names or 'none'}. /v1/sql reads the tables of CREATE TABLE"
+    raise ApiError("unknown-table", f"there is no table {name}", where="table", hint=hint)
 
 
 def check_keys(table: str, names: Sequence[str], keys: Sequence[tuple[str, ...]]) -> None:

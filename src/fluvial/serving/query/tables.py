@@ -77,7 +77,9 @@ def describe_table(session: Any, keyspace: str, name: str) -> QueryTable:
     names = ", ".join(t.name for t in tables)
     raise QueryError(
         f"keyspace {keyspace} has no table {name}",
-        hint=f"its tables are {names}" if names else "`fluvial init` creates the tables",
+        hint=f"its tables are {names}. `fluvial sql` reads those of CREATE TABLE"
+        if names
+        else "`fluvial init` creates the tables",
     )
 
 
