@@ -20,7 +20,6 @@ from unittest import mock
 
 import httpx
 import pytest
-from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewPartitions
 
 from fluvial.errors import ProvisioningError, TransportError
@@ -32,7 +31,7 @@ from fluvial.operations.cluster.artifacts import read_lock, resolve
 from fluvial.operations.cluster.java import find_java
 from fluvial.settings import RegistrySettings, Settings, load_settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import admin_client, partition_counts
+from fluvial.transport.admin import KafkaAdmin, KafkaRequestError, admin_client, partition_counts
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.messages import write_records
 from fluvial.transport.publisher import Publisher
@@ -240,8 +239,9 @@ def test_other_permissions_are_denied(secured: Secured) -> None:
     with pytest.raises(ProvisioningError, match=f"lacks the permission Describe for topic {other}"):
         partition_counts(ticker, {other})
     group = f"{PREFIX}fluvial-worker"
-    with pytest.raises(KafkaException, match="authorization failed"):
-        admin.describe_consumer_groups([group])[group].result(30)
+    with pytest.raises(KafkaRequestError, match="authorization failed"):
+        KafkaAdmin.connect(ticker).describe_group(group)
+    assert KafkaAdmin.connect(secured.settings("status", "token").kafka).describe_group(group).state
 
 
 def test_java_client_logs_in_with_the_same_user(secured: Secured) -> None:
@@ -298,7 +298,6 @@ def test_the_shop_example_only_reads_the_topics_of_its_services(secured: Secured
         write_records(copier, "example-orders", {"key": b"{}"})
 
 
-@pytest.mark.timeout(1200)
 def test_views_and_their_changes_need_no_other_permissions(secured: Secured, tmp_path: Path) -> None:
     declarations = tmp_path / "views.sql"
     declarations.write_text(VIEWS)

@@ -14,14 +14,14 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Self
 
 from aiokafka.errors import GroupCoordinatorNotAvailableError, NotCoordinatorForGroupError, for_code
 from aiokafka.protocol.commit import OffsetCommitRequest, OffsetFetchRequest
-from confluent_kafka import Consumer, IsolationLevel, KafkaError, KafkaException, TopicCollection, TopicPartition
+from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import (
     AdminClient,
     AlterConfigOpType,
@@ -35,6 +35,7 @@ from confluent_kafka.admin import (
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.group_members import GroupDescription, request_description
 from fluvial.transport.offsets import PartitionId, list_offsets
 
 ANSWER_SECONDS = 30.0
@@ -45,9 +46,11 @@ _NO_COORDINATOR = (
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaError.COORDINATOR_NOT_AVAILABLE,
     KafkaError.NOT_COORDINATOR,
+    KafkaError._TRANSPORT,
+    KafkaError._TIMED_OUT,
 )
 _COORDINATOR_POLL_SECONDS = 0.1
-_COORDINATOR_WAIT_SECONDS = 0.5
+_FIRST_COORDINATOR_SECONDS = 2.0
 _MAX_STEPS_AFTER_FAILURE = 3
 
 _ADMIN_OPTIONS = {
@@ -92,18 +95,6 @@ class TopicShape:
     partitions: int
 
 
-@dataclass(frozen=True, slots=True)
-class GroupDescription:
-    """Kafka's name of a consumer group's state, or ``missing``; and the host and partitions of each member, by member id."""
-
-    state: str
-    members: Mapping[str, str]
-    assignments: Mapping[str, set[PartitionId]] = field(default_factory=dict)
-
-
-MISSING_GROUP = GroupDescription("missing", {})
-
-
 def partitions_of(counts: Mapping[str, int]) -> list[PartitionId]:
     """Return all partitions of topics with these numbers of partitions."""
     return [(topic, partition) for topic, count in counts.items() for partition in range(count)]
@@ -118,7 +109,6 @@ class KafkaAdmin:
     timeout_seconds: float = ANSWER_SECONDS
     #: For further clients.
     kafka: KafkaSettings | None = field(default=None, repr=False)
-    _coordinated_groups: set[str] = field(default_factory=set, init=False, compare=False)
 
     @classmethod
     def connect(cls, kafka: KafkaSettings, timeout_seconds: float = ANSWER_SECONDS) -> Self:
@@ -230,31 +220,20 @@ class KafkaAdmin:
         return {group.group_id: group.state.name.lower() for group in groups}
 
     def describe_group(self, group: str) -> GroupDescription:
-        """Return the state and the members of a consumer group. Wait for its coordinator, which a new cluster lacks at first."""
+        """Return the state and the members of a consumer group. Wait for its coordinator, which may be starting or moving."""
+        assert self.kafka is not None
         deadline = time.monotonic() + self.timeout_seconds
+        attempt_seconds = _FIRST_COORDINATOR_SECONDS
         while True:
             try:
-                return self._describe_group_once(group)
+                with kafka_errors(f"read the members of group {group}"):
+                    return request_description(self.kafka, group, min(attempt_seconds, self.timeout_seconds))
             except KafkaRequestError as error:
-                self._coordinated_groups.discard(group)
                 if error.code not in _NO_COORDINATOR or time.monotonic() > deadline:
                     raise
+                if error.code == KafkaError._TIMED_OUT:  # the broker may only be slow
+                    attempt_seconds *= 2
             time.sleep(_COORDINATOR_POLL_SECONDS)
-
-    def _describe_group_once(self, group: str) -> GroupDescription:
-        with kafka_errors(f"read the members of group {group}", KafkaError.GROUP_ID_NOT_FOUND):
-            if self.kafka is not None and group not in self._coordinated_groups:
-                _wait_for_coordinator(self.kafka, group, self.timeout_seconds)
-                self._coordinated_groups.add(group)
-            answer = self.client.describe_consumer_groups([group], request_timeout=self.timeout_seconds)[group].result()
-            if (state := answer.state.name.lower()) != "dead":
-                hosts = {member.member_id: member.host.lstrip("/") for member in answer.members}
-                assignments = {
-                    member.member_id: {(place.topic, place.partition) for place in member.assignment.topic_partitions}
-                    for member in answer.members
-                }
-                return GroupDescription(state, hosts, assignments)
-        return MISSING_GROUP
 
     def _describe_topics(self, topics: Collection[str]) -> Mapping[str, Future[Any]]:
         if not topics:
@@ -266,28 +245,6 @@ class KafkaAdmin:
     ) -> dict[PartitionId, ListOffsetsResultInfo]:
         with kafka_errors(f"read offsets from Kafka at {self.brokers}"):
             return list_offsets(self.client, specs, self.timeout_seconds, isolation)
-
-
-def _wait_for_coordinator(kafka: KafkaSettings, group: str, timeout_seconds: float) -> None:
-    """Wait with a consumer that does not join the group, and raise its `KafkaException`.
-
-    An admin client stops asking for a coordinator after a few attempts, and lets its request expire. If that request is then
-    repeated, the client hangs when it is destroyed.
-    """
-    deadline = time.monotonic() + timeout_seconds
-    config = librdkafka_config(kafka) | {"group.id": group, "enable.auto.commit": False, "log_level": 0}
-    with closing(Consumer(config)) as consumer:
-        while True:
-            try:
-                consumer.committed([], _COORDINATOR_WAIT_SECONDS)
-                return
-            except KafkaException:
-                if time.monotonic() > deadline:
-                    raise
-            event = consumer.poll(_COORDINATOR_POLL_SECONDS)
-            error = None if event is None else event.error()
-            if error is not None and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
-                raise KafkaException(error)
 
 
 def verify_topics(config: Mapping[str, Any], expected: Mapping[str, int | None]) -> dict[str, str]:

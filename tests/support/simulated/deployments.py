@@ -61,6 +61,7 @@ from fluvial.testing.simulation import (
 )
 from fluvial.transport.clients import Clients
 from fluvial.transport.gaps import MissingOffsetsError
+from fluvial.transport.group_members import request_description
 from fluvial.transport.publisher import Publisher
 from fluvial.transport.reading import LogReader
 from support.deployment import configured
@@ -216,6 +217,7 @@ class SimulatedDeployment(Simulation):
             Consumer: partial(kafka_clients.SimulatedConsumer, self.brokers),
             Producer: partial(kafka_clients.SimulatedProducer, self.brokers),
             LogReader: partial(kafka_clients.SimulatedLogReader, self.brokers, self.fetching),
+            request_description: partial(kafka_clients.describe_group, self.brokers),
             Publisher: self._new_publisher,
             Registry: lambda settings: self.registry,
             connect: partial(cql_session.CqlSession, self.cassandra),

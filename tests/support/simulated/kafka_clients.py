@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from functools import partial
 from types import SimpleNamespace
 
-from confluent_kafka import OFFSET_INVALID, ConsumerGroupState, KafkaError, KafkaException, TopicPartition
+from confluent_kafka import OFFSET_INVALID, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 from faust.types import TP
 
@@ -16,6 +16,7 @@ from fluvial.formats.avro.registry import COMPATIBILITY
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import Group, Log, SimulatedKafka
 from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.group_members import GroupDescription
 from fluvial.transport.groups import add_revision
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.reading import OffsetGoneError
@@ -75,6 +76,17 @@ class Brokers:
         blocking.sleep(self.draw_delay())
 
 
+def describe_group(brokers: Brokers, kafka, name, timeout_seconds):
+    """Replaces `request_description`."""
+    brokers.wait_for_answer()
+    group = brokers.group(name)
+    return GroupDescription(
+        "stable" if group.rebalancing_since is None else "preparing_rebalancing",
+        {member_id: member_id for member_id in group.members},
+        {member_id: set(member.assigned) for member_id, member in group.members.items()},
+    )
+
+
 class SimulatedAdmin:
     """Replaces confluent-kafka's `AdminClient`."""
 
@@ -108,22 +120,6 @@ class SimulatedAdmin:
             self._brokers.configs[resource.name] |= {entry.name: entry.value for entry in resource.incremental_configs}
 
         return self._answer_each(resources, alter)
-
-    def describe_consumer_groups(self, groups, **options):
-        def describe(group):
-            members = self._brokers.group(group).members
-            is_stable = self._brokers.group(group).rebalancing_since is None
-            return SimpleNamespace(
-                state=ConsumerGroupState.STABLE if is_stable else ConsumerGroupState.PREPARING_REBALANCING,
-                members=[
-                    SimpleNamespace(
-                        member_id=name, host=name, assignment=SimpleNamespace(topic_partitions=member.assigned)
-                    )
-                    for name, member in members.items()
-                ],
-            )
-
-        return self._answer_each(groups, describe)
 
     def list_offsets(self, specs, **options):
         return self._answer_each(specs, lambda place: self._find_offset(place, specs[place]))

@@ -9,7 +9,8 @@ from fluvial.operations.rebuild.progress import Backlog
 from fluvial.plan.graph import Catalog
 from fluvial.run import waiting
 from fluvial.settings import Settings
-from fluvial.transport.admin import GroupDescription, KafkaAdmin
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.group_members import GroupDescription
 
 LEFT_OUT = Backlog("hours", "hours", done=0, total=40, is_outdated=True)
 

@@ -6,7 +6,8 @@ import pytest
 
 from fluvial.settings import KafkaSettings
 from fluvial.transport import groups
-from fluvial.transport.admin import GroupDescription, KafkaAdmin
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.group_members import GroupDescription
 from fluvial.transport.groups import GroupPosition, GroupProgress, Patience
 
 RUNNING = {"member": "host"}

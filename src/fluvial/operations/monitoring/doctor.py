@@ -30,8 +30,9 @@ from fluvial.serving.web.loopback import is_loopback
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import DRIVER_ERRORS, connected
 from fluvial.stream_apps.views.deployed import read_deployed_catalog
-from fluvial.transport.admin import MISSING_GROUP, RIGHTS_HINT, KafkaAdmin, KafkaRequestError, partitions_of
+from fluvial.transport.admin import RIGHTS_HINT, KafkaAdmin, KafkaRequestError, partitions_of
 from fluvial.transport.deployment import APPLY_HINT
+from fluvial.transport.group_members import MISSING_GROUP
 
 TIMEOUT_SECONDS = 8.0
 # Clocks do not affect results, except for events rejected as too far ahead, retention, and displayed times.

@@ -32,7 +32,8 @@ from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.views.audit.incomplete import IncompleteView, find_incomplete_views
 from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
-from fluvial.transport.admin import MISSING_GROUP, KafkaAdmin
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.group_members import MISSING_GROUP
 from fluvial.transport.groups import CommittedOffsets
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader

@@ -2,13 +2,13 @@
 
 import json
 from collections import namedtuple
-from concurrent.futures import Future
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import KafkaError
 from typer.testing import CliRunner
 
 from fluvial.cli import build_app
@@ -27,7 +27,7 @@ from fluvial.operations.monitoring.doctor import (
 from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import Settings
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.admin import KafkaRequestError
 
 
 def advice(found: list[Advice], level: str) -> list[str]:
@@ -46,13 +46,8 @@ def test_default_settings_give_notes_but_no_warnings() -> None:
 
 
 def test_missing_permission_is_not_a_missing_worker() -> None:
-    class Admin:
-        def describe_consumer_groups(self, groups: list[str], **_: Any) -> dict[str, Future[Any]]:
-            answer: Future[Any] = Future()
-            answer.set_exception(KafkaException(KafkaError(KafkaError.GROUP_AUTHORIZATION_FAILED)))
-            return dict.fromkeys(groups, answer)
-
-    found = advice(list(check_groups(Settings(), KafkaAdmin(Admin(), "broker"))), "error")
+    denial = KafkaRequestError("read the members", KafkaError(KafkaError.GROUP_AUTHORIZATION_FAILED))
+    found = advice(list(check_groups(Settings(), Mock(describe_group=Mock(side_effect=denial)))), "error")
     missing = "Kafka's user lacks the permission Describe for group"
     assert found == [f"{missing} fluvial-worker", f"{missing} fluvial-sink"]
 
