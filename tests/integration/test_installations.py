@@ -1,4 +1,4 @@
-"""An installation from a wheel, or from a git URL, runs a SQL example outside the checkout. This needs a package index."""
+"""An installation from a wheel, or from a git URL, runs SQL examples outside the checkout. This needs a package index."""
 
 import shutil
 import subprocess
@@ -12,7 +12,7 @@ from fluvial.compiling.kernel_cache import current_folder
 from fluvial.settings import Settings
 from support.commands import environment
 from support.deployment import separate_deployment
-from support.markdown import printed_by
+from support.markdown import File, printed_by, steps
 
 ROOT = Path(__file__).parents[2]
 
@@ -54,6 +54,25 @@ def install(source: str, repository: Path, venv: Path) -> None:
     run(uv, "pip", "install", f"--python={venv}", f"--constraints={lock}", f"--build-constraints={lock}", requirement)
 
 
+def activate(venv: Path, variables: dict[str, str]) -> dict[str, str]:
+    paths = [path for path in variables.get("PYTHONPATH", "").split(":") if not Path(path).is_relative_to(ROOT)]
+    return variables | {"PYTHONPATH": ":".join(paths), "PATH": f"{venv / 'bin'}:{variables['PATH']}"}
+
+
+def follow_readme(venv: Path, folder: Path) -> None:
+    """Its `fluvial up` starts servers of its own."""
+    variables = activate(venv, environment(Settings()))
+    folder.mkdir()
+    try:
+        for step in steps(ROOT / "README.md"):
+            if isinstance(step, File):
+                step.write(folder)
+            else:
+                step.check(printed_by(step.line, folder, variables))
+    finally:
+        printed_by("fluvial down", folder, variables)
+
+
 @pytest.mark.parametrize("source", ["wheel", "git"])
 def test_installation_runs_an_example(
     source: str, repository: Path, cluster_settings: Settings, tmp_path: Path
@@ -69,10 +88,7 @@ def test_installation_runs_an_example(
     cache.mkdir()
     (cache / "kernels").symlink_to(current_folder().parent)
     with separate_deployment(cluster_settings, source) as settings:
-        variables = environment(settings, FLUVIAL_CACHE_DIR=str(cache))
-        paths = variables.get("PYTHONPATH", "").split(":")
-        variables["PYTHONPATH"] = ":".join(path for path in paths if not Path(path).is_relative_to(ROOT))
-        variables["PATH"] = f"{venv / 'bin'}:{variables['PATH']}"
+        variables = activate(venv, environment(settings, FLUVIAL_CACHE_DIR=str(cache)))
         # On a busy machine, compiling takes longer than the time limit of an example's commands.
         subprocess.run(["fluvial", "compile"], cwd=folder, env=variables, check=True)
         last_rows = printed_by("sh run.sh", folder, variables).splitlines()[-3:]
@@ -83,4 +99,5 @@ def test_installation_runs_an_example(
             assert (folder / "trips.png").read_bytes().startswith(b"\x89PNG")
             find_java = "python -c 'from fluvial.operations.cluster.java import find_java; print(find_java())'"
             assert printed_by(f'"$({find_java})" --version', folder, variables).startswith("openjdk 21")
+    follow_readme(venv, tmp_path / "readme")
     shutil.rmtree(venv)
