@@ -84,7 +84,7 @@ $(VENV)/.compiled: $(VENV)/.wheel
 	@touch $@
 
 test: ## every feature, on real servers that the tests start themselves. PROCESSES=1: one by one
-	@echo "The tests take 13 to 21 minutes on two cores, and a first run some minutes more to install and compile."
+	@echo "The tests take 11 to 21 minutes on two cores, and a first run some minutes more to install and compile."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
 	$(BIN)/pytest -n $(PROCESSES) --suite default --durations-folder=build/durations/$@
 
