@@ -60,14 +60,21 @@ SELECTS = {
     "overflow": "SELECT meter, sum(if(meter = 'a', 9e37, 1)::DECIMAL(38)) AS total, max(n) AS high FROM readings GROUP BY ALL",
     "changing overflow": """SELECT id % 3 AS k, sum(if(id % 3 = 0, 9e37, 1)::DECIMAL(38)) AS s, max(id) AS m
         FROM orders GROUP BY ALL""",
+    "reduce": "SELECT site, arg_max(power, t) AS latest, bool_or(n > 2) AS has_many FROM readings GROUP BY ALL",
+    "membership": "SELECT id FROM orders WHERE id IN (SELECT n FROM readings)",
+    "running total": "SELECT meter, t, sum(n) OVER (PARTITION BY meter ORDER BY t) AS total FROM readings",
+    "ordered scopes": "SELECT n, t, amount FROM readings JOIN orders ON n = id",
+    "clock": "SELECT meter, max(t) AS seen FROM readings GROUP BY meter HAVING seen < now() - INTERVAL 1 HOUR",
     "failures": "SELECT meter, t, (SELECT b.t FROM readings b WHERE b.power = a.power) AS same FROM readings a",
 }
 VIEW = "CREATE MATERIALIZED VIEW v AS "
+SITES = f"CREATE MATERIALIZED VIEW sites AS {SELECTS['aggregate']};"
 DECLARATIONS = {name: TABLES + VIEW + select for name, select in SELECTS.items()} | {
     "no identity": TABLES.replace(", identity = 'meter, t'", "") + VIEW + SELECTS["aggregate"],
     "fold, no identity": TABLES.replace(", identity = 'meter, t'", "") + VIEW + SELECTS["fold"],
     "no version": TABLES.replace("version = 'version', ", "") + VIEW + "FROM orders",
     "change data": SHOP_SQL.partition("CREATE MATERIALIZED")[0] + VIEW + "FROM orders",
+    "view of a view": TABLES + SITES + VIEW + "SELECT max(typical) AS high FROM sites",
     "alert": TABLES + "CREATE MATERIALIZED VIEW v WITH (alert = true) AS SELECT id FROM orders WHERE amount > 0",
 }
 # The input arrives in parts. An erasure follows one of them.
@@ -116,6 +123,7 @@ class Recorder:
             pass
         return {
             "sql": self._sql,
+            "digests": {view.name: view.digest for view in worker.deployment.catalog.views},
             "schemas": {topic: worker.deployment.schemas[topic] for topic in worker.deployment.plans},
             "inputs": self._inputs,
             "logs": {place: [as_published(*place, record) for record in log] for place, log in worker.logs.items()},

@@ -53,9 +53,10 @@ def read_recordings(release):
 
 
 @cache
-def deploy(sql, digest=""):
+def deploy(sql, digests=()):
+    """``digests`` has pairs of a view and the digest of its plan. Other views get their newest plan."""
     catalog = Catalog([Declaration.from_sql(sql)])
-    return Deployment(catalog.with_versions({view.name: digest for view in catalog.views}))
+    return Deployment(catalog.with_versions(dict(digests)))
 
 
 def as_reader(pairs):
@@ -77,14 +78,14 @@ def load_snapshots(moment):
 
 
 class ViewWorker:
-    """All stages of one view, with their logs. A *place* is a topic and a partition."""
+    """All stages of the last view, with their logs. A *place* is a topic and a partition."""
 
-    def __init__(self, sql, recorded_schemas=None, digest=""):
-        self.deployment = deploy(sql, digest)
-        [self.view] = self.deployment.catalog.views
+    def __init__(self, sql, recorded_schemas=None, digests=()):
+        self.deployment = deploy(sql, digests)
+        self.view = self.deployment.catalog.views[-1]
         self._recorded_schemas = recorded_schemas or self.deployment.schemas
         self._partitions = dict.fromkeys(self.deployment.plans, PARTITIONS)
-        self.logs = {(topic, partition): [] for topic in self.view.topics.values() for partition in range(PARTITIONS)}
+        self.logs = {(topic, partition): [] for topic in self.view.route for partition in range(PARTITIONS)}
         self.stages = {place: self._new_stage(*place) for place in self.logs}
         #: The text of each row of the view, by partition and id.
         self.rows = {}
@@ -125,7 +126,7 @@ class ViewWorker:
         assert not output.dead
         assert not output.marks
         for changes in output.changes:
-            for row in changes.rows.to_pylist():
+            for row in changes.rows.to_pylist() if changes.view.name == self.view.name else ():
                 row_key = stage.partition, row.pop(ID)
                 if row.pop(SIGN) > 0:
                     self.rows[row_key] = str([str(value) for value in row.values()])

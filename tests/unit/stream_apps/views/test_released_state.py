@@ -30,8 +30,8 @@ CASES = [
     for name, recording in read_recordings(release).items()
 ]
 # The recordings of the next release must have these.
-UNRELEASED_NODES = (nodes.ClockFilter, nodes.ViewScan, nodes.Distinct, nodes.Reduce, nodes.RunningWindow)
-UNRELEASED_KINDS = {"clock"}
+UNRELEASED_NODES = ()
+UNRELEASED_KINDS = set()
 COPY_LAYOUTS = ["fold", "fold, no identity", "accumulate", "no identity", "total", "no version", "change data"]
 # These decide what is published at an offset. The recordings were made with smaller values, and would not notice a change.
 THRESHOLDS = {
@@ -56,8 +56,11 @@ THRESHOLDS = {
 
 
 def open_worker(recording):
-    [view] = deploy(recording["sql"]).catalog.views
-    return ViewWorker(recording["sql"], recording["schemas"], view.original.digest)
+    # Release 0.3 had only the first plan.
+    digests = recording.get("digests") or {"v": deploy(recording["sql"]).catalog.views[-1].original.digest}
+    worker = ViewWorker(recording["sql"], recording["schemas"], tuple(digests.items()))
+    assert worker.view.digest == digests["v"]
+    return worker
 
 
 def restore(recording, moment):
@@ -65,7 +68,8 @@ def restore(recording, moment):
     worker.rows = dict(moment["rows"])
     snapshots = load_snapshots(moment)
     for place, stage in worker.stages.items():
-        assert stage.restore(snapshots[place]) == [step.name for step in stage.plan.tables]
+        new_tables = [step.name for step in stage.plan.tables if step.name not in snapshots[place]["components"]]
+        assert stage.restore(snapshots[place]) == new_tables
     return worker
 
 
@@ -150,7 +154,7 @@ def test_a_copy_becomes_the_table_if_its_records_are_gone(name, log, monkeypatch
 @pytest.mark.extended
 def test_recordings_have_every_kind_of_node():
     recordings = [recording for release in RELEASES for recording in read_recordings(release).values()]
-    recorded = [node for recording in recordings for node in deploy(recording["sql"]).catalog.views[0].original.nodes]
+    recorded = [node for recording in recordings for node in open_worker(recording).view.nodes]
     classes = {value for value in vars(nodes).values() if isinstance(value, type) and issubclass(value, nodes.Node)}
     assert set(map(type, recorded)) == classes - {nodes.Node, *UNRELEASED_NODES}
     kinds = {node.kind for node in recorded if isinstance(node, nodes.Recompute)}
