@@ -169,7 +169,7 @@ class ViewErasure:
                 "you delete them from the table {}. They hold keys of the view, which may come from the erased records"
             )
             if view.declared.alert:
-                yield Remaining(f"former alerts of {view.name}", until.format("alerts"))
+                yield Remaining(f"former alerts of {view.name}", until.format(ALERTS_TABLE))
             if view.time:
                 yield Remaining(f"former series of {view.name}", until.format(CATALOGUE))
         for place in self._archives:
