@@ -126,9 +126,7 @@ def restore(
     elif restores:
         typer.echo("Restored. Restart the workers that have reported these files.")
     elif restoring.is_storage_lost:
-        typer.echo(
-            "The storage is set up again. The checkpoints have all rows: start the workers, which write the files."
-        )
+        typer.echo("The storage is set up again. Start the workers, and check all files with `fluvial storage verify`.")
 
 
 def _describe(partition: "PartitionRestore") -> str:
