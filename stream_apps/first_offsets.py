@@ -4,7 +4,6 @@ A step without a state needs the log from its first offset, which is 0 unless a 
 The record is written before the step publishes or stores anything. So one that has lost its state is never taken for a new one.
 """
 
-import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,8 +11,7 @@ from dataclasses import dataclass
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin, partitions_of
-from fluvial.transport.control import ControlTopic
-from fluvial.transport.deployment import DeploymentRecord, deployment_topic
+from fluvial.transport.deployment import DeploymentRecord, open_worker_records
 
 # By owner, topic and partition.
 FirstOffsets = Mapping[str, Mapping[str, Sequence[int]]]
@@ -37,7 +35,7 @@ def settle_table_offsets(
     """
     first_offsets, unrecorded = read_table_offsets(settings, plans, deployment)
     if unrecorded:
-        _open_control_topic(settings).write(unrecorded)
+        open_worker_records(settings).write(unrecorded)
     return first_offsets
 
 
@@ -53,7 +51,7 @@ def read_table_offsets(
         return {}, {}
     admin = KafkaAdmin.connect(settings.kafka)
     shapes = admin.topic_shapes(set(topics.values()))
-    recorded = dict(_open_control_topic(settings).read_all())
+    recorded = dict(open_worker_records(settings).read_all())
     first_offsets = {}
     unrecorded = {}
     for name, topic in topics.items():
@@ -85,7 +83,7 @@ def settle_first_offsets(
         return {}
     # Before the records are read: what has published by now has been recorded by now.
     written_topics = {topic for (topic, _), end in admin.end_offsets(places).items() if end}
-    control_topic = _open_control_topic(settings)
+    control_topic = open_worker_records(settings)
     recorded = dict(control_topic.read_all())
     is_generation_raised = deployment.worker_generation > deployment.recorded_generation
     first_offsets = defaultdict[str, dict[str, list[int]]](dict)
@@ -113,8 +111,3 @@ def _list_topics(plans: Mapping[str, TopicPlan]) -> tuple[dict[str, set[str]], d
                 inputs[step.owner].add(topic)
                 outputs[step.owner].update(step.output_topics)
     return inputs, outputs
-
-
-def _open_control_topic(settings: Settings) -> ControlTopic[list[int]]:
-    name = settings.kafka.topic(deployment_topic(settings.worker.group))
-    return ControlTopic(settings.kafka, name, lambda offsets: json.dumps(offsets).encode(), json.loads)

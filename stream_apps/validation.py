@@ -5,8 +5,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from fluvial.formats.columnar.records import EARLIEST_MS, I64, EventColumns, Mask, RecordColumns, RowError
+from fluvial.formats.versions import MARK
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, PARTITION_TICK, StageBatch, take_batch
+from fluvial.transport.format_header import require_known_records
 from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs
 
 AHEAD_OF_TIME = "AheadOfTime"
@@ -29,8 +31,13 @@ def validate_records(
 
     ``upstream_partitions`` > 0 means that the topic is rekeyed: its ticks name an upstream partition and have no key, and
     its events are not compared with the broker's clock (that was done upstream).
+
+    Raises:
+        UnknownFormatError: a newer release has written a mark.
     """
     tick = null_value_longs(records, TICK_HEADER)
+    if tick.valid.any():
+        require_known_records(records, MARK, tick.valid)
     upstream = null_value_longs(records, UPSTREAM_HEADER)
     errors = list(events.errors)
     is_valid = events.ok | tick.valid

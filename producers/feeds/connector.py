@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from fluvial.errors import FluvialError
+from fluvial.formats.versions import FEED_CURSOR
 from fluvial.producers.feeds.messages import ALL_POSTS, UNKNOWN, FeedMessage
 from fluvial.producers.feeds.post_table import as_row
 from fluvial.producers.feeds.sources import FeedBrokenError, FeedSource
@@ -65,7 +66,7 @@ def _pack_cursor(cursor: str) -> bytes:
 
 
 def _unpack_cursor(value: bytes) -> str:
-    return str(json.loads(value)["cursor"])
+    return str(FEED_CURSOR.parse(value, CURSORS_TOPIC)["cursor"])
 
 
 class FeedConnector:

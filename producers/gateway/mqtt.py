@@ -28,6 +28,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 from fluvial.errors import FluvialError, SettingsError
+from fluvial.formats.versions import MQTT_STATE
 from fluvial.producers.gateway.ingest import HourlyWarnings, IngestService, log_error
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt_delivery import INTERNAL_ERROR, KeepRejected, MqttDelivery, MqttMessage
@@ -319,7 +320,8 @@ class SubscriptionFile:
     def update(self, filters: Collection[str]) -> list[str]:
         """Add the current filters to the file. Return the others, to which the session may still be subscribed."""
         try:
-            known: list[str] = json.loads(self._path.read_text()) if self._path.exists() else []
+            text = self._path.read_text() if self._path.exists() else "[]"
+            known: list[str] = MQTT_STATE.parse(text, str(self._path))
             if not set(filters) <= set(known):
                 new = self._path.with_name(f"{self._path.name}.new")
                 new.write_text(json.dumps(sorted({*known, *filters}), indent=1))

@@ -16,6 +16,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from fluvial.formats.versions import MQTT_STATE
 from fluvial.producers.gateway.mqtt_delivery import MqttMessage
 from fluvial.producers.gateway.validation import EpochMs, UnparsedEvent
 from fluvial.schemas import sparkplug_pb2 as pb
@@ -110,7 +111,7 @@ class BirthFile:
 
     def _read(self, line: str) -> None:
         try:
-            group, node, name, metrics = json.loads(line)
+            group, node, name, metrics = MQTT_STATE.parse(line, str(self._path))
             self.known[group, node, name] = {int(alias): (metric, kind) for alias, (metric, kind) in metrics.items()}
         except (ValueError, TypeError, AttributeError):
             pass  # an incomplete line of a gateway that was killed

@@ -60,6 +60,22 @@ class LostFileError(StorageError):
     """A file of a table or view is missing or damaged."""
 
 
+class UnknownFormatError(FluvialError):
+    """A newer release has stored this data. It is not damaged, and must not be skipped, replaced or deleted."""
+
+
+class UnknownCheckpointFormatError(UnknownFormatError, CheckpointError):
+    """A newer release has written a checkpoint."""
+
+
+class UnknownDeploymentFormatError(UnknownFormatError, TransportError):
+    """A newer release has written the record of the deployment."""
+
+
+class UnknownListFormatError(UnknownFormatError, StorageError):
+    """A newer release has written the list of a table's files."""
+
+
 class PipelineError(FluvialError):
     """A pipeline's declaration is contradictory."""
 

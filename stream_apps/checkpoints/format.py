@@ -3,6 +3,13 @@
 Blocks are compressed with zstd (level 1). Tables of small integers are first shuffled by column and byte, which halves their
 size in the same time. A manifest locates the blocks of a snapshot. It has a digest of itself and of every stored block, so
 damaged data is never used.
+
+A manifest is a header and a compressed JSON body. Releases up to 0.4 take any other header for damage, and delete the
+checkpoint. So the header never changes, and later formats have their number in the body. Every reader of those releases
+fails on such a body, before it uses or deletes anything:
+
+    format 2        [next_offset, values, arrays]
+    from format 3   {"format": 3, "manifest": [next_offset, values, arrays]}
 """
 
 import hashlib
@@ -17,12 +24,14 @@ import cramjam
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.errors import CheckpointError
+from fluvial.errors import CheckpointError, UnknownFormatError
 from fluvial.formats.columnar.hashing import hash_blocks
 from fluvial.formats.columnar.record_arrays import mapped
+from fluvial.formats.versions import CHECKPOINT, FORMAT_FIELD
 from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS
 from fluvial.stream_apps.checkpoints.snapshots import Blocks
 
+# The number in the header. For a new format, raise `CHECKPOINT` instead.
 FORMAT = 2
 _MAGIC = b"FLCP"
 _HEAD = struct.Struct(">4sH16s")
@@ -97,6 +106,11 @@ class Manifest:
         return {n for b in self.blocks() for n in b.chunks}
 
 
+def find_required_format(states: Iterable[Mapping[str, Any]]) -> int:
+    """Return the oldest format for some snapshots or components. One that needs a later format has it as `FORMAT_FIELD`."""
+    return max((int(state.get(FORMAT_FIELD, FORMAT)) for state in states), default=FORMAT)
+
+
 def pack_manifest(m: Manifest) -> bytes:
     """Return a manifest as bytes."""
     components = {
@@ -110,29 +124,51 @@ def pack_manifest(m: Manifest) -> bytes:
     is_beyond_0_3 = any(name.startswith("table:") or ":files" in arrays for name, arrays in m.arrays.items())
     if (is_beyond_0_3 or SHARES_BLOCKS in values) and "topic" in values:
         values["topic"] += _TABLES_NOTICE
-    text = json.dumps([m.next_offset, values, components], separators=(",", ":")).encode()
+    content = [m.next_offset, values, components]
+    version = find_required_format([values, *values.get("components", {}).values()])
+    document = content if version == FORMAT else {FORMAT_FIELD: version, "manifest": content}
+    text = json.dumps(document, separators=(",", ":")).encode()
     body = bytes(cramjam.zstd.compress(text, level=1))
     return _HEAD.pack(_MAGIC, FORMAT, hashlib.blake2b(body, digest_size=16).digest()) + body
 
 
-def unpack_manifest(data: bytes) -> Manifest:
+def require_known_manifest(data: bytes, location: str) -> None:
+    """Raise `UnknownFormatError` for the manifest of a newer release. A damaged one passes."""
+    try:
+        _read_body(data, location)
+    except UnknownFormatError:
+        raise
+    except CheckpointError:
+        return
+
+
+def _read_body(data: bytes, location: str) -> bytes:
+    """Return the JSON text of an undamaged manifest in a known format."""
+    if len(data) < _HEAD.size:
+        raise CheckpointError("a checkpoint's manifest is truncated", hint=_HINT)
+    magic, version, body_digest = _HEAD.unpack_from(data)
+    if magic != _MAGIC or version < FORMAT:
+        raise CheckpointError("a checkpoint's manifest is damaged: wrong header", hint=_HINT)
+    if version > FORMAT:
+        raise CHECKPOINT.build_error(location, f"format {version} in its header")
+    body = data[_HEAD.size :]
+    if hashlib.blake2b(body, digest_size=16).digest() != body_digest:
+        raise CheckpointError("a checkpoint's manifest is damaged: wrong digest", hint=_HINT)
+    text = bytes(cramjam.zstd.decompress(body))
+    if text.startswith(b"{"):
+        CHECKPOINT.parse(text, location)
+    return text
+
+
+def unpack_manifest(data: bytes, location: str = "the checkpoint topic") -> Manifest:
     """Return the manifest that `pack_manifest` wrote.
 
     Raises:
-        CheckpointError: it is damaged or has another format version.
+        UnknownFormatError: a newer release has written it.
+        CheckpointError: it is damaged.
     """
-    if len(data) < _HEAD.size:
-        raise CheckpointError("a checkpoint's manifest is truncated", hint=_HINT)
-    magic, version, mark = _HEAD.unpack_from(data)
-    if magic != _MAGIC or version != FORMAT:
-        found = version if magic == _MAGIC else "unknown"
-        raise CheckpointError(
-            f"a checkpoint's manifest has format {found}; this version reads format {FORMAT}", hint=_HINT
-        )
-    body = data[_HEAD.size :]
-    if hashlib.blake2b(body, digest_size=16).digest() != mark:
-        raise CheckpointError("a checkpoint's manifest is damaged: wrong digest", hint=_HINT)
-    next_offset, values, components = json.loads(bytes(cramjam.zstd.decompress(body)))
+    document = json.loads(_read_body(data, location))
+    next_offset, values, components = document["manifest"] if isinstance(document, dict) else document
     if "topic" in values:
         values["topic"] = values["topic"].removesuffix(_TABLES_NOTICE)
     arrays = {
@@ -142,6 +178,9 @@ def unpack_manifest(data: bytes) -> Manifest:
         }
         for name, stored in components.items()
     }
+    dtypes = {array.dtype for component in arrays.values() for array in component.values()}
+    if unknown_dtypes := dtypes - _DTYPES.keys():
+        raise CHECKPOINT.build_error(location, f"an array of type {min(unknown_dtypes)}")
     return Manifest(next_offset, values, arrays)
 
 
@@ -186,10 +225,10 @@ def empty_array(stored: StoredArray) -> NDArray[Any]:
     """Allocate an array for the blocks of ``stored``.
 
     Raises:
-        CheckpointError: its type is unknown, or its blocks do not add up to its shape.
+        CheckpointError: its blocks do not add up to its shape.
     """
-    if stored.dtype not in _DTYPES or sum(b.rows for b in stored.blocks) != stored.shape[0]:
-        raise CheckpointError("an array of a checkpoint has an unknown type or the wrong number of rows", hint=_HINT)
+    if sum(b.rows for b in stored.blocks) != stored.shape[0]:
+        raise CheckpointError("an array of a checkpoint has the wrong number of rows", hint=_HINT)
     return mapped(prod(stored.shape), np.dtype(stored.dtype)).reshape(stored.shape)
 
 

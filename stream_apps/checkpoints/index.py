@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import NamedTuple
 
+from fluvial.stream_apps.checkpoints.format import require_known_manifest
+from fluvial.stream_apps.checkpoints.keys import MANIFEST
 from fluvial.transport.publisher import ProducerRecord, Publisher
 
 # Missed deletions would take memory for good, so every so many reads of a partition are exact.
@@ -46,6 +48,14 @@ class _PartitionIndex:
             is_chunk = record.key.rpartition(b"|")[2].isdigit()
             self.records[record.key] = record._replace(value=b"") if is_chunk else record
 
+    def require_known_formats(self) -> None:
+        """Refuse a partition with any checkpoint of a newer release: it is unknown which records and files that needs."""
+        manifest_prefix = MANIFEST.encode()
+        for key, record in self.records.items():
+            if key.rpartition(b"|")[2].startswith(manifest_prefix):
+                topic, _, remainder = key.decode(errors="replace").partition("|")
+                require_known_manifest(record.value or b"", f"{topic}[{remainder.partition('|')[0]}]")
+
 
 class KeyIndex:
     """The keys of the checkpoint topic. Reads include all that was acknowledged before the call, or raise `CheckpointError`."""
@@ -67,6 +77,8 @@ class KeyIndex:
         for record in self._read(dict.fromkeys(spans, (0, None))):
             indexes[record.partition].add(record)
             yield record
+        for index in indexes.values():
+            index.require_known_formats()
         self._partitions.update(indexes)
 
     def list_known_records(self) -> list[StoredRecord]:
@@ -99,6 +111,7 @@ class KeyIndex:
                 index.reads += 1
                 if number in exact_partitions or index.reads % READS_PER_EXACT_READ == 0:
                     self._drop_missed_deletions(number, index)
+                index.require_known_formats()
             for number in exact_partitions:
                 # Both passes count: a slow second one can miss a tombstone that the first has read.
                 second_pass = indexes[number].records

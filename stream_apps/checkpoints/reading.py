@@ -13,7 +13,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from fluvial.errors import CheckpointError, TransportError
+from fluvial.errors import CheckpointError, TransportError, UnknownFormatError
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.format import (
     Manifest,
@@ -116,7 +116,9 @@ class StoredCheckpoints:
         """Decode the new manifests. Until Kafka compacts the topic, it has thousands that later ones replace."""
         for key, (writer, value) in self._packed.items():
             try:
-                self.manifests[key] = StoredManifest(key, writer, unpack_manifest(value))
+                self.manifests[key] = StoredManifest(key, writer, unpack_manifest(value, str(self.place)))
+            except UnknownFormatError:
+                raise
             except CheckpointError as e:
                 log.warning("%s: %s", self.place, e)
         self._packed.clear()

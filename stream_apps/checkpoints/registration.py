@@ -8,6 +8,7 @@ import asyncio
 import json
 
 from fluvial.errors import StorageError
+from fluvial.formats.versions import STORAGE_REGISTRATION
 from fluvial.stream_apps.checkpoints.index import ReadTopic, write_keys
 from fluvial.stream_apps.checkpoints.storage import SHARED_HINT, FileStorage
 from fluvial.transport.publisher import Publisher
@@ -25,7 +26,7 @@ def require_same_storage(storage: FileStorage | None, read: ReadTopic) -> None:
     first_value = next((record.value for record in records if record.key.startswith(_KEY_PREFIX)), None)
     if first_value is None:
         return
-    registered = json.loads(first_value)
+    registered = STORAGE_REGISTRATION.parse(first_value, "the checkpoint topic")
     if storage is None:
         raise StorageError(
             f"storage.url is not set, but this deployment keeps its files in {registered['url']}", hint=SHARED_HINT

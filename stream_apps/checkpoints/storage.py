@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from fluvial.errors import LostFileError, StorageUnavailableError
+from fluvial.formats.versions import STORAGE_FOLDER
 from fluvial.storage.archive.objects import FileClient
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 
@@ -82,10 +83,14 @@ class FileStorage:
         self.put(f"{self.root}/{MARKER}", b"fluvial\n")
 
     def has_marker(self) -> bool:
-        """Return whether the marker exists."""
-        is_marked = self.get(f"{self.root}/{MARKER}") is not None
-        self.was_marked |= is_marked
-        return is_marked
+        """Return whether the marker exists. Raises `UnknownFormatError` if it names a newer layout of the folder."""
+        marker = self.get(f"{self.root}/{MARKER}")
+        if marker is None:
+            return False
+        with suppress(ValueError):  # the marker of the first layout is not JSON
+            STORAGE_FOLDER.parse(marker, str(self))
+        self.was_marked = True
+        return True
 
     def require_marker(self) -> None:
         """Tell an unmounted directory or a wrong URL from a storage that lacks a file."""

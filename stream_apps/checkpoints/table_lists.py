@@ -23,7 +23,8 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.errors import LostFileError, StorageError
+from fluvial.errors import LostFileError
+from fluvial.formats.versions import CHECKPOINT, FORMAT_FIELD, TABLE_LIST
 from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
 from fluvial.stream_apps.checkpoints.frozen_states import with_frozen_states
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile, arrays_of
@@ -32,6 +33,7 @@ from fluvial.stream_apps.checkpoints.storage import LOST_HINT, FileStorage, loca
 log = logging.getLogger(__name__)
 
 FORMAT = 1
+VERSIONED_STATE_FORMAT = 2
 # It begins the names of the components that are tables.
 TABLE_PREFIX = "table:"
 LISTS = "_lists"
@@ -113,7 +115,8 @@ def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, by
             recent_files[name] = (zlib.crc32(content), len(content))
             put(f"{folder}/{name}", content)
     document = {
-        "format": FORMAT,
+        # 0.4 would not look at the format of the state, but stops at a later one of the list.
+        FORMAT_FIELD: VERSIONED_STATE_FORMAT if FORMAT_FIELD in table.component else FORMAT,
         "table": table.name,
         "partition": table.partition,
         "topic": table.topic,
@@ -147,7 +150,8 @@ def read_list(storage: FileStorage, folder: str) -> ListedTable | None:
     """Return the newest list in a partition's folder. Blocking.
 
     Raises:
-        StorageError: the storage does not answer, or the list is damaged or has a newer format.
+        StorageError: the storage does not answer, or the list is damaged.
+        UnknownFormatError: a newer release has written it.
     """
     path, version = find_newest_list(storage, folder)
     if not path and storage.was_marked:
@@ -160,12 +164,9 @@ def read_list(storage: FileStorage, folder: str) -> ListedTable | None:
         return read_list(storage, folder)
     if content is None or not path.endswith(f"-{zlib.crc32(content):08x}.json"):
         raise LostFileError(f"the file {storage.url}/{path} is damaged: wrong checksum", hint=LOST_HINT)
-    document = json.loads(content)
-    if document["format"] != FORMAT:
-        raise StorageError(
-            f"{storage.url}/{path} has format {document['format']}; this version reads format {FORMAT}",
-            hint="use the version of fluvial that wrote it",
-        )
+    location = f"{storage.url}/{path}"
+    document = TABLE_LIST.parse(content, location)
+    CHECKPOINT.require_known(document["state"], location)
     arrays: dict[str, Any] = {name: _decode_array(*encoded) for name, encoded in document["arrays"].items()}
     for part, (name, checksum, size_bytes, stored_bytes) in document["segments"].items():
         arrays[part] = StoredFile(f"{folder}/{name}", checksum, size_bytes, stored_bytes, None, storage)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from fluvial.diagnostics.metrics import MetricSpec
-from fluvial.errors import FluvialError, LostStateError
+from fluvial.errors import FluvialError, LostStateError, UnknownFormatError
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.left_out import PAUSED, Components
 from fluvial.stream_apps.operators.protocol import Flow, Operator, OperatorContext
@@ -34,6 +34,8 @@ class Pause:
 
 def can_pause(error: Exception) -> bool:
     """Return whether an error in a view leaves the rest of the worker, and the view's last snapshot, intact."""
+    if isinstance(error, UnknownFormatError):  # a worker of the newer release must take over
+        return False
     if isinstance(error, LostStateError):
         return error.owner is not None
     return isinstance(error, FluvialError | MemoryError)

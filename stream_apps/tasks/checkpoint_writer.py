@@ -9,7 +9,14 @@ from typing import Any, TypeVar
 
 from faust.types import TP
 
-from fluvial.errors import FluvialError, LostFileError, LostStateError, StorageError, StorageUnavailableError
+from fluvial.errors import (
+    FluvialError,
+    LostFileError,
+    LostStateError,
+    StorageError,
+    StorageUnavailableError,
+    UnknownFormatError,
+)
 from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId
 from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, CheckpointStore, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
@@ -76,7 +83,7 @@ class CheckpointWriter:
                 await self.write_each(worth_a_checkpoint(self.states()))
             else:
                 return
-        except LostStateError as e:  # no later checkpoint would succeed
+        except (LostStateError, UnknownFormatError) as e:  # no later checkpoint would succeed
             await asyncio.shield(self.app.fail_stop(e))
         except LostFileError as e:  # another owner has removed it, and has left a checkpoint that does not need it
             await asyncio.shield(self.app.fail_stop(LostStateError(e.message, hint="start the worker again")))

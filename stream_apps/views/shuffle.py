@@ -13,10 +13,12 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import I64, Column, EventColumns
+from fluvial.formats.versions import SHUFFLE_MESSAGE
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.operators.protocol import Arrays, CollectedRecords, TopicColumns
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
+from fluvial.stream_apps.views.storage.file_format import is_arrow_stream
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.segments import serialize_rows
 
@@ -60,6 +62,12 @@ class Stream:
     def checksum(self) -> int:
         """Of a barrier, what `ShuffleChecksums` expects of the rows that its receiver has got, or 0."""
         return int.from_bytes(self.content.to_pybytes()[2 * _NUMBER_BYTES :])
+
+    def require_known_kind(self) -> None:
+        """Raise `UnknownFormatError` unless it is a purge, a barrier or rows."""
+        if self.content.size and self.epoch is None and not is_arrow_stream(self.content):
+            location = f"the shuffle topic, from partition {self.sender}"
+            raise SHUFFLE_MESSAGE.build_error(location, "neither rows nor a barrier")
 
 
 def list_purge_pieces(partitions: int) -> list[Piece]:
@@ -171,7 +179,9 @@ class Receiver:
             self._newest[node, sender] = (offset, sequence)
             pieces = [*self._incomplete.pop((node, sender), []), records.spans("rows").bytes_at(row) or b""]
             if is_last:
-                streams.append(Stream(row, node, sender, pa.py_buffer(b"".join(pieces))))
+                stream = Stream(row, node, sender, pa.py_buffer(b"".join(pieces)))
+                stream.require_known_kind()
+                streams.append(stream)
             else:
                 self._incomplete[node, sender] = pieces
         return streams, repeated

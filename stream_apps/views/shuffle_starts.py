@@ -5,9 +5,8 @@ one before it runs the view, and the first proposal in the deployment topic coun
 compaction keeps that one.
 """
 
-import json
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import uuid4
 
 from fluvial.plan.plans import TopicPlan
@@ -16,8 +15,7 @@ from fluvial.stream_apps.first_offsets import FirstOffsets
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.transport.admin import KafkaAdmin, TopicShape
-from fluvial.transport.control import ControlTopic
-from fluvial.transport.deployment import DeploymentRecord, deployment_topic
+from fluvial.transport.deployment import DeploymentRecord, open_worker_records
 from fluvial.transport.groups import GroupProgress
 
 _PREFIX = "shuffle-start|"
@@ -43,7 +41,7 @@ def read_shuffle_starts(settings: Settings, deployment: DeploymentRecord) -> dic
         TransportError: Kafka does not answer.
     """
     starts: dict[str, ShuffleStart] = {}
-    for key, value in _open_records(settings).read_all():
+    for key, value in open_worker_records(settings).read_all():
         if key.startswith(_PREFIX):
             _, view, generation, _ = key.split("|")
             if int(generation) == deployment.generation(view):
@@ -74,7 +72,7 @@ def settle_shuffle_starts(
             )._asdict()
             for name, offsets in _choose_offsets(settings, topic, new_views, deployment).items()
         }
-        _open_records(settings).write(proposals)
+        open_worker_records(settings).write(proposals)
         starts = read_shuffle_starts(settings, deployment)
     for view in views:
         require_same_shape(topic, starts[view.name].shape, shape, since=f"the start of view {view.name}")
@@ -97,8 +95,3 @@ def _choose_offsets(
         is_new = view.name in deployment.rebuilds or (is_shortened and view.result_topic not in written_topics)
         offsets[view.name] = current_offsets if is_new else [0] * len(partitions)
     return offsets
-
-
-def _open_records(settings: Settings) -> ControlTopic[Any]:
-    name = settings.kafka.topic(deployment_topic(settings.worker.group))
-    return ControlTopic(settings.kafka, name, lambda value: json.dumps(value).encode(), json.loads)

@@ -10,13 +10,16 @@ from collections.abc import Iterable
 import numpy as np
 
 from fluvial.formats.columnar.records import Mask, RecordColumns
+from fluvial.formats.versions import RESULT_RECORD
+from fluvial.transport.format_header import require_known_records
 from fluvial.transport.record_batches import header_values
 
 DELETED_HEADER = "fluvial-deleted"
 
 
 def is_deletion(records: RecordColumns) -> Mask:
-    """Return which records of a result topic delete their row."""
+    """Return which records of a result topic delete their row. Raises `UnknownFormatError` if that cannot be told."""
+    require_known_records(records, RESULT_RECORD)
     headers = header_values(records, DELETED_HEADER)
     return np.zeros(len(records), np.bool_) if headers is None else headers.length >= 0
 

@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, Literal
 
-from fluvial.errors import TransportError
 from fluvial.formats.columnar.records import I64, Mask
+from fluvial.formats.versions import DEPLOYMENT_RECORD
 from fluvial.settings import Settings
 from fluvial.transport.control import ControlTopic
 
@@ -214,7 +214,8 @@ def read_deployment(settings: Settings) -> DeploymentRecord:
     """Return the record of the settings' worker group; an empty one if there is none. Blocking.
 
     Raises:
-        TransportError: Kafka does not answer, or a newer version has written the record.
+        TransportError: Kafka does not answer.
+        UnknownFormatError: a newer release has written the record.
     """
     return _control_topic(settings).read_newest(_KEY) or DeploymentRecord(settings.worker.generation)
 
@@ -257,14 +258,9 @@ def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
     """Return what `pack_deployment` has written, for a process with this setting.
 
     Raises:
-        TransportError: it has another format.
+        UnknownFormatError: a newer release has written it.
     """
-    stored = json.loads(value)
-    if stored["format"] not in (FORMAT, SEEDED_FORMAT):
-        raise TransportError(
-            f"the record of the deployment has format {stored['format']}; this version reads up to {SEEDED_FORMAT}",
-            hint="install the version of fluvial with which `fluvial apply` was run",
-        )
+    stored = DEPLOYMENT_RECORD.parse(value, "the deployment topic")
     rebuilds = {name: _unpack_rebuild(rebuild) for name, rebuild in stored["rebuilds"].items()}
     for name, losses in stored.get("losses", {}).items():
         rebuilds[name] = replace(rebuilds[name], losses=tuple(AcceptedLoss(**loss) for loss in losses))
@@ -302,4 +298,5 @@ def _unpack_input(stored: Mapping[str, Any]) -> RebuildInput:
 def open_worker_records(settings: Settings) -> ControlTopic[Any]:
     """Return the deployment topic, for the JSON values that workers store in it under other keys."""
     topic = settings.kafka.topic(deployment_topic(settings.worker.group))
-    return ControlTopic(settings.kafka, topic, lambda value: json.dumps(value).encode(), json.loads)
+    parse = partial(DEPLOYMENT_RECORD.parse, location=topic)
+    return ControlTopic(settings.kafka, topic, lambda value: json.dumps(value).encode(), parse)

@@ -13,11 +13,13 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
 
 from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
+from fluvial.formats.versions import ERASURE_ENTRY
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.results.layout import EXACT
 from fluvial.transport.admin import KafkaAdmin, partitions_of
@@ -94,7 +96,9 @@ def id_texts(column: Column, rows: I64) -> list[bytes]:
 
 def erased_list(kafka: KafkaSettings) -> ControlTopic[dict[str, Any]]:
     """Return the topic with the entries of the list."""
-    return ControlTopic(kafka, kafka.topic(ERASED_TOPIC), lambda entry: json.dumps(entry).encode(), json.loads)
+    topic = kafka.topic(ERASED_TOPIC)
+    parse = partial(ERASURE_ENTRY.parse, location=topic)
+    return ControlTopic(kafka, topic, lambda entry: json.dumps(entry).encode(), parse)
 
 
 def read_erased(

@@ -3,15 +3,19 @@
 import asyncio
 import base64
 import json
+import re
 import zlib
 from collections import deque
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
+from fluvial.formats.versions import COMMIT_METADATA
+
 # Kafka refuses a commit with more than offset.metadata.max.bytes. This is its default, less room for `add_revision`.
 MAX_METADATA_BYTES = 4096 - 16
 _PREFIX = "views1:"
+_ANY_PREFIX = re.compile(r"views(?P<version>\d+):")
 # confluent-kafka takes metadata for a C string, and would read beyond its end.
 _TERMINATOR = "\0"
 
@@ -38,7 +42,7 @@ def encode_positions(positions: Mapping[str, ViewPosition], table_digest: str = 
 @lru_cache(1024)  # each view of a partition asks
 def decode_positions(metadata: str) -> Mapping[str, ViewPosition]:
     """Undo `encode_positions`. The commits of earlier releases and of Kafka's tools have no positions."""
-    if not metadata.startswith(_PREFIX):
+    if not _has_positions(metadata):
         return {}
     fields = json.loads(zlib.decompress(base64.b85decode(metadata.rpartition(":")[2].removesuffix(_TERMINATOR))))
     return {view: ViewPosition(*numbers) for view, numbers in fields.items()}
@@ -46,7 +50,14 @@ def decode_positions(metadata: str) -> Mapping[str, ViewPosition]:
 
 def decode_table_digest(metadata: str) -> str:
     """Return the `TableStep.declaration_digest` of the worker that has committed, if it stores a table."""
-    return metadata.removeprefix(_PREFIX).rpartition(":")[0] if metadata.startswith(_PREFIX) else ""
+    return metadata.removeprefix(_PREFIX).rpartition(":")[0] if _has_positions(metadata) else ""
+
+
+def _has_positions(metadata: str) -> bool:
+    prefix = _ANY_PREFIX.match(metadata)
+    if prefix is not None:
+        COMMIT_METADATA.require_version(prefix["version"], "the offsets of the worker group")
+    return prefix is not None
 
 
 class ConfirmedPositions:

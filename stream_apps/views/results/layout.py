@@ -28,6 +28,7 @@ from functools import cached_property
 from typing import Literal, Self
 
 from fluvial.declare.durations import DAY_MS
+from fluvial.formats.versions import VIEW_LAYOUT
 
 RESERVED_PREFIX = "fluvial_"
 # Spreads the rows of a view without a key. With one shard, it makes the table a single partition.
@@ -150,6 +151,8 @@ class ViewLayout:
         if not prefix:
             return None
         stored, _ = json.JSONDecoder().raw_decode('{"' + text)
+        field_names = [field.name for field in dataclasses.fields(cls)]
+        VIEW_LAYOUT.require_known_fields(stored, field_names, f"table {stored.get('name')}")
         stored |= {name: tuple(map(tuple, stored.get(name, ()))) for name in ("columns", "order")}
         return cls(**stored | {"key": tuple(stored["key"])})
 

@@ -22,6 +22,7 @@ import pyarrow.ipc
 import pyarrow.parquet as pq
 
 from fluvial.formats.columnar.records import F64, I64
+from fluvial.formats.versions import ROW_FILE
 from fluvial.stream_apps.views.storage.hashing import as_array, as_integers
 
 # So many values decide the encoding of a column. Smaller files are not worth a reduction.
@@ -32,6 +33,8 @@ _DIFFERENCE_ROWS = 500
 _RUN_ROWS = 16
 _METADATA_KEY = b"fluvial"
 _PARQUET_MAGIC = b"PAR1"
+_STREAM_MAGIC = b"\xff\xff\xff\xff"
+_LOCATION = "the state of a table or view"
 # A stream of up to this size is put together from its messages. Arrow's stream classes would take most of the time.
 _MAX_COPIED_BYTES = 256 << 10
 _CACHED_SCHEMAS = 4096
@@ -106,13 +109,20 @@ def is_parquet(content: pa.Buffer) -> bool:
     return bytes(content[: len(_PARQUET_MAGIC)]) == _PARQUET_MAGIC
 
 
+def is_arrow_stream(content: pa.Buffer) -> bool:
+    """Return whether bytes begin like an Arrow stream."""
+    return bytes(content[: len(_STREAM_MAGIC)]) == _STREAM_MAGIC
+
+
 def unpack_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.Table:
     """Return the rows of a packed file or an Arrow stream; with ``names``, only those of these columns that it has."""
-    if not is_parquet(content):
+    if is_arrow_stream(content):
         rows = pa.ipc.open_stream(content).read_all()
         return rows if names is None else rows.select([name for name in rows.schema.names if name in names])
+    if not is_parquet(content):  # its checksum has ruled out damage
+        raise ROW_FILE.build_error(_LOCATION, "neither the header of Parquet nor that of Arrow")
     file = pq.ParquetFile(pa.BufferReader(content), pre_buffer=False)
-    metadata = json.loads(file.metadata.metadata[_METADATA_KEY])
+    metadata = ROW_FILE.parse(file.metadata.metadata[_METADATA_KEY], _LOCATION)
     schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata["schema"])))
     fields = dict(zip(file.schema_arrow.names, schema, strict=True))
     fields = {name: field for name, field in fields.items() if names is None or field.name in names}

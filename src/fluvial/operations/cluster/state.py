@@ -122,7 +122,8 @@ def read_state(path: Path) -> ClusterState | None:
         raise ClusterError(f"{path} is damaged: {e}", hint="delete the cluster with `fluvial up --fresh`") from None
     if not isinstance(data, dict) or data.get("version") != FORMAT_VERSION:
         raise ClusterError(
-            f"{path} was written by another version of fluvial", hint="delete the cluster with `fluvial up --fresh`"
+            f"{path} was written by another version of fluvial",
+            hint="use that version, or delete the cluster with `fluvial up --fresh`",
         )
     servers = {
         name: ServerState(s["ports"], ProcessId(**s["process"]) if s["process"] else None)

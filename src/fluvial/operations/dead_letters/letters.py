@@ -10,6 +10,7 @@ from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.errors import FluvialError, SchemaError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import DatumReader, load_schema
+from fluvial.formats.versions import DEAD_LETTER_MARK
 from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.plan.graph import DEAD_LETTER
 from fluvial.settings import KafkaSettings
@@ -405,7 +406,7 @@ class DeadLetterLog:
 def parse_mark(value: bytes | None) -> HandledMark | None:
     """Parse the value of a mark's record; return None if it is invalid."""
     try:
-        m: Any = json.loads(value or b"")
+        m = DEAD_LETTER_MARK.parse(value or b"", HANDLED_DEAD_LETTERS_TOPIC)
         return HandledMark(m["state"], int(m["at"]), str(m.get("reason", "")), int(m.get("times", 0)))
     except (ValueError, KeyError, TypeError):
         return None

@@ -19,6 +19,7 @@ from fluvial.operations.provision import Finding, SettingDifference, compared_fi
 from fluvial.plan.results import TableSpec
 from fluvial.settings import CassandraSettings
 from fluvial.storage.cassandra.names import protect_name
+from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.transport.deployment import APPLY_HINT
 
 
@@ -266,12 +267,14 @@ def stored_table(session: CqlSession, keyspace: str, table: str) -> TableSpec | 
     if not columns:
         return None
     query = f"SELECT comment FROM system_schema.tables {condition}"  # noqa: S608 — no values in it
+    comment = session.execute(query, values, timeout=DDL_SECONDS).one().comment
+    ViewLayout.from_comment(comment)  # refuses the table of a newer release, which `apply` would alter or drop
     return TableSpec(
         table,
         {name: row.type for name, row in columns.items()},
         _ordered(columns, "partition_key"),
         tuple((name, columns[name].clustering_order) for name in _ordered(columns, "clustering")),
-        session.execute(query, values, timeout=DDL_SECONDS).one().comment,
+        comment,
     )
 
 

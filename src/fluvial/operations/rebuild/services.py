@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Collection
 
-from fluvial.errors import FluvialError
+from fluvial.errors import FluvialError, UnknownFormatError
 from fluvial.operations.rebuild import ChangeError
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
@@ -104,6 +104,8 @@ async def wait_for_revision(settings: Settings, revision: int) -> str:
         try:
             await admin.require_topic(topic)
             await _follow_revisions(settings, topic, revision)
+        except UnknownFormatError:
+            raise
         except FluvialError as e:
             log.debug("cannot read the record of the deployment: %s", e)
             await asyncio.sleep(RETRY_SECONDS)

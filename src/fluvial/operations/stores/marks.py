@@ -1,10 +1,12 @@
 """Marks: what sinks have seen of Kafka, stored in Cassandra beside the rows."""
 
+import dataclasses
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, TypeVar
 
+from fluvial.formats.versions import SINK_MARK
 from fluvial.storage.cassandra import prepare_cached
 from fluvial.storage.cassandra.names import MARKS_TABLE, protect_name
 
@@ -50,6 +52,9 @@ class Marks:
     written: WrittenMark | None = None
 
 
+_Mark = TypeVar("_Mark", TopicMark, WrittenMark)
+
+
 def has_marks_table(session: Any, keyspace: str) -> bool:
     """Return whether `fluvial init` has created the table."""
     return has_table(session, keyspace, MARKS_TABLE)
@@ -67,9 +72,9 @@ def read_marks(session: Any, keyspace: str, pipeline: str) -> Marks | None:
     row = session.execute(prepare_cached(session, query), (pipeline,)).one()
     if row is None:
         return None
-    topics = {name: TopicMark(**_with_tuples(mark)) for name, mark in json.loads(row.topics).items()}
+    topics = {name: _parse_mark(TopicMark, mark) for name, mark in json.loads(row.topics).items()}
     written = json.loads(row.written)
-    return Marks(row.generation, topics, written and WrittenMark(**_with_tuples(written)))
+    return Marks(row.generation, topics, written and _parse_mark(WrittenMark, written))
 
 
 def write_marks(session: Any, keyspace: str, pipeline: str, marks: Marks) -> None:
@@ -82,6 +87,12 @@ def write_marks(session: Any, keyspace: str, pipeline: str, marks: Marks) -> Non
 
 def _table(keyspace: str) -> str:
     return f"{protect_name(keyspace)}.{MARKS_TABLE}"
+
+
+def _parse_mark(mark_class: type[_Mark], stored: Mapping[str, Any]) -> _Mark:
+    field_names = [field.name for field in dataclasses.fields(mark_class)]
+    SINK_MARK.require_known_fields(stored, field_names, f"table {MARKS_TABLE}")
+    return mark_class(**_with_tuples(stored))
 
 
 def _with_tuples(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -15,12 +15,13 @@ import secrets
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from fluvial.errors import FluvialError
+from fluvial.formats.versions import KEY_FILE
 
 KEY_FORMAT = re.compile(r"flv_([0-9a-f]{8})_([A-Za-z0-9_-]{43})")
 NAME_FORMAT = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -222,7 +223,10 @@ class KeyFile:
 
 def _parsed(path: Path) -> dict[str, StoredKey]:
     try:
-        data: dict[str, Any] = json.loads(path.read_text())
+        data: dict[str, Any] = KEY_FILE.parse(path.read_text(), str(path))
+        field_names = [field.name for field in fields(StoredKey)]
+        for key in data["keys"]:
+            KEY_FILE.require_known_fields(dict(key), field_names, str(path))
         keys = [
             StoredKey(**{**k, "topics": tuple(k["topics"]), "tables": tuple(k.get("tables", ()))}) for k in data["keys"]
         ]

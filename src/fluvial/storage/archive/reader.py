@@ -166,6 +166,11 @@ def _footer(parquet: pq.ParquetFile, file: ArchiveFile, topic: str, partition: i
     try:
         found = {k.decode(): v.decode() for k, v in (parquet.metadata.metadata or {}).items()}
         said = {name.removeprefix(_PREFIX): value for name, value in found.items() if name.startswith(_PREFIX)}
+        if said["format"] not in FORMATS.values():  # first, because another format may lack the other fields
+            raise ArchiveError(
+                f"{file.location} has format {said['format']}; this version reads formats {' and '.join(FORMATS.values())}",
+                hint="upgrade fluvial",
+            )
         footer = Footer(
             said["content"], said["topic"], said["topic_id"], int(said["partition"]), int(said["first_offset"]),
             int(said["next_offset"]), int(said["follows_offset"]), int(said["records"]),
@@ -173,11 +178,6 @@ def _footer(parquet: pq.ParquetFile, file: ArchiveFile, topic: str, partition: i
         )  # fmt: skip
     except (KeyError, ValueError):
         raise damaged_file(file, "it does not have the footer of an archive file") from None
-    if said["format"] not in FORMATS.values():
-        raise ArchiveError(
-            f"{file.location} has format {said['format']}; this version reads formats {' and '.join(FORMATS.values())}",
-            hint="upgrade fluvial",
-        )
     expected, actual = (
         (topic, partition, file.first, file.next),
         (footer.topic, footer.partition, footer.first, footer.next),

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import Phase, given, settings
+from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 
 from fluvial.errors import CheckpointError
@@ -217,6 +217,7 @@ def test_previous_checkpoint_is_used_if_the_newest_is_damaged(data: st.DataObjec
     how = data.draw(st.sampled_from(["missing", "truncated", "flipped", "foreign"]))
     at = data.draw(st.integers(0, len(value) - 1))
     if how == "flipped":
+        assume(b"manifest" not in key or at not in (4, 5))  # with another format number, readers stop
         value[at] ^= 1 << data.draw(st.integers(0, 7))
     changed = {"missing": None, "truncated": bytes(value[:at]), "flipped": bytes(value), "foreign": b'{"format": 1}'}
     topic.change(key, changed[how])

@@ -18,6 +18,7 @@ from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.hashing import hash_spans
 from fluvial.formats.columnar.keys import key_spans
 from fluvial.formats.columnar.records import EARLIEST_MS, I64, Column, Longs, RecordColumns, Spans
+from fluvial.formats.versions import ALERT_CORRECTION
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.pipelines.declare.alert_rules import Silence
@@ -170,7 +171,8 @@ def _read_messages(records: RecordColumns, rows: I64, log_level: int) -> Iterato
     for row in rows[headers.length[rows] >= 0].tolist():
         offset = int(records.offset[row])
         try:
-            message = _parse(json.loads(headers.bytes_at(row) or b""))
+            location = f"{records.topic}[{records.partition}]@{offset}"
+            message = _parse(ALERT_CORRECTION.parse(headers.bytes_at(row) or b"", location))
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
             log.log(
                 log_level,
@@ -186,8 +188,6 @@ def _read_messages(records: RecordColumns, rows: I64, log_level: int) -> Iterato
 
 
 def _parse(content: Any) -> Message:
-    if content["version"] != VERSION:
-        raise ValueError("it is of another version")
     generation = int(content["generation"])
     if "pipeline" in content:
         keys, since = (np.frombuffer(base64.b64decode(content[name]), "<i8") for name in ("keys", "since"))
