@@ -21,7 +21,7 @@ from fluvial import __version__
 from fluvial.cli.console import print_error
 from fluvial.cli.options import is_file_name
 from fluvial.diagnostics.logs import is_server_unavailable
-from fluvial.errors import FluvialError
+from fluvial.errors import ClusterError, FluvialError
 
 if TYPE_CHECKING:
     from fluvial.operations.monitoring.servers import Server
@@ -284,12 +284,13 @@ def _checked(callback: Callable[..., Any], needs: "Needs", name: str) -> Callabl
 
 
 def _check(servers: "Servers", name: str) -> None:
-    from fluvial.cli.settings import query_settings, settings_for
+    from fluvial.cli.settings import check_local_cluster, query_settings, settings_for
     from fluvial.operations.monitoring.servers import UnreachableError, require
 
     settings = query_settings() if name == "query" else settings_for({})
     try:
+        check_local_cluster(settings)
         require(settings, servers, SLOW_SECONDS if name in SERVICES else 0.0)
-    except UnreachableError as e:
+    except (ClusterError, UnreachableError) as e:
         print_error(e.message, e.hint)
         raise typer.Exit(EXIT_CODES.get(name, 1)) from None

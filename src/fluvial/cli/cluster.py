@@ -9,7 +9,7 @@ import typer
 
 from fluvial.cli.console import progress
 from fluvial.cli.options import TextOrJsonOption, existing_file
-from fluvial.cli.settings import settings_for
+from fluvial.cli.settings import check_local_cluster, settings_for
 from fluvial.errors import ClusterError, SettingsError
 
 if TYPE_CHECKING:
@@ -139,6 +139,7 @@ def status(
         return
     servers = LocalCluster(cluster_dir()).status()
     settings = settings_for({})
+    check_local_cluster(settings)
     report = read_status(settings)
     format_status = status_as_json if output == "json" else status_as_text
     repairs = repairs_of(settings, report)
@@ -211,6 +212,9 @@ def doctor(
 
     try:
         settings = settings_for({})
+        check_local_cluster(settings)
+    except ClusterError as e:
+        found = [Advice("error", "servers", e.message, "commands would read and write another cluster", e.hint)]
     except SettingsError as e:
         found = [Advice("error", "settings", e.message, "no command works with invalid settings", e.hint)]
     else:

@@ -40,10 +40,10 @@ def explain(
 
     from fluvial.cli.explain_saved import describe_saved, format_saved
     from fluvial.cli.explain_views import describe_view, format_view
-    from fluvial.settings import load_settings
+    from fluvial.settings import merge_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
-    settings = load_settings()
+    settings = merge_settings()
     catalog = load_catalog(settings)
     try_user_code(catalog)
     saved = describe_saved(catalog, pipelines or ())

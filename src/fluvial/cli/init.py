@@ -35,13 +35,13 @@ def compile_code(
 
     Example: fluvial compile
     """
-    from fluvial.settings import load_settings
+    from fluvial.settings import merge_settings
     from fluvial.stream_apps.loading import load_undeployed_catalog
     from fluvial.stream_apps.warm_up import compile_all, compile_declared
 
     if everything and only_declared:
         raise typer.BadParameter("--all and --only-declared contradict each other; use one of them")
-    (compile_declared if only_declared else compile_all)(load_undeployed_catalog(load_settings()))
+    (compile_declared if only_declared else compile_all)(load_undeployed_catalog(merge_settings()))
     if everything:
         from fluvial.run.precompile import compile_services
 
@@ -72,10 +72,10 @@ def init(
     """
     from fluvial.operations.provision.deployment import provision
     from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
-    from fluvial.settings import load_settings
+    from fluvial.settings import merge_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
-    settings = load_settings()
+    settings = merge_settings()
     catalog = load_catalog(settings)
     needed = []
     if rights is not None:

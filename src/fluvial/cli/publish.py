@@ -67,14 +67,14 @@ def simulate(
 
     from fluvial.producers.simulation import SimulationRequest, plan_simulation
     from fluvial.run.simulation import simulate as run
-    from fluvial.settings import load_settings
+    from fluvial.settings import merge_settings
     from fluvial.stream_apps.loading import load_catalog
 
     request = SimulationRequest(
         what, seed, keys, rate, events, duration, None if start is None else _instant(start), disorder, duplicates
     )
     plan = plan_simulation(request, time.time_ns() // 1_000_000)
-    settings = load_settings()
+    settings = merge_settings()
     catalog = load_catalog(settings)
     report = _reporter()
     done = asyncio.run(run(settings, catalog, plan, topic=topic, report=report))

@@ -22,9 +22,9 @@ def settings_for(flags: Mapping[str, Any]) -> "Settings":
     """Load the settings with a command's options applied, and set up logging."""
     from fluvial.diagnostics import failpoints
     from fluvial.diagnostics.logs import set_up_logging
-    from fluvial.settings import load_settings, secrets_of
+    from fluvial.settings import merge_settings, secrets_of
 
-    settings = load_settings(flags)
+    settings = merge_settings(flags)
     failpoints.arm(os.environ)
     set_up_logging(settings.log_level, settings.log_format, secrets_of(settings))
     return settings
@@ -41,11 +41,19 @@ def settings_and_catalog(flags: Mapping[str, Any] | None = None) -> "tuple[Setti
 def query_settings() -> "Settings":
     """Load the settings of ``fluvial query``, which rarely logs and should start quickly."""
     from fluvial.diagnostics.logs import defer_logging
-    from fluvial.settings import load_settings, secrets_of
+    from fluvial.settings import merge_settings, secrets_of
 
-    settings = load_settings()
+    settings = merge_settings()
     defer_logging(settings.log_level, settings.log_format, secrets_of(settings))
     return settings
+
+
+def check_local_cluster(settings: "Settings") -> None:
+    """Raise a `ClusterError` if another process has taken one of its addresses. Commands without servers skip this."""
+    from fluvial.settings import CLUSTER_FILE, cluster_dir
+    from fluvial.settings.cluster_identity import require_own_servers
+
+    require_own_servers(settings, cluster_dir() / CLUSTER_FILE)
 
 
 def config(
@@ -60,9 +68,9 @@ def config(
 
     Example: fluvial config --format json
     """
-    from fluvial.settings import Settings, cluster_dir, load_settings, masked
+    from fluvial.settings import Settings, cluster_dir, masked, merge_settings
 
-    values = masked(load_settings())
+    values = masked(merge_settings())
     if fmt == "json":
         typer.echo(json.dumps(values, indent=2))
         return

@@ -11,6 +11,7 @@ from fluvial.settings.loading import (
     NOT_SETTINGS,
     cluster_dir,
     load_settings,
+    merge_settings,
     settings_from,
 )
 from fluvial.settings.masking import masked, secrets_of
@@ -50,6 +51,7 @@ __all__ = [
     "cluster_dir",
     "load_settings",
     "masked",
+    "merge_settings",
     "secrets_of",
     "settings_from",
 ]

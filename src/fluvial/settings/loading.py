@@ -12,6 +12,7 @@ from pydantic import ValidationError
 
 from fluvial.errors import SettingsError
 from fluvial.paths import local_path
+from fluvial.settings.cluster_identity import require_own_servers
 from fluvial.settings.servers import KafkaSettings
 from fluvial.settings.services import Settings
 
@@ -53,6 +54,24 @@ def local_storage(directory: Path) -> dict[str, str]:
 
 
 def load_settings(
+    flags: Mapping[str, Any] | None = None,
+    *,
+    environ: Mapping[str, str] | None = None,
+    config_file: Path | None = None,
+    cluster_file: Path | None = None,
+) -> Settings:
+    """Return the result of `merge_settings`, after checking that it leads to no servers of another folder.
+
+    Raises:
+        SettingsError: a name is unknown or a value invalid; the message names the source.
+        ClusterError: another process has taken an address of the local cluster.
+    """
+    settings = merge_settings(flags, environ=environ, config_file=config_file, cluster_file=cluster_file)
+    require_own_servers(settings, cluster_file or cluster_dir() / CLUSTER_FILE)
+    return settings
+
+
+def merge_settings(
     flags: Mapping[str, Any] | None = None,
     *,
     environ: Mapping[str, str] | None = None,

@@ -31,7 +31,18 @@ LAYERS = (
     {"stream_apps.pipelines.aggregates", "formats.avro", "schemas"},
     {"serving.query", "transport"},
     {"storage.cassandra", "client", "operations.cluster", "serving.output", "serving.page", "serving.web"},
-    {"formats", "compiling", "diagnostics", "errors", "operations.packages", "paths", "settings", "storage", "tls"},
+    {
+        "formats",
+        "compiling",
+        "diagnostics",
+        "errors",
+        "operations.packages",
+        "paths",
+        "processes",
+        "settings",
+        "storage",
+        "tls",
+    },
 )
 VIEWS = "stream_apps.views"
 PIPELINES = "stream_apps.pipelines"

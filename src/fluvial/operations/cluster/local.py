@@ -18,7 +18,6 @@ from fluvial.errors import ClusterError
 from fluvial.operations.cluster.artifacts import read_lock, resolve, unpack
 from fluvial.operations.cluster.java import ClassArchive, find_java
 from fluvial.operations.cluster.processes import (
-    ProcessId,
     is_alive,
     memory_mb,
     quote_log,
@@ -47,6 +46,7 @@ from fluvial.operations.cluster.state import (
     settings_of,
     write_state,
 )
+from fluvial.processes import ProcessId, describe_listener, is_free, is_used_by_another
 from fluvial.settings import CLUSTER_FILE, DECLARATIONS_FILE, Settings
 from fluvial.settings.loading import STORAGE_FOLDER, local_storage
 
@@ -65,7 +65,7 @@ PORT_FAILURE = re.compile(
 
 
 class PortTakenError(ClusterError):
-    """A server has exited because it could not listen."""
+    """Another process has taken a port of a starting server."""
 
 
 @dataclass(frozen=True)
@@ -85,6 +85,7 @@ class Starter:
     """Starts servers. ``log_of`` returns the log file of a server; ``started`` is called with each new process."""
 
     log_of: Callable[[str], Path]
+    addresses_of: Callable[[str], Iterable[tuple[str, int]]]
     started: Callable[[str, ProcessId], None]
     report: ReportProgress
     aborted: threading.Event
@@ -139,12 +140,27 @@ class Starter:
         rotate_log(log)
         process = spawn(argv, {**os.environ, **launch.env}, log)
         self.started(server.name, process)
+        unbound_addresses = set(self.addresses_of(server.name))
 
-        def check() -> None:
+        def require_own_ports() -> None:
+            for host, port in sorted(unbound_addresses):
+                if is_free(port, [host]):
+                    continue
+                unbound_addresses.remove((host, port))
+                if is_used_by_another(host, port, process):
+                    raise PortTakenError(
+                        f"{server.name} cannot listen at {host}:{port}, which {describe_listener(port)} has taken",
+                        hint="run `fluvial up` again",
+                    )
             if not is_alive(process):
                 kind = PortTakenError if PORT_FAILURE.search(log.read_text(errors="replace")) else ClusterError
                 raise kind(f"{server.name} exited during its start:{quote_log(log)}", hint=f"see its log {log}")
+
+        def check() -> None:
+            # A JVM lives for seconds before it binds its ports. Until then, another cluster's server may answer there.
+            require_own_ports()
             server.check()
+            require_own_ports()
 
         try:
             self._wait(check, server.ready_seconds)
@@ -322,24 +338,33 @@ class LocalCluster:
         """A port can be taken between its choice and the start of its server. The next attempt chooses another."""
         with self._exclusive():
             is_new = read_state(self.state_file) is None
+            avoided_ports: set[int] = set()
             for attempts_left in reversed(range(PORT_ATTEMPTS)):
                 try:
-                    self._start_on_free_ports(names, report, settle)
+                    self._start_on_free_ports(names, report, settle, avoided_ports)
                     return
                 except PortTakenError:
                     if not attempts_left:
                         raise
+                servers = self.status()
+                if not any(server.running for server in servers):
+                    # Two starts can each take a port of the other. If both gave way and chose alike, they would meet again.
+                    avoided_ports |= {port for server in servers for port in server.ports.values()}
                 if is_new:  # no ring has stored its ports yet
                     self._save(replace(self._state(), servers={}))
                 report(ProgressStep("ports", "another program has taken a port meanwhile, starting again"))
 
     def _start_on_free_ports(
-        self, names: Sequence[str], report: ReportProgress, settle: Callable[[Starter, Mapping[str, Server]], None]
+        self,
+        names: Sequence[str],
+        report: ReportProgress,
+        settle: Callable[[Starter, Mapping[str, Server]], None],
+        avoided_ports: Collection[int],
     ) -> None:
         with ExitStack() as until_started:
-            state = self._prepared(names, report, PortPicker(held=until_started))
+            state = self._prepared(names, report, PortPicker(held=until_started), avoided_ports)
             idle = [name for name in names if not self.is_running(name)]
-            starter = Starter(self.log, self._record, report, threading.Event())
+            starter = Starter(self.log, state.list_addresses, self._record, report, threading.Event())
             try:
                 servers = assemble(state, names, self.directory, report)
                 starter.start_all({name: servers[name] for name in idle})
@@ -360,7 +385,9 @@ class LocalCluster:
                 self._end(idle)
                 raise
 
-    def _prepared(self, names: Sequence[str], report: ReportProgress, picker: PortPicker) -> ClusterState:
+    def _prepared(
+        self, names: Sequence[str], report: ReportProgress, picker: PortPicker, avoided_ports: Collection[int]
+    ) -> ClusterState:
         """Choose ports for all servers, and store and return the state."""
         before = read_state(self.state_file) or ClusterState(self.spec, new_kafka_cluster_id())
         spec = self.spec
@@ -382,7 +409,7 @@ class LocalCluster:
             )
         running = {name: s for name, s in before.servers.items() if self.is_running(name)}
         had = {name: s.ports for name, s in before.servers.items()}
-        ports = plan_ports(spec, had, set(running), picker)
+        ports = plan_ports(spec, had, set(running), picker, avoided_ports)
         for change in moved_ports(had, ports):
             report(ProgressStep("ports", change))
         servers = {name: running.get(name) or ServerState(ports[name]) for name in spec.names}

@@ -10,8 +10,9 @@ import subprocess
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from fluvial.processes import ProcessId, identify
 
 POLL_SECONDS = 0.05
 
@@ -23,14 +24,6 @@ _TROUBLE = re.compile(
 _FRAME = re.compile(r"^\s+(at |\.\.\. \d+ more|~\[)")
 
 
-@dataclass(frozen=True)
-class ProcessId:
-    """A process; the opaque ``started`` distinguishes it from later ones with the same pid, also after a reboot."""
-
-    pid: int
-    started: str
-
-
 def spawn(argv: Sequence[str], env: Mapping[str, str], log: Path) -> ProcessId:
     """Start a program in its own session, and append its output to ``log``."""
     log.parent.mkdir(parents=True, exist_ok=True)
@@ -40,13 +33,7 @@ def spawn(argv: Sequence[str], env: Mapping[str, str], log: Path) -> ProcessId:
             argv, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
         )
     child.returncode = 0  # so that `Popen` neither warns about the child nor reaps it; `is_alive` does that
-    return ProcessId(child.pid, _start_mark(child.pid) or "")
-
-
-def identify(pid: int) -> ProcessId | None:
-    """Return the running process with this pid, or None."""
-    started = _start_mark(pid)
-    return None if started is None else ProcessId(pid, started)
+    return identify(child.pid) or ProcessId(child.pid, "")
 
 
 def is_alive(process: ProcessId) -> bool:
@@ -102,23 +89,6 @@ def memory_mb(process: ProcessId) -> float | None:
     except (OSError, ValueError, IndexError):
         return None
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
-
-
-def _start_mark(pid: int) -> str | None:
-    """Return a text that distinguishes this process from later ones with its pid; None if it has ended."""
-    if Path("/proc/self/stat").exists():
-        try:
-            fields = (Path("/proc") / str(pid) / "stat").read_text().rpartition(")")[2].split()
-            boot = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
-        except OSError:
-            return None
-        state, threads, started = fields[0], int(fields[17]), fields[19]
-        # After a kill, the first thread can be a zombie while other threads still end and hold the ports.
-        return None if state == "Z" and threads <= 1 else f"{boot}-{started}"
-    command = ["/bin/ps", "-o", "state=,lstart=", "-p", str(pid)]
-    shown = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 -- an int, and no shell
-    letters, _, started = shown.stdout.strip().partition(" ")
-    return None if letters[:1] in ("", "Z") else started.strip()
 
 
 def relevant_lines(text: str, limit: int = QUOTED_LINES) -> list[str]:

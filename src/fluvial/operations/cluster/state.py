@@ -3,27 +3,26 @@
 A data directory keeps its ports while they are free.
 """
 
-import errno
 import fcntl
 import json
 import os
 import random
 import re
 import secrets
-import socket
 from base64 import urlsafe_b64encode
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from fluvial.errors import ClusterError
-from fluvial.operations.cluster.processes import ProcessId
 from fluvial.operations.cluster.security import HOST, write_private
 from fluvial.operations.cluster.servers.cassandra import NODE_HOSTS, CassandraVersion
 from fluvial.operations.cluster.servers.registry import API_PATH
 from fluvial.paths import private_folder
+from fluvial.processes import ProcessId, describe_listener, is_free
+from fluvial.settings.cluster_identity import read_own_processes
 
 SIZES = {"brokers": (0, 1, 3), "nodes": (0, 1, 3, 4)}
 
@@ -96,6 +95,13 @@ class ClusterState:
     servers: Mapping[str, ServerState] = field(default_factory=dict)
     settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
+    def list_addresses(self, name: str) -> list[tuple[str, int]]:
+        """Return the hosts and ports on which a server listens."""
+        kind, _, number = name.partition("-")
+        own_host = NODE_HOSTS[int(number) - 1] if kind == "cassandra" else HOST
+        ports = self.servers[name].ports
+        return [(HOST if purpose == "jmx" else own_host, ports[purpose]) for purpose in ports if purpose != "proxy"]
+
     def with_server(self, name: str, server: ServerState) -> "ClusterState":
         """Return a copy in which the server ``name`` is ``server``."""
         return replace(self, servers={**self.servers, name: server})
@@ -125,10 +131,8 @@ def read_state(path: Path) -> ClusterState | None:
             f"{path} was written by another version of fluvial",
             hint="use that version, or delete the cluster with `fluvial up --fresh`",
         )
-    servers = {
-        name: ServerState(s["ports"], ProcessId(**s["process"]) if s["process"] else None)
-        for name, s in data["servers"].items()
-    }
+    processes = read_own_processes(data, path)
+    servers = {name: ServerState(server["ports"], processes.get(name)) for name, server in data["servers"].items()}
     return ClusterState(ClusterSpec(**data["spec"]), data["kafka_cluster_id"], servers, data["settings"])
 
 
@@ -142,7 +146,7 @@ def write_state(path: Path, state: ClusterState) -> None:
     """Replace the file atomically. With passwords, only its owner can read it."""
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_name(path.name + ".partial")
-    text = json.dumps({"version": FORMAT_VERSION, **asdict(state)}, indent=2) + "\n"
+    text = json.dumps({"version": FORMAT_VERSION, "path": str(path.resolve()), **asdict(state)}, indent=2) + "\n"
     if state.spec.secure:
         write_private(path, text.encode())
         return
@@ -197,26 +201,31 @@ class PortPicker:
 
 
 def plan_ports(
-    spec: ClusterSpec, before: Mapping[str, Ports], running: set[str], picker: PortPicker
+    spec: ClusterSpec, before: Mapping[str, Ports], running: set[str], picker: PortPicker, avoided: Collection[int] = ()
 ) -> dict[str, Ports]:
     """Return the ports of each server, by purpose: the previous ones if they are free, else the usual ones, else any.
 
-    ``before`` are the ports of the last run; servers in ``running`` keep theirs.
+    ``before`` are the ports of the last run; servers in ``running`` keep theirs. ``avoided`` ports are only kept if other
+    servers have stored them.
 
     Raises:
         ClusterError: a port is in use that other servers of the cluster have stored.
     """
-    return _Planner(spec, before, running, picker).all_ports()
+    return _Planner(spec, before, running, picker, avoided).all_ports()
 
 
 def moved_ports(before: Mapping[str, Ports], after: Mapping[str, Ports]) -> list[str]:
     """Describe the ports that have changed since the last run."""
     return [
-        f"{name}: {purpose} port {old} is in use{_used_by(old)}, now {after[name][purpose]}"
+        f"{name}: {purpose} port {old} {_explain_move(old)}, now {after[name][purpose]}"
         for name in after
         for purpose, old in before.get(name, {}).items()
         if after[name].get(purpose, old) != old
     ]
+
+
+def _explain_move(port: int) -> str:
+    return "may be needed by another cluster" if is_free(port) else f"is in use by {describe_listener(port)}"
 
 
 def settings_of(spec: ClusterSpec, ports: Mapping[str, Ports]) -> dict[str, dict[str, Any]]:
@@ -248,6 +257,7 @@ class _Planner:
     before: Mapping[str, Ports]
     running: set[str]
     picker: PortPicker
+    avoided: Collection[int]
 
     def all_ports(self) -> dict[str, Ports]:
         brokers = [f"kafka-{i}" for i in range(1, self.spec.brokers + 1)]
@@ -293,66 +303,13 @@ class _Planner:
 
     def _port(self, purpose: str, had: int | None, usual: int, hosts: str | Sequence[str], fixed: bool) -> int:
         hosts = (hosts,) if isinstance(hosts, str) else hosts
-        preferred = (usual,) if self.spec.ports == "usual" else ()
-        if had is None:
+        preferred = (usual,) if self.spec.ports == "usual" and not self.avoided else ()
+        if had is None or (had in self.avoided and not fixed):
             return self.picker.pick(preferred, hosts)
         if fixed and not is_free(had, hosts):
             raise ClusterError(
-                f"the {purpose} port {had} is in use{_used_by(had)}, and other servers of the cluster have stored it",
+                f"the {purpose} port {had} is in use by {describe_listener(had)}, "
+                "and other servers of the cluster have stored it",
                 hint="stop the process that uses it, or delete the data with --fresh",
             )
         return self.picker.pick((had, *preferred), hosts)
-
-
-def _used_by(port: int) -> str:
-    holder = listener_of(port)
-    return f" by {holder}" if holder else ""
-
-
-def is_free(port: int, hosts: Sequence[str] = ("127.0.0.1",)) -> bool:
-    """Return whether a server could listen on ``port`` at all ``hosts``.
-
-    Raises:
-        ClusterError: a host is not an address of this machine.
-    """
-    for host in hosts:
-        with socket.socket() as s:
-            s.setsockopt(
-                socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
-            )  # like the servers, which can bind despite TIME_WAIT
-            try:
-                s.bind((host, port))
-            except OSError as e:
-                if e.errno == errno.EADDRNOTAVAIL:
-                    raise ClusterError(
-                        f"{host} is not an address of this machine", hint=f"on macOS: sudo ifconfig lo0 alias {host}"
-                    ) from None
-                return False
-    return True
-
-
-def listener_of(port: int) -> str:
-    """Describe the process that listens on ``port``; empty if unknown or owned by another user."""
-    inodes = {
-        fields[9]
-        for table in ("tcp", "tcp6")
-        for fields in (line.split() for line in _socket_lines(Path("/proc/net") / table)[1:])
-        if fields[3] == "0A" and int(fields[1].rsplit(":", 1)[1], 16) == port
-    }
-    for link in Path("/proc").glob("[0-9]*/fd/*") if inodes else ():
-        try:
-            target = link.readlink().name
-        except OSError:
-            continue
-        if target.removeprefix("socket:[").removesuffix("]") in inodes:
-            process = link.parts[2]
-            command = "".join(_socket_lines(Path("/proc") / process / "comm"))
-            return f"pid {process} ({command})"
-    return ""
-
-
-def _socket_lines(path: Path) -> list[str]:
-    try:
-        return path.read_text().splitlines()
-    except OSError:
-        return []

@@ -1,6 +1,7 @@
 """Starting and stopping a local cluster, with shell scripts instead of servers."""
 
 import os
+import shutil
 import signal
 import socket
 import threading
@@ -18,7 +19,7 @@ from fluvial.operations.cluster.processes import identify, spawn, terminate
 from fluvial.operations.cluster.servers.base import Launch, NotReadyError, Server
 from fluvial.operations.cluster.state import ClusterState, read_state, write_state
 
-SPEC = ClusterSpec(brokers=1, nodes=0, registry=True)
+SPEC = ClusterSpec(brokers=1, nodes=0, registry=True, ports="any")
 READY_COMMAND = "echo serving; exec sleep 120"
 PORT_TAKEN_COMMAND = "echo ERROR java.net.BindException: Address already in use; exit 1"
 
@@ -119,10 +120,12 @@ def test_failed_start_quotes_the_log_and_stops_all_servers(cluster: LocalCluster
 
 
 @pytest.mark.parametrize(
-    ("server", "purpose"), [("registry", "http"), ("cassandra-1", "native"), ("cassandra-1", "storage")]
+    ("server", "purpose"),
+    [("kafka-1", "client"), ("registry", "http"), ("cassandra-1", "native"), ("cassandra-1", "storage")],
 )
+@pytest.mark.parametrize("command", [PORT_TAKEN_COMMAND, READY_COMMAND], ids=["exits", "seems ready"])
 def test_port_that_is_taken_during_the_start_is_replaced(
-    cluster: LocalCluster, fake: FakeServers, server: str, purpose: str
+    cluster: LocalCluster, fake: FakeServers, server: str, purpose: str, command: str
 ) -> None:
     def find_port() -> int:
         return next(status.ports[purpose] for status in cluster.status() if status.name == server)
@@ -132,12 +135,38 @@ def test_port_that_is_taken_during_the_start_is_replaced(
             other_program.bind(("127.0.0.1", find_port()))
             other_program.listen()
 
-    fake.commands[server] = PORT_TAKEN_COMMAND
+    fake.commands[server] = command
     cluster = LocalCluster(cluster.directory, replace(SPEC, nodes=3, ports="any"))
     with socket.socket() as other_program:
         cluster.start(take_port)
         assert find_port() != other_program.getsockname()[1]
     assert all(s.running for s in cluster.status())
+
+
+def test_retry_avoids_the_ports_that_another_start_would_also_choose(cluster: LocalCluster, fake: FakeServers) -> None:
+    cluster.start()
+    ports_before = cluster.status()[0].ports
+    cluster.stop()
+    fake.commands["registry"] = PORT_TAKEN_COMMAND
+    cluster.start(lambda step: fake.commands.clear())
+    assert cluster.status()[0].ports != ports_before
+
+
+def test_copy_of_a_running_cluster_has_its_own_servers(cluster: LocalCluster, tmp_path: Path) -> None:
+    cluster.start()
+    copy = LocalCluster(shutil.copytree(cluster.directory, tmp_path / "copy"))
+    copy.start()
+    pids_of_copy = set(_pids(copy).values())
+    copy.stop()
+    assert pids_of_copy.isdisjoint(_pids(cluster).values())
+    assert all(server.running for server in cluster.status())
+
+
+def test_moved_cluster_keeps_its_servers(cluster: LocalCluster, tmp_path: Path) -> None:
+    cluster.start()
+    moved = LocalCluster(cluster.directory.rename(tmp_path / "moved"))
+    cluster.start()
+    assert moved.stop() == ["kafka-1", "registry"]
 
 
 def test_start_gives_up_if_every_port_is_taken(cluster: LocalCluster, fake: FakeServers) -> None:

@@ -9,12 +9,11 @@ from fluvial.errors import ClusterError
 from fluvial.operations.cluster.state import (
     ClusterSpec,
     PortPicker,
-    is_free,
-    listener_of,
     moved_ports,
     plan_ports,
     settings_of,
 )
+from fluvial.processes import describe_listener, is_free
 from fluvial.settings import Settings
 
 THREE = ClusterSpec(brokers=3, nodes=3)
@@ -60,8 +59,8 @@ def test_port_is_reserved_until_its_server_listens() -> None:
 
 
 def test_listener_of_a_port_is_described(taken: int) -> None:
-    assert listener_of(taken).startswith(f"pid {os.getpid()} ")
-    assert listener_of(1) == ""
+    assert describe_listener(taken).startswith(f"pid {os.getpid()} ")
+    assert describe_listener(1) == "another process"
 
 
 def test_ports_are_kept_after_a_restart() -> None:
