@@ -5,6 +5,7 @@ A catalog has the newest versions. Whoever follows the records of running views 
 
 from collections.abc import Sequence
 
+from fluvial.declare.digest_suffixes import remove_suffixes
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -43,9 +44,9 @@ def read_recorded_digests(
 
 def record_digests(settings: Settings, views: Sequence[PlannedView]) -> None:
     """Record the versions of views that have no rebuild. Blocking."""
-    open_worker_records(settings).write({_name_record(settings, view): view.digest for view in views})
+    open_worker_records(settings).write({_name_record(settings, view): remove_suffixes(view.digest) for view in views})
 
 
 def _name_record(settings: Settings, view: PlannedView) -> str:
     # With the digest in the key, a start with an edited view decides nothing about the deployed one.
-    return f"plan|{view.name}|{settings.worker.generation}|{view.original.digest}"
+    return f"plan|{view.name}|{settings.worker.generation}|{remove_suffixes(view.original.digest)}"

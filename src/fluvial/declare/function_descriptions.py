@@ -1,6 +1,7 @@
 """Descriptions of functions, for digests: their syntax trees and the values that they use.
 
 A description does not depend on the version of Python. Comments, layout and the function's own name do not count.
+Digests are stored, so descriptions never change. What they lack of classes, dicts and other objects is in `used_definitions`.
 """
 
 import ast
@@ -31,9 +32,10 @@ _Place = tuple[int, int]
 
 
 class FunctionDescriber:
-    """Describes a function and what it uses as nested plain values."""
+    """Describes a function and what it uses as nested plain values. ``functions`` are all that it has described."""
 
     def __init__(self) -> None:
+        self.functions: list[FunctionType] = []
         # The functions and objects that are being described, which may refer to themselves.
         self._path: list[int] = []
 
@@ -49,7 +51,8 @@ class FunctionDescriber:
         module = function.__module__
         if id(code) in self._path:
             return "recursion"
-        node = _node(function)
+        node = find_syntax(function)
+        self.functions.append(function)
         body = node.body if isinstance(node.body, list) else [node.body]
         if isinstance(node, ast.FunctionDef) and ast.get_docstring(node, clean=False) is not None:
             body = body[1:]
@@ -67,7 +70,7 @@ class FunctionDescriber:
         defaults = self._describe_all((function.__defaults__, function.__kwdefaults__), module)
         self._path.pop()
         arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-        return arguments, _tree([*decorators, *body]), values, defaults
+        return arguments, describe_syntax([*decorators, *body]), values, defaults
 
     def _describe_all(self, values: Iterable[Any], module: str) -> list[Any]:
         return [self._describe_value(value, module) for value in values]
@@ -168,19 +171,23 @@ def _class_attributes(kind: type, module: str) -> Any:
     }
 
 
-def _tree(node: Any) -> Any:
+def describe_syntax(node: Any) -> Any:
     """Return a syntax tree as nested tuples, without empty fields: newer versions of Python add some."""
     if isinstance(node, list):
-        return tuple(_tree(item) for item in node)
+        return tuple(describe_syntax(item) for item in node)
     if not isinstance(node, ast.AST):
         return node
     if isinstance(node, ast.JoinedStr):  # Python 3.12 ends some with an empty string
-        return "JoinedStr", *(_tree(v) for v in node.values if not (isinstance(v, ast.Constant) and v.value == ""))
+        return "JoinedStr", *(
+            describe_syntax(v) for v in node.values if not (isinstance(v, ast.Constant) and v.value == "")
+        )
     parts = ((name, part) for name, part in ast.iter_fields(node) if name not in _SILENT)
-    return type(node).__name__, *((name, _tree(part)) for name, part in parts if part is not None and part != [])
+    return type(node).__name__, *(
+        (name, describe_syntax(part)) for name, part in parts if part is not None and part != []
+    )
 
 
-def _node(function: FunctionType) -> ast.Lambda | ast.FunctionDef:
+def find_syntax(function: FunctionType) -> ast.Lambda | ast.FunctionDef:
     """Return a function's node in the syntax tree of its file.
 
     Raises:

@@ -3,6 +3,8 @@
 import hashlib
 from dataclasses import dataclass
 
+from fluvial.declare.digest_suffixes import list_stored_forms
+
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
@@ -20,7 +22,7 @@ class Fingerprint:
 
     def matches(self, stored: str) -> bool:
         """Return whether a checkpoint with this digest was made by the declaration."""
-        return stored in (self.digest, self.released, self.without_identity)
+        return stored in (*list_stored_forms(self.digest), self.released, *list_stored_forms(self.without_identity))
 
 
 def digest_text(text: str) -> str:

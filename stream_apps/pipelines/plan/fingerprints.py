@@ -1,13 +1,15 @@
 """Fingerprints of declarations. A state with another fingerprint belongs to another declaration, and must not be continued."""
 
 import dataclasses
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
 from types import FunctionType
 from typing import Any
 
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
+from fluvial.declare.digest_suffixes import add_suffix
+from fluvial.declare.used_definitions import describe_definitions
 from fluvial.errors import PipelineError
 from fluvial.plan.digests import Fingerprint, digest_text
 from fluvial.stream_apps.pipelines.aggregates import Aggregate
@@ -31,8 +33,17 @@ def digest_of(declared: Any) -> str:
     return digest_text(ascii(canonical(declared)))
 
 
-def canonical(declared: Any) -> Any:
-    """Return a declaration as plain values. Fields that have their default are left out, so adding one changes no digest."""
+def _digest_with_definitions(declared: Any) -> str:
+    definitions: list[str] = []
+    digest = digest_text(ascii(canonical(declared, definitions.extend)))
+    return add_suffix(digest, sorted(set(definitions)))
+
+
+def canonical(declared: Any, note_definitions: Callable[[list[str]], None] = lambda _: None) -> Any:
+    """Return a declaration as plain values. Fields that have their default are left out, so adding one changes no digest.
+
+    ``note_definitions`` gets those that each of its functions uses.
+    """
     if isinstance(declared, Pipeline):
         declared = _without_early_sessions(declared)
     if dataclasses.is_dataclass(declared) and not isinstance(declared, type):
@@ -43,11 +54,11 @@ def canonical(declared: Any) -> Any:
         }
         if isinstance(declared, Aggregate):
             values |= _own_code(type(declared))
-        return _STORED_NAMES.get(type(declared), type(declared).__name__), canonical(values)
+        return _STORED_NAMES.get(type(declared), type(declared).__name__), canonical(values, note_definitions)
     if isinstance(declared, Mapping):
-        return sorted((name, canonical(value)) for name, value in declared.items())
+        return sorted((name, canonical(value, note_definitions)) for name, value in declared.items())
     if isinstance(declared, list | tuple):
-        return [canonical(item) for item in declared]
+        return [canonical(item, note_definitions) for item in declared]
     if isinstance(declared, datetime):
         return declared.astimezone(UTC).isoformat()
     if isinstance(declared, float) and declared.is_integer():
@@ -55,6 +66,7 @@ def canonical(declared: Any) -> Any:
     if callable(declared):
         if not isinstance(declared, FunctionType):
             raise PipelineError(f"{declared!r} is not a function with a source", hint="wrap it: lambda events: …")
+        note_definitions(_list_definitions(declared))
         return _describe_function(declared, PipelineFunctionDescriber)
     return declared
 
@@ -91,17 +103,17 @@ def pipeline_fingerprint(
     if pipeline.identity_ms:
         without_identity = dataclasses.replace(pipeline, identity=(), identity_scope=(), identity_ms=0)
         before = pipeline_fingerprint(without_identity, upstream_partitions, forwards)
-        return Fingerprint(digest_of((pipeline, upstream_partitions)), before.released, before.digest)
+        return Fingerprint(_digest_with_definitions((pipeline, upstream_partitions)), before.released, before.digest)
     values = {name: getattr(_without_early_sessions(pipeline), name) for name in _RELEASED_PIPELINE_FIELDS}
     values |= {"window": _released_window(pipeline), "table": _NO_TABLE, "upstream": ()}
     rekeys = tuple(_released_rekey(rekey) for rekey in forwards if rekey.selection is None)
     released = (_released_text("Pipeline", values), upstream_partitions, rekeys, *_released_functions(pipeline))
-    return Fingerprint(digest_of((pipeline, upstream_partitions)), digest_text(repr(released)))
+    return Fingerprint(_digest_with_definitions((pipeline, upstream_partitions)), digest_text(repr(released)))
 
 
 def rekey_fingerprint(rekey: Rekey) -> Fingerprint:
     """Return the fingerprint of the copies in a rekeyed topic."""
-    return Fingerprint(digest_of(rekey), digest_text(repr(_released_rekey(rekey))))
+    return Fingerprint(_digest_with_definitions(rekey), digest_text(repr(_released_rekey(rekey))))
 
 
 def rule_fingerprint(rule: AlertRule) -> Fingerprint:
@@ -114,6 +126,13 @@ def rule_fingerprint(rule: AlertRule) -> Fingerprint:
 def _describe_function(function: Any, describer: type[PipelineFunctionDescriber]) -> Any:
     """Describe a function once per process: it may change the values that it uses, such as a cache."""
     return describer().describe(function)
+
+
+@lru_cache(maxsize=1024)
+def _list_definitions(function: FunctionType) -> list[str]:
+    describer = PipelineFunctionDescriber()
+    describer.describe(function)
+    return describe_definitions(describer.functions, lambda module: module == function.__module__)
 
 
 # Version 0.1 hashed the repr of its classes, which had these fields.

@@ -13,17 +13,21 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
+from fluvial.declare.digest_suffixes import add_suffix
 from fluvial.declare.function_descriptions import FunctionDescriber
+from fluvial.declare.used_definitions import describe_definitions
 
 
 def digest_function(implementation: Callable[..., Any], source: FunctionType, signature: str, version: str) -> str:
-    """Return 16 hexadecimal digits. ``implementation`` is ``source`` with any other decorators.
+    """Return 16 hexadecimal digits, perhaps with a suffix. ``implementation`` is ``source`` with any other decorators.
 
     Raises:
         PipelineError: a source cannot be read.
     """
-    description = _ApplicationDescriber(source).describe_decorated(implementation)
-    return hashlib.sha256(ascii((description, signature, version)).encode()).hexdigest()[:16]
+    describer = _ApplicationDescriber(source)
+    description = describer.describe_decorated(implementation)
+    digest = hashlib.sha256(ascii((description, signature, version)).encode()).hexdigest()[:16]
+    return add_suffix(digest, describe_definitions(describer.functions, describer.is_own))
 
 
 class _ApplicationDescriber(FunctionDescriber):
@@ -46,7 +50,7 @@ class _ApplicationDescriber(FunctionDescriber):
 
     def _list_used_values(self, name: str, value: Any, code: list[ast.AST]) -> list[tuple[str, Any]]:
         """Of one of its modules, follow the attributes that the code names."""
-        if not isinstance(value, ModuleType) or not self._is_own(value.__name__):
+        if not isinstance(value, ModuleType) or not self.is_own(value.__name__):
             return [(name, value)]
         parts = (part for statement in code for part in ast.walk(statement))
         attributes = {
@@ -62,13 +66,13 @@ class _ApplicationDescriber(FunctionDescriber):
         owner = value if isinstance(value, type | FunctionType) else type(value)
         if isinstance(value, FunctionType) and hasattr(value, "__wrapped__"):
             # A wrapper has taken the module of what it wraps, but its own code may be a library's.
-            is_own = self._is_own(value.__globals__.get("__name__", ""))
+            is_own = self.is_own(value.__globals__.get("__name__", ""))
             return self.describe(value) if is_own else self._describe_value(value.__wrapped__, module)
         if hasattr(owner, "stored_name"):  # another function of SQL
             return value.version, self._describe_value(value.implementation, module)
-        return super()._describe_value(value, owner.__module__ if self._is_own(owner.__module__) else module)
+        return super()._describe_value(value, owner.__module__ if self.is_own(owner.__module__) else module)
 
-    def _is_own(self, module: str | None) -> bool:
+    def is_own(self, module: str | None) -> bool:
         if module == self._source.__module__:
             return True
         top_name = (module or "").partition(".")[0]

@@ -12,6 +12,7 @@ from functools import cached_property, partial, update_wrapper
 from types import FunctionType
 from typing import Any, Generic, ParamSpec, TypeVar, overload
 
+from fluvial.declare.digest_suffixes import SUFFIX
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import Location, check_name
 from fluvial.stream_apps.views.declare.signatures import read_signature
@@ -20,7 +21,7 @@ _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-_STORED_NAME = re.compile(r"__python_(\w+?)_[0-9a-f]{16}\b")
+_STORED_NAME = re.compile(rf"__python_(\w+?)_([0-9a-f]{{16}}(?:{SUFFIX.pattern})?)\b")
 
 
 class Function(Generic[_Parameters, _Result]):
@@ -125,6 +126,11 @@ def list_functions(namespace: Mapping[str, object]) -> list[Function[..., Any]]:
 def find_stored_names(*texts: str) -> set[str]:
     """Return the stored names of the functions that some SQL of a plan calls."""
     return {match[0] for text in texts for match in _STORED_NAME.finditer(text)}
+
+
+def read_digest(stored_name: str) -> str:
+    """Return the digest in the stored name of a function."""
+    return _STORED_NAME.sub(r"\2", stored_name)
 
 
 def restore_names(text: str) -> str:

@@ -7,6 +7,7 @@ from functools import cached_property
 import numpy as np
 import pyarrow as pa
 
+from fluvial.declare.digest_suffixes import list_stored_forms
 from fluvial.stream_apps.checkpoints.frozen_states import FROZEN
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
@@ -174,6 +175,9 @@ class ExpiringDataflow(Dataflow):
         super().restore(arrays)
         self._horizons = {table: int(times[0]) for table, times in part_of("horizon", arrays).items()}
         for number, step in self._first_steps.items() if part_of(FROZEN, arrays) else ():
-            if frozen_arrays := part_of(f"{FROZEN}.{number}.{step.digest}", arrays):
+            stored_states = (
+                part_of(f"{FROZEN}.{number}.{digest}", arrays) for digest in list_stored_forms(step.digest)
+            )
+            if frozen_arrays := next(filter(None, stored_states), None):
                 self._open_frozen(number).restore(frozen_arrays)
                 self._open_inherited(number).restore(part_of(f"inherited.{number}", arrays))

@@ -12,6 +12,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass
 
+from fluvial.declare.digest_suffixes import SUFFIX, add_suffix, remove_suffixes
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, ViewAlert
 from fluvial.stream_apps.views.plan import nodes
 from fluvial.stream_apps.views.plan.obstacles import Obstacle
@@ -81,7 +82,8 @@ def digest_plan(parts: Sequence[object], column_types: Mapping[str, str]) -> str
         return f"{numbers.setdefault(match[0], len(numbers))}:{column_types.get(match[0])}"
 
     text = "".join(repr(as_stored(part)) for part in parts)
-    return hashlib.sha256(re.sub(r"__c\d+", renumber, text).encode()).hexdigest()[:16]
+    digest = hashlib.sha256(re.sub(r"__c\d+", renumber, remove_suffixes(text)).encode()).hexdigest()[:16]
+    return add_suffix(digest, SUFFIX.findall(text))
 
 
 def as_stored(value: object) -> object:

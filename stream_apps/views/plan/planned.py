@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal
 
+from fluvial.declare.digest_suffixes import list_stored_forms
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.declare.functions import restore_names
@@ -138,11 +139,15 @@ class PlannedView:
     @property
     def digests(self) -> set[str]:
         """The digests of the states from which workers can continue."""
-        return {version.digest for version in self.versions}
+        return {digest for version in self.versions for digest in list_stored_forms(version.digest)}
 
     def as_deployed(self, digests: Collection[str]) -> "PlannedView":
         """Return the newest version that has one of some stored digests; itself if none has."""
-        return next((version for version in reversed(self.versions) if version.digest in digests), self)
+        return next((version for version in reversed(self.versions) if any(map(version.matches, digests))), self)
+
+    def matches(self, stored_digest: str) -> bool:
+        """Return whether a checkpoint or rebuild with a digest is of this version."""
+        return stored_digest in list_stored_forms(self.digest)
 
     @cached_property
     def layout(self) -> ViewLayout:

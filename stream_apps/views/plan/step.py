@@ -7,7 +7,7 @@ from fluvial.declare.durations import format_duration
 from fluvial.plan.digests import DIGEST, SELECT_OF, digest_text
 from fluvial.plan.steps import Step
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.declare.functions import restore_names
+from fluvial.stream_apps.views.declare.functions import read_digest, restore_names
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.table_schemas import list_record_key_columns
@@ -27,8 +27,7 @@ def describe_view(view: PlannedView) -> dict[str, str]:
     texts = {one.name: ", ".join(one.column_names) + one.text for one in views}
     texts |= {f"macro {macro.name}": macro.definition for one in views for macro in one.macros}
     parts |= {SELECT_OF + name: digest_text(ascii("".join(text.split()))) for name, text in texts.items()}
-    # The name by which a plan calls a function ends with its digest.
-    parts |= {f"function {restore_names(name)}": name.rpartition("_")[2] for name in view.stored_function_names}
+    parts |= {f"function {restore_names(name)}": read_digest(name) for name in view.stored_function_names}
     parts |= {f"column {column.name}": column.type for column in view.columns}
     if view.declared.time:
         parts["time"] = str(view.time)

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
 
+from fluvial.declare.digest_suffixes import list_stored_forms, remove_suffixes
 from fluvial.errors import LostFileError
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.alterations import TableChange
@@ -46,6 +47,7 @@ class FrozenSource:
     next_offset: int
     complete_from: int | None
     began_late: bool
+    stored_digest: str
 
 
 class ExpiredEvents:
@@ -75,14 +77,14 @@ class ExpiredEvents:
             for part in view.parts
             for step in list_first_steps(part)
             if step.scan.table == self.table_name and (step.can_move or not self._recipe.redistributes)
-            if len(self._sources.get(step.digest, ())) == len(self._horizons)
+            if len(self._find_sources(step.digest)) == len(self._horizons)
         ]
 
     def find_frozen_times(self, view: PlannedView) -> FrozenTimes:
         """Return from when the frozen states of a view are complete in all partitions."""
         times = {}
         for step in self.list_continued_steps(view):
-            sources = self._sources.get(step.digest, {}).values()
+            sources = self._find_sources(step.digest).values()
             if any(one.began_late for one in sources) and not self._has_begun_late(view, step):
                 continue  # the state of a younger view must not silently replace its totals
             times[step.digest] = max((one.complete_from for one in sources), key=rank_completeness, default=None)
@@ -90,7 +92,8 @@ class ExpiredEvents:
 
     def _has_begun_late(self, view: PlannedView, step: FirstStep) -> bool:
         components = (component for _, name, component in self._former.list_components() if name == view.name)
-        return any(step.digest in component.get(LATE_STEPS, ()) for component in components)
+        late_digests = {digest for component in components for digest in component.get(LATE_STEPS, ())}
+        return not late_digests.isdisjoint(list_stored_forms(step.digest))
 
     def load_source(self, digest: str, number: int) -> tuple[FrozenSource, Component]:
         """Return what has the state of a continued step, in a partition with a horizon.
@@ -98,8 +101,8 @@ class ExpiredEvents:
         Raises:
             ChangeError: it cannot be read.
         """
-        source = self._sources[digest][number]
-        if (component := self._load_intact(source, number, digest)) is None:
+        source = self._find_sources(digest)[number]
+        if (component := self._load_intact(source, number)) is None:
             raise ChangeError(
                 f"cannot read what {source.name} keeps of the expired events of {self.table_name}",
                 hint="repeat the command. If a file is lost, run `fluvial storage restore BACKUP`; "
@@ -107,15 +110,19 @@ class ExpiredEvents:
             )
         return source, component
 
+    def _find_sources(self, digest: str) -> dict[int, FrozenSource]:
+        """Return those of a step, by partition."""
+        return self._sources.get(remove_suffixes(digest), {}) | self._sources.get(digest, {})
+
     @cached_property
     def _sources(self) -> dict[str, dict[int, FrozenSource]]:
         """By the digest of a step, and by partition."""
         if not self._horizons or not self._keeps_groups():
             return {}
         sources: dict[str, dict[int, FrozenSource]] = {}
-        for digest, number, source in sorted(self._list_candidates(), key=lambda one: self._rank(one[-1])):
-            own = sources.setdefault(digest, {})
-            if number not in own and (not self._recipe.accepts_losses or self._load_intact(source, number, digest)):
+        for number, source in sorted(self._list_candidates(), key=lambda one: self._rank(one[-1])):
+            own = sources.setdefault(source.stored_digest, {})
+            if number not in own and (not self._recipe.accepts_losses or self._load_intact(source, number)):
                 own[number] = source
         return sources
 
@@ -134,7 +141,7 @@ class ExpiredEvents:
             return ""
         return f"the former {count} partitions of topic {self._recipe.step.table.topic}. Add them with Kafka's tools"
 
-    def _list_candidates(self) -> Iterator[tuple[str, int, FrozenSource]]:
+    def _list_candidates(self) -> Iterator[tuple[int, FrozenSource]]:
         table = self._recipe.step.name
         of_table = ((one.number, table, one.component) for one in self._former.partitions)
         of_views = (one for one in self._former.list_components() if one[1] != table)
@@ -143,9 +150,10 @@ class ExpiredEvents:
                 for digest, complete_from in component[FROZEN_STEPS].items():
                     began_late = digest in component.get(LATE_STEPS, ())
                     yield (
-                        digest,
                         number,
-                        FrozenSource(name, component[FROZEN_AT], component["next_offset"], complete_from, began_late),
+                        FrozenSource(
+                            name, component[FROZEN_AT], component["next_offset"], complete_from, began_late, digest
+                        ),
                     )
 
     def _can_reach_horizon(self, component: Component, number: int) -> bool:
@@ -160,7 +168,7 @@ class ExpiredEvents:
         is_of_view = source.name != self._recipe.step.name
         return source.began_late, is_of_view, rank_completeness(source.complete_from), -source.next_offset
 
-    def _load_intact(self, source: FrozenSource, number: int, digest: str) -> Component | None:
+    def _load_intact(self, source: FrozenSource, number: int) -> Component | None:
         """Return None if its checkpoint or one of the state's files is lost."""
         if source.name == self._recipe.step.name:
             component = self._former.partitions[number].component
@@ -169,7 +177,7 @@ class ExpiredEvents:
         if component.get(FROZEN_AT) != source.horizon_ms:
             return None
         try:
-            for part in select_frozen_state(component["arrays"], digest).values():
+            for part in select_frozen_state(component["arrays"], source.stored_digest).values():
                 if isinstance(part, Immutable):
                     part.read()
         except LostFileError:

@@ -204,7 +204,7 @@ class FormerTable:
         return {
             number: component
             for number, component in self.load_components(view.name).items()
-            if SHARES in component and (component["fingerprint"], component["generation"]) == (view.digest, generation)
+            if SHARES in component and view.matches(component["fingerprint"]) and component["generation"] == generation
         }
 
     def find_read_offset(self, number: int) -> int:

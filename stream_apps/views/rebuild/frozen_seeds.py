@@ -47,7 +47,7 @@ class FrozenSeeds:
         if not former.history.horizon_ms:
             return state
         source, component = self._expired.load_source(step.digest, former.number)
-        state.restore(select_frozen_state(component["arrays"], step.digest))
+        state.restore(select_frozen_state(component["arrays"], source.stored_digest))
         if source.horizon_ms < former.history.horizon_ms:
             table.restore(part_of(SOURCE, component["arrays"]))
             fork = TablePartition(table, component["next_offset"])

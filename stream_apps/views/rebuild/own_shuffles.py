@@ -18,7 +18,7 @@ def delete_own_shuffles(settings: Settings, catalog: Catalog, deployment: Deploy
     topics = [
         view.original.shuffle_topic
         for view in catalog.newest.views
-        if digests.get(view.name) == view.digest and view.original.shuffle_topic not in view.topics.values()
+        if view.matches(digests.get(view.name, "")) and view.original.shuffle_topic not in view.topics.values()
     ]
     if topics:
         delete_checkpoints(settings, topics)

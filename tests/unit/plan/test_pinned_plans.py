@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from fluvial import Computed, Count, Declaration, Hopping, Latest, Lookup, Mean, Pipeline, Rekey, Session, Tumbling
+from fluvial.declare.digest_suffixes import remove_suffixes
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings, Settings, WorkerSettings
@@ -74,6 +75,13 @@ def generate_catalog(seed):
     return catalog
 
 
+def as_released(fingerprint):
+    """Return a fingerprint with the digest that releases up to 0.4 have stored, which it must accept."""
+    digest = remove_suffixes(fingerprint.digest)
+    assert fingerprint.matches(digest)
+    return replace(fingerprint, digest=digest)
+
+
 def digest_plans(catalog):
     """Return a digest of all that is stored or derived for each pipeline, and one of all topics."""
     plans = catalog.plans()
@@ -83,10 +91,12 @@ def digest_plans(catalog):
     digests = {"topics": digest_of((catalog.topics, catalog.event_topics, routes))}
     for pipeline in catalog.pipelines:
         forwards = plans[pipeline.source].forwards.get(pipeline.name, ())
-        fingerprint = pipeline_fingerprint(pipeline, 4, forwards)
+        fingerprint = as_released(pipeline_fingerprint(pipeline, 4, forwards))
         # Version 0.1 had no named aggregates, and the text of those with a filter has an address.
         released = fingerprint.released if isinstance(pipeline.aggregates, tuple) else ""
-        copies = [(rekey_fingerprint(rekey), rekey.row_key, rekey.preview_ms) for rekey in pipeline.upstream]
+        copies = [
+            (as_released(rekey_fingerprint(rekey)), rekey.row_key, rekey.preview_ms) for rekey in pipeline.upstream
+        ]
         digests[pipeline.name] = digest_of(
             (
                 fingerprint.digest,

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 
+from fluvial.declare.digest_suffixes import list_stored_forms
 from fluvial.errors import PipelineError
 from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.operations.rebuild.deployed import Deployed
@@ -58,7 +59,7 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
     view = view.as_deployed(digests)
     stored = deployed.description(view.name)
     reasons = []
-    if digests - {view.digest}:
+    if not all(map(view.matches, digests)):
         reasons = ["it replaces a pipeline"] if "window" in stored else describe_changes(stored, describe_view(view))
     duckdb_changes = {change for digest in digests if (change := describe_duckdb_change(digest, view.digest))}
     if duckdb_changes:
@@ -147,7 +148,7 @@ def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> 
     for part in dict.fromkeys([*declared, *stored] if stored else []):
         before = stored.get(part)
         after = declared.get(part)
-        if part == DIGEST or before == after:
+        if part == DIGEST or (after is not None and before in list_stored_forms(after)):
             continue
         if part.startswith(SELECT_OF):
             changes += [f"{part} has changed"] if before and after else []

@@ -136,7 +136,8 @@ def _mismatch(
         digest = declared.digest
     elif isinstance(declared, PlannedView):
         known_digests = [rebuild.digest] if rebuild.digest in declared.digests else rebuild.earlier_digests
-        digest = declared.as_deployed(known_digests).digest
+        version = declared.as_deployed(known_digests)
+        digest = next(filter(version.matches, known_digests), version.digest)
         if digest not in rebuild.earlier_digests and not rebuild.is_unfinished:
             require_same_duckdb(name, rebuild.digest, digest)
     else:

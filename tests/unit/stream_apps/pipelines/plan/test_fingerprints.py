@@ -200,3 +200,11 @@ def test_a_function_without_source_is_refused() -> None:
         digest(names["where"])
     with pytest.raises(PipelineError, match="not a function with a source"):
         digest(len)
+
+
+def test_edited_constructor_of_a_used_class_is_a_change(written: Written) -> None:
+    text = "class Limit:\n  def __init__(self): self.least = {}\nwhere = lambda events: events['value'] > Limit().least"
+    pipelines = [replace(DECLARATION.pipelines[0], where=written(text.format(least)).where) for least in (1, 2)]
+    before, after = (pipeline_fingerprint(pipeline, 0) for pipeline in pipelines)
+    assert not after.matches(before.digest)
+    assert before.matches(digest_of((pipelines[0], 0)))  # as 0.4 has stored it
