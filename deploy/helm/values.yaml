@@ -65,7 +65,8 @@ init:
 #   graceSeconds  more than it needs to stop
 #   settings      optional: replace the common ones for this service. Its ports follow from its settings
 #   cache         for workers: the volume in which views cache their rows. It may be lost at any time. `gigabytes` is its size, of
-#                 which views use at most 90 %. Without `storageClass` it is on the node's disk; with one, each pod claims a volume
+#                 which views use at most 90 %. With a `storageClass`, each pod claims a volume. Otherwise it is on the node's
+#                 disk, and the pod requests that size and 1 GiB more as ephemeral storage
 #   autoscale     starts more pods, up to kafka.partitions, when the consumer lag per pod exceeds `lag`. It needs KEDA, names in
 #                 kafka.brokers that resolve in KEDA's namespace, and a TriggerAuthentication if Kafka requires a login or TLS
 services:
@@ -74,7 +75,7 @@ services:
     stable: true
     replicas: 2
     graceSeconds: 90
-    cache: {gigabytes: 56, storageClass: ""}
+    cache: {gigabytes: 9, storageClass: ""}
     resources: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 2Gi}}
     autoscale: {enabled: false, lag: 100000, authentication: ""}
   sink:
@@ -114,4 +115,5 @@ services:
 
 # Pods accept connections only at their own ports, and connect only to DNS and to these ports.
 network:
-  egressPorts: [9092, 9093, 8081, 443, 9042]
+  # Kafka, with Amazon MSK's ports for TLS, SCRAM and IAM; the registry; HTTPS; Cassandra, and its separate port for TLS.
+  egressPorts: [9092, 9093, 9094, 9096, 9098, 8081, 443, 9042, 9142]

@@ -44,7 +44,13 @@ spec:
       image: {{ $values.image | quote }}
       args: {{ toJson $own.args }}
       securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-      resources: {{ $own.resources | default dict | toJson }}
+      {{- $resources := $own.resources | default dict | deepCopy }}
+      {{- if and $own.cache (not (get ($own.cache | default dict) "storageClass")) }}
+      {{- /* Without a request, a growing cache gets its pod evicted. One more GiB is for logs and temporary files. */}}
+      {{- $disk := dig "limits" "ephemeral-storage" (printf "%vGi" (addf $own.cache.gigabytes 1)) $resources }}
+      {{- $_ := merge $resources (dict "requests" (dict "ephemeral-storage" $disk)) }}
+      {{- end }}
+      resources: {{ toJson $resources }}
       envFrom: # later ones replace earlier ones
         {{- if include "fluvial.needsCursorSecret" . }}
         - secretRef: {name: {{ $release }}-cursors}

@@ -189,6 +189,26 @@ def test_workers_cache_views_in_a_volume_that_they_cannot_fill(storage_class: st
     assert "cache" not in [volume["name"] for volume in pod_of(objects, "sink")["spec"]["volumes"]]
 
 
+@pytest.mark.parametrize(
+    ("worker", "disk"),
+    [
+        ({}, "10Gi"),
+        ({"cache": {"gigabytes": 56}}, "57Gi"),
+        ({"cache": {"storageClass": "ssd"}}, None),
+        ({"resources": {"requests": {"ephemeral-storage": "20Gi"}}}, "20Gi"),
+        ({"resources": {"limits": {"ephemeral-storage": "8Gi"}}}, "8Gi"),
+    ],
+)
+def test_workers_request_the_disk_of_their_cache(worker: dict[str, Any], disk: str | None, tmp_path: Path) -> None:
+    requests = container_of(render(tmp_path, {"services": {"worker": worker}}), "worker")["resources"]["requests"]
+    assert (requests.get("ephemeral-storage"), requests["memory"]) == (disk, "1Gi")
+
+
+def test_pods_may_reach_the_secured_ports_of_managed_brokers(tmp_path: Path) -> None:
+    policy = next(content for (kind, _), content in render(tmp_path, {}).items() if kind == "NetworkPolicy")
+    assert {9094, 9096, 9098} <= {entry["port"] for rule in policy["spec"]["egress"] for entry in rule["ports"]}
+
+
 def test_storage_is_an_object_store_or_a_shared_volume(tmp_path: Path) -> None:
     objects = render(tmp_path, {"storage": {"claim": "tables"}})
     for name in ("init", "worker", "api"):
