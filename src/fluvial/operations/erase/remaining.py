@@ -1,8 +1,10 @@
 """Where an id is stored, where it remains after an erasure, and until when."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from urllib.parse import urlsplit
 
+from fluvial.diagnostics.logs import mask_credentials
 from fluvial.formats.parsing.timestamps import datetime_from_ms
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin
@@ -18,6 +20,12 @@ UNTIL_DECLARED = "it is declared again and this command is repeated, or `fluvial
 UNTIL_INCLUDED = "this command has run with settings that include it"
 UNTIL_APPLIED = "`fluvial apply` has finished, and this command is repeated"
 UNTIL_COMPACTION = "its next compaction, about a day after the erasure; in the memory of workers, their restart"
+UNTIL_CLEARED = "`nodetool clearsnapshot` on each node, or the end of auto_snapshot_ttl"
+_UNTIL_BY_SCHEME = {
+    "gs": "the end of the bucket's soft delete (seven days by default), and of any versioning",
+    "s3": "you delete their old versions, if the bucket has versioning",
+    "az": "the end of the account's soft delete and versioning, if it has these",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +43,16 @@ class Remaining:
 
     place: str
     until: str
+
+
+def list_server_copies(locations: Iterable[str]) -> list[Remaining]:
+    """Return the copies of deleted data that Cassandra and the object stores at some URLs keep by themselves."""
+    copies = [Remaining("Cassandra's snapshots, also of dropped tables (auto_snapshot)", UNTIL_CLEARED)]
+    for location in dict.fromkeys(locations):
+        until = _UNTIL_BY_SCHEME.get(urlsplit(location).scheme)
+        if until is not None:
+            copies.append(Remaining(f"deleted files of {mask_credentials(location)}", until))
+    return copies
 
 
 def remaining_in_topics(kafka: KafkaSettings, last_published_ms: Mapping[str, int]) -> list[Remaining]:

@@ -22,6 +22,7 @@ from fluvial.operations.erase.remaining import (
     Found,
     Remaining,
     date_text,
+    list_server_copies,
     remaining_in_topics,
 )
 from fluvial.operations.erase.tables import ExpectedRows, SubjectTables, TableRows
@@ -253,6 +254,7 @@ class Erasure:
                 for name in self._unsearched_tables
             ),
             *find_missing_archives(self._archives),
+            *list_server_copies(map(str, [self._settings.storage.url, *self._archives])),
             *(
                 Remaining(topic.source.topic, "the system that owns this topic deletes it")
                 for topic in self._catalog.external_topics()

@@ -31,4 +31,13 @@ def test_changing_tables_and_left_out_pipelines_are_listed(left_out_pipelines, m
     until_by_place = {one.place: one.until for one in erasure.remaining()}
 
     assert until_by_place.pop("customers").startswith("indefinitely")
-    assert list(until_by_place.values()) == [remaining.UNTIL_REDECLARED] * len(left_out_pipelines)
+    assert list(until_by_place.values()) == [remaining.UNTIL_REDECLARED] * len(left_out_pipelines) + [
+        remaining.UNTIL_CLEARED
+    ]
+
+
+def test_copies_that_servers_make_by_themselves_are_listed():
+    snapshots, google, amazon = remaining.list_server_copies(["gs://a/tables", "/archive", "s3://b", "s3://b"])
+    assert "auto_snapshot" in snapshots.place
+    assert (google.place, amazon.place) == ("deleted files of gs://a/tables", "deleted files of s3://b")
+    assert "seven days" in google.until
