@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
+from fluvial.errors import FluvialError, StorageError
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, ListedTable, choose_newest_list, write_list
 
@@ -27,7 +28,7 @@ class ListWriter:
         """Write the pending lists. Return the files of the earlier ones.
 
         Raises:
-            StorageUnavailableError: they stay pending.
+            StorageError: they stay pending.
         """
         tables = self.pending
         if not tables or now < self._written_at + LIST_SECONDS:
@@ -40,14 +41,24 @@ class ListWriter:
 
 
 def _write_lists(storage: FileStorage, tables: Sequence[ListedTable]) -> list[str]:
-    storage.require_marker()
     paths: list[str] = []
     for table in tables:
         folder = storage.table_folder(table.name, table.partition)
         if not all(file.name.startswith(f"{folder}/") for file in table.files.values()):
             continue  # they are still moving there
         earlier_paths = storage.list_sizes(f"{folder}/{LISTS}")
+        if not earlier_paths:  # otherwise, the storage is evidently there
+            storage.require_marker()
         paths += earlier_paths
         if choose_newest_list(earlier_paths)[1] < table.version:
-            write_list(storage, table)
+            _write_list(storage, table)
     return paths
+
+
+def _write_list(storage: FileStorage, table: ListedTable) -> None:
+    try:
+        write_list(storage, table)
+    except FluvialError:
+        raise
+    except Exception as error:  # the checkpoint is confirmed, so the worker can go on
+        raise StorageError(f"cannot write the list of table {table.name}[{table.partition}]: {error!r}") from error

@@ -6,6 +6,7 @@ have to copy one that it has evicted. So a file must be unused for a *grace peri
 
 import asyncio
 import json
+import logging
 import time
 import zlib
 from collections import defaultdict
@@ -15,10 +16,12 @@ from math import ceil, inf
 from fluvial.stream_apps.checkpoints.index import KeyIndex, RecordsByKey, write_keys
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka, list_entered_names
 from fluvial.stream_apps.checkpoints.leases import has_expired, is_lease
-from fluvial.stream_apps.checkpoints.links import read_linked_names
+from fluvial.stream_apps.checkpoints.links import is_link, read_linked_names
 from fluvial.stream_apps.checkpoints.storage import FileStorage, locate_partition
-from fluvial.stream_apps.checkpoints.table_lists import select_listed
+from fluvial.stream_apps.checkpoints.table_lists import LISTS, select_listed
 from fluvial.transport.publisher import Publisher
+
+log = logging.getLogger(__name__)
 
 GRACE_SECONDS = 300.0
 # How often a worker looks for files that are due.
@@ -51,6 +54,8 @@ class FileRemover:
         self._candidates = defaultdict[int, set[str]](set)
         self._unused_since: dict[int, dict[str, float]] = {}
         self._surveyed_at: dict[int, float] = {}
+        # By folder: the candidates that its list needs. They cause no request until a new list or a survey adds candidates there.
+        self._listed_names: dict[str, set[str]] = {}
 
     @property
     def has_candidates(self) -> bool:
@@ -60,16 +65,17 @@ class FileRemover:
     def add_candidates(self, partition: int, names: Iterable[str]) -> None:
         """Let the next sweep examine some files."""
         storage = self._storage
-        self._candidates[partition].update(
-            name for name in names if is_in_kafka(name) or (storage and storage.owns(name))
-        )
+        for name in names:
+            if is_in_kafka(name) or (storage and storage.owns(name)):
+                self._candidates[partition].add(name)
+                self._listed_names.pop(locate_partition(name)[0], None)
 
     def request_survey(self, partition: int) -> None:
         """Let the next sweep list the storage, because a former owner's candidates are unknown."""
         self._surveyed_at.pop(partition, None)
 
     async def purge(self, publisher: Publisher) -> list[str]:
-        """Remove all unused files without a grace period. Return those that a lease keeps."""
+        """Remove all unused files without a grace period. Return those that a lease or a damaged link keeps."""
         self._surveyed_at.clear()
         return await self._sweep(publisher, range(len(self._in_kafka)), grace_seconds=0)
 
@@ -115,7 +121,10 @@ class FileRemover:
             self._unused_since[partition] = self._read_note(records) | self._unused_since.get(partition, {})
             due_names = self._select_due(partition, names, grace_seconds)
             leases = [record for record in records.values() if is_lease(record.key)]
-            if all(map(has_expired, leases)):
+            if due_names and _has_unreadable_link(records):
+                log.warning("unused files stay until a damaged link in %s[%d] is replaced", self._topic, partition)
+                remaining_names += due_names
+            elif all(map(has_expired, leases)):
                 await write_keys(publisher, self._topic, partition, [lease.key for lease in leases], None)
                 await self._delete(publisher, partition, due_names)
             else:
@@ -131,7 +140,13 @@ class FileRemover:
     async def _select_listed(self, names: set[str]) -> set[str]:
         if self._storage is None or not names:
             return set()
-        return await asyncio.to_thread(select_listed, self._storage, names)
+        folders = {name: locate_partition(name)[0] for name in names}
+        # If `add_candidates` drops one of these sets during the read, the outdated answer is dropped with it.
+        names_by_folder = {folder: self._listed_names.setdefault(folder, set()) for folder in folders.values()}
+        unknown_names = {name for name in names if name not in names_by_folder[folders[name]]}
+        for name in await asyncio.to_thread(select_listed, self._storage, unknown_names):
+            names_by_folder[folders[name]].add(name)
+        return {name for name in names if name in names_by_folder[folders[name]]}
 
     async def _survey(self, partitions: Collection[int]) -> None:
         storage = self._storage
@@ -152,8 +167,14 @@ class FileRemover:
 
     async def _delete(self, publisher: Publisher, partition: int, names: Sequence[str]) -> None:
         await self._in_kafka[partition].delete(publisher, list(filter(is_in_kafka, names)))
-        # A list may have been written during the sweep, and the links of its checkpoint deleted.
-        for name in sorted(set(names) - await self._select_listed(set(names))):
+        # A list may have been written during the sweep, and the links of its checkpoint deleted. It needs no earlier list.
+        data_names = {name for name in names if not name.startswith(f"{locate_partition(name)[0]}/{LISTS}/")}
+        for name in sorted(set(names) - await self._select_listed(data_names)):
             if self._storage is not None and not is_in_kafka(name):
                 await asyncio.to_thread(self._storage.delete, name)
             self._candidates[partition].discard(name)
+
+
+def _has_unreadable_link(records: RecordsByKey) -> bool:
+    """Such a link may name any file, and its owner may not be running to write it again."""
+    return any(is_link(key) and not read_linked_names([record]) for key, record in records.items())
