@@ -6,6 +6,7 @@ they are active.
 
 import asyncio
 import logging
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Self
@@ -21,6 +22,9 @@ log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.1
 HEARTBEAT_MS = 1_000
+COMMIT_RETRY_SECONDS = 1.0
+# How long a copier that stops waits for its last commit. Its successor would repeat it, but a bounded run has none.
+LAST_COMMIT_SECONDS = 5.0
 _DENIED = (KafkaError.GROUP_AUTHORIZATION_FAILED, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 
 
@@ -31,6 +35,10 @@ class Election:
         self.is_active = False
         self._group = group
         self._source = source
+        self._reported_offsets: Mapping[int, int] = {}
+        self._committed_offsets: Mapping[int, int] = {}
+        self._running_commits = 0
+        self._retry_at = 0.0
         self._config = librdkafka_config(kafka) | {
             "group.id": group,
             "enable.auto.commit": False,
@@ -41,13 +49,22 @@ class Election:
         }
 
     async def __aenter__(self) -> Self:
-        self._consumer = Consumer(self._config)
+        self._consumer = Consumer(self._config | {"on_commit": self._on_commit})
         self._consumer.subscribe([self._source], on_assign=self._on_assign, on_lost=self._on_lost)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await asyncio.to_thread(self._consumer.close)
+        await asyncio.to_thread(self._close)
         self.is_active = False
+
+    def _close(self) -> None:
+        deadline = time.monotonic() + LAST_COMMIT_SECONDS
+        try:
+            while self._has_uncommitted_offsets and time.monotonic() < deadline:
+                self._repeat_failed_commit()
+                self._consumer.poll(POLL_SECONDS)
+        finally:
+            self._consumer.close()
 
     async def wait_for_change(self) -> None:
         """Take part in the group until `is_active` changes.
@@ -64,20 +81,40 @@ class Election:
                 )
             if self.is_active != was_active:
                 return
+            self._repeat_failed_commit()
             await asyncio.sleep(POLL_SECONDS)
 
     def report(self, offsets: Mapping[int, int]) -> None:
-        """Commit the group's offsets in the background. They are only for monitoring tools, so failures do not matter."""
-        with suppress(KafkaException):
-            places = [TopicPartition(self._source, partition, offset) for partition, offset in offsets.items()]
+        """Commit the group's offsets in the background, until Kafka accepts them. ``now()`` and ``--wait`` follow them."""
+        self._reported_offsets = dict(offsets)
+        self._committed_offsets = {}
+        self._retry_at = time.monotonic() + COMMIT_RETRY_SECONDS
+        places = [TopicPartition(self._source, partition, offset) for partition, offset in offsets.items()]
+        with suppress(KafkaException):  # it is repeated like one that Kafka refuses
             self._consumer.commit(offsets=places, asynchronous=True)
+            self._running_commits += 1
+
+    @property
+    def _has_uncommitted_offsets(self) -> bool:
+        return bool(self._reported_offsets) and self._reported_offsets != self._committed_offsets
+
+    def _repeat_failed_commit(self) -> None:
+        if self._has_uncommitted_offsets and not self._running_commits and time.monotonic() >= self._retry_at:
+            self.report(self._reported_offsets)
+
+    def _on_commit(self, error: KafkaError | None, partitions: list[TopicPartition]) -> None:
+        self._running_commits -= 1
+        if error is None:
+            self._committed_offsets = {place.partition: place.offset for place in partitions if place.error is None}
 
     def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         consumer.assign([TopicPartition(place.topic, place.partition, OFFSET_END) for place in partitions])
         consumer.pause(partitions)
         self.is_active = any(place.partition == 0 for place in partitions)
         if not self.is_active:
+            self._reported_offsets = {}  # they must not replace those of the active copier
             log.info("another copier reads %s; this one stands by", self._source)
 
     def _on_lost(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         self.is_active = False
+        self._reported_offsets = {}
