@@ -4,11 +4,12 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from faust.types import TP
 
+from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.errors import (
     FluvialError,
     LostFileError,
@@ -65,6 +66,7 @@ class CheckpointWriter:
     _last_round_at: float = 0.0
     _last_round_cost: float = 0.0
     _paused_at: float = 0.0
+    _tending: Housekeeping = field(default_factory=lambda: Housekeeping(log, "unused files stay for now"))
 
     def id_of(self, tp: TP) -> StateId:
         """Return the id of a partition's checkpoints."""
@@ -128,20 +130,19 @@ class CheckpointWriter:
         )
         if not has_files or not states or self.app.failure is not None:
             return
-        try:
+        with self._tending.attempt():
             unlinked_states = [states[place] for place in await self.store.find_unlinked(states)]
             for state in unlinked_states:
                 state.checkpointed = -1
             await self.write_each(unlinked_states)
             await self.store.remove_unused_files(await self.publisher(), states)
-        except FluvialError as error:
-            log.warning("unused files stay for now: %s", error)
 
     async def finish(self) -> None:
         """End a bounded run: write all checkpoints, and remove the unused files of earlier runs."""
         await self.write_each(self.states())
         await self.tend_files()
-        await self.store.remover.leave_notes(await self.publisher())
+        with self._tending.attempt():
+            await self.store.remover.leave_notes(await self.publisher())
 
     async def write(self, state: PartitionState) -> None:
         """Write the checkpoint of one partition; see `write_each`. It waits for the end of an outage of the storage."""

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from fluvial.diagnostics import metrics
+from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.diagnostics.metrics import MetricFamily
-from fluvial.errors import FluvialError
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +48,7 @@ class SplitWatch:
         self._cpu_clock = cpu_clock
         # The CPU seconds of the last two checks. The smaller one counts, because a check may have had to compile code.
         self._costs = deque([0.0], maxlen=2)
+        self._housekeeping = Housekeeping(log, "cannot check whether keys have events in several partitions", clock)
         self._lock = asyncio.Lock()
         self._not_before = float("-inf")
         self._warnings: Sequence[SplitWarning] = ()
@@ -76,14 +77,9 @@ class SplitWatch:
         if not self._has_misplaced_events():
             self._warnings = ()
             return
-        # A failed check must not stop the worker.
-        try:
+        with self._housekeeping.attempt():
             self._warnings = await asyncio.to_thread(self._find_and_measure)
             self._log_changes()
-        except FluvialError as e:
-            log.warning("cannot check whether keys have events in several partitions: %s", e)
-        except Exception:
-            log.exception("cannot check whether keys have events in several partitions")
         self._not_before = self._clock() + max(PAUSE_SECONDS, min(self._costs) / CPU_SHARE)
 
     def _find_and_measure(self) -> Sequence[SplitWarning]:

@@ -8,6 +8,7 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 from fluvial.diagnostics import metrics
+from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError, LostFileError
 from fluvial.stream_apps.views.workspace import open_workspace
@@ -41,6 +42,8 @@ class CacheTasks:
         self._was_assigned = False
         self._erasures = 0
         self._abandoned_since: dict[Path, float] = {}
+        self._cleaning = Housekeeping(log, "unused files stay in the cache of views for now")
+        self._packing_ahead = Housekeeping(log, "files of views are packed only when a batch needs their room")
         if settings.view_cache_dir:  # nobody expects rows to stay among the temporary files
             self._cache.folder.make_persistent()
         worker.metrics.view_cache = self._collect_metrics
@@ -56,7 +59,8 @@ class CacheTasks:
         self._was_assigned = True
         await self._worker.app.add_async_context(self._saving_files())
         self._cache.folder.release_leftovers()
-        await asyncio.to_thread(self._remove_abandoned, 0.0)
+        with self._cleaning.attempt():
+            await asyncio.to_thread(self._remove_abandoned, 0.0)
 
     @asynccontextmanager
     async def _saving_files(self) -> AsyncIterator[None]:
@@ -67,15 +71,18 @@ class CacheTasks:
 
     async def clean(self) -> None:
         """Drop idle copies, and the files of workers that have not come back."""
-        await asyncio.to_thread(self._cache.evict)
-        if not self._was_assigned:
-            return
+        with self._cleaning.attempt():
+            await asyncio.to_thread(self._cache.evict)
+            if self._was_assigned:
+                await self._clean_other_folders()
+
+    async def _clean_other_folders(self) -> None:
         erasures = sum(branch.head.erasures for stage in self._worker.stages.values() for branch in stage.branches)
         has_erased = erasures != self._erasures
-        self._erasures = erasures
         if has_erased:
             gc.collect()  # a dropped partition in a reference cycle would keep its files
         await asyncio.to_thread(self._remove_abandoned, 0.0 if has_erased else RESTART_SECONDS)
+        self._erasures = erasures
 
     def _remove_abandoned(self, min_seconds: float) -> None:
         folder = self._cache.folder
@@ -96,8 +103,9 @@ class CacheTasks:
 
     async def _pack_ahead(self) -> None:
         # In the threads of the batches, whose pauses it fills. A third thread would mostly interrupt them.
-        while await self._worker.in_thread(self._cache.pack_ahead):
-            pass
+        with self._packing_ahead.attempt():
+            while await self._worker.in_thread(self._cache.pack_ahead):
+                pass
         if any(state.lock.locked() for state in self._worker.list_states()):  # a large merge fills the tier many times
             self.on_batch()
 

@@ -10,7 +10,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 
 from fluvial.declare.durations import HOUR_MS
-from fluvial.errors import FluvialError
+from fluvial.diagnostics.housekeeping import Housekeeping
+from fluvial.errors import TransportError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, read_all_checkpoints
@@ -33,23 +34,22 @@ class TopicTrimmer(WorkerExtension):
     def __init__(self, worker: Worker, settings: Settings) -> None:
         self._worker = worker
         self._settings = settings
+        self._housekeeping = Housekeeping(log, "old records of changing tables stay (docs/deployment.md#retention)")
         if not worker.clients.is_simulated:
             worker.app.timer(TRIM_SECONDS, name="fluvial.trimming")(self._trim)
 
     async def _trim(self) -> None:
         plans = [stage.plan for stage in self._worker.stages.values() if stage.partition == 0]
         topics = [plan.topic for plan in plans if any(step.table.primary_key for step in plan.tables)]
-        try:
+        with self._housekeeping.attempt():
             await asyncio.to_thread(trim_topics, self._settings, topics, int(1000 * self._worker.clients.wall_clock()))
-        except FluvialError as error:
-            log.warning("old records of changing tables stay: %s; see docs/deployment.md#retention", error.message)
 
 
 def trim_topics(settings: Settings, topics: Collection[str], now_ms: int) -> None:
     """Delete the records that are past the retention, and that no group would read again. Blocking.
 
     Raises:
-        FluvialError: Kafka does not answer, or denies a request.
+        FluvialError: Kafka does not answer completely, or denies a request.
     """
     if not topics or settings.kafka.retention_hours < 0:
         return
@@ -76,10 +76,15 @@ def _list_needed_offsets(
     settings: Settings, admin: KafkaAdmin, places: Sequence[PartitionId]
 ) -> Iterator[tuple[PartitionId, int]]:
     """Yield where each group would continue. Workers continue at their checkpoints, which may be before their commits."""
+    groups = admin.list_groups()
+    if groups.problems:
+        raise TransportError(
+            f"cannot list all consumer groups: {groups.problems[0]}", hint="check Kafka with `fluvial status`"
+        )
     existing_topics = admin.partition_counts()
     topic_ids = admin.topic_ids({topic for topic, _ in places})
     yield from _list_stored_offsets(settings, places, topic_ids)
-    for group in admin.group_states().keys() - {settings.worker.group}:
+    for group in groups.states.keys() - {settings.worker.group}:
         with closing(CommittedOffsets(settings.kafka, group)) as committed:
             commits = committed.read(places, ANSWER_SECONDS)
         yield from commits.items()

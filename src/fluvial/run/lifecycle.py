@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.settings import Settings
 
 if TYPE_CHECKING:
@@ -200,13 +201,15 @@ class _Restart:
 async def _rotation(files: Sequence[Path], first: bytes) -> str:
     """Wait until the files differ from their ``first`` digest."""
     latest = first
+    housekeeping = Housekeeping(log, "a changed certificate or password cannot be noticed at present")
     while True:
         # At random times, because all services of a deployment may share the files.
         await asyncio.sleep(ROTATION_SECONDS * (0.5 + random.random()))  # noqa: S311 — jitter
-        before, latest = latest, await asyncio.to_thread(digest_files, files)
-        # A certificate and its key are not replaced at the same moment.
-        if latest == before != first:
-            return "a certificate or password has changed"
+        with housekeeping.attempt():
+            before, latest = latest, await asyncio.to_thread(digest_files, files)
+            # A certificate and its key are not replaced at the same moment.
+            if latest == before != first:
+                return "a certificate or password has changed"
 
 
 def digest_files(files: Sequence[Path]) -> bytes:

@@ -12,7 +12,7 @@ tests/contract/test_faust_internals.py verifies the private attributes that are 
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -52,6 +52,7 @@ _NO_COORDINATOR = (
 _COORDINATOR_POLL_SECONDS = 0.1
 _FIRST_COORDINATOR_SECONDS = 2.0
 _MAX_STEPS_AFTER_FAILURE = 3
+_OFFSETS_TOPIC = "__consumer_offsets"
 
 _ADMIN_OPTIONS = {
     # Most requests go to the broker that the last metadata named as controller. If that is down, they all fail until the next
@@ -73,6 +74,7 @@ class KafkaRequestError(TransportError):
     def __init__(self, action: str, error: KafkaError) -> None:
         self.code = error.code()
         self.is_denied = self.code in (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.GROUP_AUTHORIZATION_FAILED)
+        self.is_timeout = self.code == KafkaError._TIMED_OUT
         hint = RIGHTS_HINT if self.is_denied else "check Kafka with `fluvial status`"
         super().__init__(f"cannot {action}: {error.str()}", hint=hint)
 
@@ -93,6 +95,14 @@ class TopicShape:
 
     id: str
     partitions: int
+
+
+@dataclass(frozen=True, slots=True)
+class GroupListing:
+    """The states of consumer groups by name. If there are ``problems``, some groups may be missing."""
+
+    states: Mapping[str, str]
+    problems: Sequence[str]
 
 
 def partitions_of(counts: Mapping[str, int]) -> list[PartitionId]:
@@ -213,11 +223,21 @@ class KafkaAdmin:
         answers = self._list_offsets({place: OffsetSpec.for_timestamp(ms) for place, ms in timestamps_ms.items()})
         return {place: (answer.offset, answer.timestamp) for place, answer in answers.items() if answer.offset >= 0}
 
-    def group_states(self) -> dict[str, str]:
-        """Return the state of each consumer group that the user may see."""
+    def list_groups(self) -> GroupListing:
+        """Return the consumer groups that the user may see. Each broker lists those that it coordinates."""
+        leaderless_partitions = self._list_leaderless(_OFFSETS_TOPIC)
         with kafka_errors("list the consumer groups"):
-            groups = self.client.list_consumer_groups(request_timeout=self.timeout_seconds).result().valid
-        return {group.group_id: group.state.name.lower() for group in groups}
+            reply = self.client.list_consumer_groups(request_timeout=self.timeout_seconds).result()
+        # A broker that is known to be down is not asked, so it causes no error.
+        leaderless_partitions |= self._list_leaderless(_OFFSETS_TOPIC)
+        problems = [error.str() for error in reply.errors or ()]
+        problems += [f"{_OFFSETS_TOPIC}[{partition}] has no leader" for partition in sorted(leaderless_partitions)]
+        return GroupListing({group.group_id: group.state.name.lower() for group in reply.valid or ()}, problems)
+
+    def _list_leaderless(self, topic: str) -> set[int]:
+        description = self.metadata().topics.get(topic)
+        partitions = description.partitions.values() if description else ()
+        return {partition.id for partition in partitions if partition.leader < 0}
 
     def describe_group(self, group: str) -> GroupDescription:
         """Return the state and the members of a consumer group. Wait for its coordinator, which may be starting or moving."""
@@ -231,7 +251,7 @@ class KafkaAdmin:
             except KafkaRequestError as error:
                 if error.code not in _NO_COORDINATOR or time.monotonic() > deadline:
                     raise
-                if error.code == KafkaError._TIMED_OUT:  # the broker may only be slow
+                if error.is_timeout:  # the broker may only be slow
                     attempt_seconds *= 2
             time.sleep(_COORDINATOR_POLL_SECONDS)
 

@@ -68,6 +68,14 @@ def add_revision(metadata: str, revision: int) -> str:
     return f"r{revision};" + (metadata or "\0") if revision else metadata
 
 
+def _read_metadata(commit: TopicPartition) -> str:
+    """Return the metadata if it is text. Other clients add no zero byte, so confluent-kafka may append arbitrary bytes."""
+    try:
+        return commit.metadata or ""
+    except UnicodeDecodeError:
+        return ""
+
+
 def _split_revision(metadata: str) -> tuple[str, int]:
     match = _REVISION.match(metadata)
     return (metadata[match.end() :], int(match[1])) if match else (metadata, 0)
@@ -94,6 +102,12 @@ class GroupProgress:
                 if e.code not in _TRANSIENT or time.monotonic() > deadline:
                     raise
                 time.sleep(RETRY_SECONDS)
+
+    def read_stable_positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
+        """Like `positions`, but each partition ends at its last stable offset: before any open transaction. Blocking."""
+        positions = self.positions(group, topics)
+        ends = self._admin.last_stable_offsets((at.topic, at.partition) for at in positions)
+        return [replace(at, end=min(at.end, ends[at.topic, at.partition])) for at in positions]
 
     def lag(self, group: str, topics: Iterable[str]) -> int:
         """Return the number of records in the topics that the group has not committed. Blocking."""
@@ -163,7 +177,7 @@ class CommittedOffsets:
 
     def read(self, places: Iterable[PartitionId], timeout_seconds: float) -> dict[PartitionId, int]:
         """Return the committed offset of each (topic, partition) that has one; see `read_commits`."""
-        return {place: offset for place, (offset, _) in self.read_commits(places, timeout_seconds).items()}
+        return {(commit.topic, commit.partition): commit.offset for commit in self._fetch(places, timeout_seconds)}
 
     def read_commits(self, places: Iterable[PartitionId], timeout_seconds: float) -> dict[PartitionId, tuple[int, str]]:
         """Return the committed offsets with their metadata.
@@ -171,6 +185,10 @@ class CommittedOffsets:
         Raises:
             KafkaRequestError: no response in time, or the group or a topic is not readable.
         """
+        commits = self._fetch(places, timeout_seconds)
+        return {(commit.topic, commit.partition): (commit.offset, _read_metadata(commit)) for commit in commits}
+
+    def _fetch(self, places: Iterable[PartitionId], timeout_seconds: float) -> list[TopicPartition]:
         partitions = [TopicPartition(*place) for place in places]
         with kafka_errors(f"read the offsets of group {self._group}"):
             answers = self._consumer.committed(partitions, timeout_seconds) if partitions else []
@@ -178,11 +196,7 @@ class CommittedOffsets:
                 # An unknown topic was deleted meanwhile.
                 if answer.error is not None and answer.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise KafkaException(answer.error)
-        return {
-            (answer.topic, answer.partition): (answer.offset, answer.metadata or "")
-            for answer in answers
-            if answer.offset >= 0
-        }
+        return [answer for answer in answers if answer.offset >= 0]
 
     def close(self) -> None:
         """Close the connections."""

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 
-from fluvial.errors import FluvialError
+from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.plan.copy_names import copier_id
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -16,6 +16,8 @@ POLL_SECONDS = 1.0
 TIMEOUT_SECONDS = 5.0
 # A clock may be this far ahead of what is known to be copied.
 MAX_LAG_MS = 5_000
+# While a clock waits, the log says so at this interval.
+WARNING_MS = 60_000
 
 
 class CopierWatch:
@@ -27,7 +29,8 @@ class CopierWatch:
         self._copied_through_ms: dict[str, int] = {}
         # By copy: a time, and the ends that its source had by then.
         self._awaited: dict[str, tuple[int, dict[int, int]]] = {}
-        self._failing_topics: set[str] = set()
+        self._polls: dict[str, Housekeeping] = {}
+        self._next_warning_ms: dict[str, float] = {}
 
     @cached_property
     def _progress(self) -> GroupProgress:
@@ -36,19 +39,26 @@ class CopierWatch:
     def poll(self, sources: Mapping[str, str]) -> None:
         """Read the offsets for what `list_clock_sources` has returned. Blocking."""
         for topic, source in sources.items():
-            try:
+            consequence = f"views with now() wait until the progress of the copier of {topic} is known"
+            with self._polls.setdefault(topic, Housekeeping(log, consequence)).attempt():
                 self._poll_copy(topic, source)
-                self._failing_topics.discard(topic)
-            except FluvialError as error:
-                if topic not in self._failing_topics:
-                    log.warning(
-                        "views with now() wait until the progress of the copier of %s is known: %s", topic, error
-                    )
-                self._failing_topics.add(topic)
+                self._warn_of_long_wait(topic, source)
+
+    def _warn_of_long_wait(self, topic: str, source: str) -> None:
+        now_ms = 1000 * self._wall_clock()
+        if not self._is_behind(topic):
+            self._next_warning_ms.pop(topic, None)
+        elif now_ms >= self._next_warning_ms.setdefault(topic, now_ms + WARNING_MS):
+            self._next_warning_ms[topic] = now_ms + WARNING_MS
+            log.warning("views with now() wait for the copier of %s; `fluvial status` shows its lag", source)
+
+    def _is_behind(self, topic: str) -> bool:
+        return self._copied_through_ms.get(topic, 0) < 1000 * self._wall_clock() - MAX_LAG_MS
 
     def _poll_copy(self, topic: str, source: str) -> None:
         asked_ms = int(1000 * self._wall_clock())
-        positions = self._progress.positions(copier_id(self._kafka, topic), [source])
+        # No copier can pass an open transaction, and some producers always have one.
+        positions = self._progress.read_stable_positions(copier_id(self._kafka, topic), [source])
         newest = (asked_ms, {at.partition: at.end for at in positions})
         for time_ms, ends in (self._awaited.setdefault(topic, newest), newest):
             if all(max(at.committed, at.begin) >= min(ends.get(at.partition, 0), at.end) for at in positions):
@@ -57,12 +67,7 @@ class CopierWatch:
 
     def list_waiting_views(self, views: Iterable[PlannedView]) -> set[str]:
         """Return the names of the views whose clocks must wait."""
-        required_ms = 1000 * self._wall_clock() - MAX_LAG_MS
-        return {
-            view.name
-            for view in views
-            if any(self._copied_through_ms.get(topic, 0) < required_ms for topic in list_clock_sources([view]))
-        }
+        return {view.name for view in views if any(map(self._is_behind, list_clock_sources([view])))}
 
 
 def list_clock_sources(views: Iterable[PlannedView]) -> dict[str, str]:

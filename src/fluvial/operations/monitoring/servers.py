@@ -526,13 +526,24 @@ def _topic(name: str, topic: Any, begins: dict[Any, int], ends: dict[Any, int]) 
 def _groups(
     settings: KafkaSettings, admin: "KafkaAdmin", begins: dict[Any, int], ends: dict[Any, int]
 ) -> tuple[GroupStatus, ...]:
+    from fluvial.transport.admin import KafkaRequestError
     from fluvial.transport.groups import CommittedOffsets
 
+    listing = admin.list_groups()
+    if listing.problems:
+        log.warning("some consumer groups may be missing: %s", listing.problems[0])
     statuses = []
-    for group, state in sorted(admin.group_states().items()):
+    for group, state in sorted(listing.states.items()):
+        try:
+            with closing(CommittedOffsets(settings, group)) as committed:
+                offsets = committed.read(ends, TIMEOUT_SECONDS)
+        except KafkaRequestError as error:
+            if error.is_timeout:  # each further group could take as long
+                raise
+            log.warning("%s", error.message)
+            continue
         lags = Counter[str]()
-        with closing(CommittedOffsets(settings, group)) as committed:
-            for place, offset in committed.read(ends, TIMEOUT_SECONDS).items():
-                lags[place[0]] += max(0, ends[place] - max(offset, begins[place]))
+        for place, offset in offsets.items():
+            lags[place[0]] += max(0, ends[place] - max(offset, begins[place]))
         statuses += [GroupStatus(group, state, topic, lag) for topic, lag in sorted(lags.items())]
     return tuple(statuses)

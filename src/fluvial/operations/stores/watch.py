@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 from fluvial.diagnostics import metrics
+from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError
 from fluvial.operations.stores.losses import Loss, StoreCheck, StoreLostError, describe_losses, require_same_log
@@ -18,6 +19,7 @@ log = logging.getLogger(__name__)
 CHECK_SECONDS = 20.0
 # A check of many tables would delay their rows, so they take turns.
 TABLES_PER_CHECK = 12
+_CONSEQUENCE = "lost or restored stores cannot be noticed at present"
 
 
 class StoreWatch:
@@ -72,12 +74,14 @@ class StoreWatch:
 
     def repeat_in(self, app: BatchApp) -> None:
         """Check regularly while an app runs."""
+        housekeeping = Housekeeping(log, _CONSEQUENCE)
 
         async def check_or_stop() -> None:
-            try:
-                await asyncio.to_thread(self.check_next_tables)
-            except StoreLostError as e:
-                await app.fail_stop(e)
+            with housekeeping.attempt():
+                try:
+                    await asyncio.to_thread(self.check_next_tables)
+                except StoreLostError as e:
+                    await app.fail_stop(e)
 
         app.timer(CHECK_SECONDS, name="fluvial.sink.stores")(check_or_stop)
 
@@ -92,5 +96,5 @@ class StoreWatch:
 
     def _warn(self, problem: str) -> None:
         if problem and problem != self._problem:
-            log.warning("lost or restored stores cannot be noticed at present: %s", problem)
+            log.warning("%s: %s", _CONSEQUENCE, problem)
         self._problem = problem

@@ -1,0 +1,149 @@
+"""Trimming stops at the first record that anybody may need, and deletes nothing if it cannot know that record."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from confluent_kafka import KafkaError
+
+from fluvial.errors import TransportError
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.views import trimming
+from fluvial.transport.admin import KafkaAdmin
+
+PLACE = ("meters", 0)
+WORKERS = Settings().worker.group
+
+
+def checkpoints_at(*offsets_by_component, generation=0, topic_id="id"):
+    """Return the checkpoints of the partition, one for each mapping."""
+    manifests = []
+    for offsets in offsets_by_component:
+        components = {name: {"next_offset": offset} for name, offset in offsets.items()}
+        manifests.append(Mock(manifest=Mock(values={"topic_id": topic_id, "components": components})))
+    return Mock(place=StateId(*PLACE, generation), complete=lambda: manifests)
+
+
+class Brokers:
+    """A partition of 100 records, of which 80 are old and 90 are stored. The other attributes are by group."""
+
+    def __init__(self, monkeypatch):
+        self.commits = {WORKERS: {PLACE: 100}, "unrelated": {}}
+        self.checkpoints = {WORKERS: [checkpoints_at({"table:meters": 90})]}
+        self.rebuilding = set()
+        self.listing_errors = []
+        self.offsets_partition = SimpleNamespace(id=7, leader=1)
+        self.requests = {
+            "partition_counts": Mock(side_effect=self._count_partitions),
+            "first_offsets": Mock(return_value={PLACE: 0}),
+            "end_offsets": Mock(return_value={PLACE: 100}),
+            "first_since": Mock(return_value={PLACE: (80, 0)}),
+            "topic_ids": Mock(return_value={"meters": "id"}),
+            "list_groups": Mock(side_effect=self._list_groups),
+        }
+        self.admin = Mock(**self.requests)
+        monkeypatch.setattr(KafkaAdmin, "connect", lambda kafka: self.admin)
+        readers = {
+            "CommittedOffsets": lambda kafka, group: Mock(read=lambda *_: self.commits[group]),
+            "read_all_checkpoints": lambda settings: self.checkpoints[settings.worker.group],
+            "read_deployment": self._read_deployment,
+        }
+        for name, read in readers.items():
+            self.requests[name] = Mock(side_effect=read)
+            monkeypatch.setattr(trimming, name, self.requests[name])
+
+    def _count_partitions(self, required=()):
+        return dict.fromkeys(["meters", *map(checkpoint_topic, self.checkpoints)], 1)
+
+    def _list_groups(self):
+        client = Mock()
+        client.list_topics().topics = {"__consumer_offsets": Mock(partitions={7: self.offsets_partition})}
+        groups = [Mock(group_id=group) for group in self.commits]
+        client.list_consumer_groups().result.return_value = Mock(valid=groups, errors=self.listing_errors)
+        return KafkaAdmin(client, "").list_groups()
+
+    def _read_deployment(self, settings):
+        return Mock(rebuilds={"v": Mock(is_unfinished=settings.worker.group in self.rebuilding)})
+
+    def trim(self):
+        """Return the first remaining offset."""
+        trimming.trim_topics(Settings(), ["meters"], 0)
+        return self.admin.delete_records_before.call_args.args[0][PLACE]
+
+    def assert_refusal(self, reason):
+        with pytest.raises(TransportError, match=reason):
+            self.trim()
+        self.admin.delete_records_before.assert_not_called()
+
+
+@pytest.fixture
+def brokers(monkeypatch):
+    return Brokers(monkeypatch)
+
+
+CHECKPOINTS = {
+    "beyond the old records": ([checkpoints_at({"table:meters": 90})], 80),
+    "behind the commit": ([checkpoints_at({"table:meters": 50})], 50),
+    "paused view": ([checkpoints_at({"table:meters": 90, "v": 30})], 30),
+    "previous one": ([checkpoints_at({"table:meters": 70}, {"table:meters": 60})], 60),
+    "none": ([], 0),
+    "incomplete": ([checkpoints_at()], 0),
+    "without the table": ([checkpoints_at({"v": 90})], 0),
+    "of a former topic": ([checkpoints_at({"table:meters": 90}, topic_id="former")], 0),
+    "of a former generation": ([checkpoints_at(generation=1), checkpoints_at({"table:meters": 90})], 0),
+}
+
+
+@pytest.mark.parametrize("group", [WORKERS, "other-workers"])
+@pytest.mark.parametrize("case", CHECKPOINTS)
+def test_records_stay_from_where_workers_would_recover(brokers, group, case):
+    brokers.commits[group] = {PLACE: 100}
+    brokers.checkpoints[group], first_offset = CHECKPOINTS[case]
+    assert brokers.trim() == first_offset
+
+
+@pytest.mark.parametrize("group", [WORKERS, "other-workers"])
+def test_all_records_stay_during_a_rebuild(brokers, group):
+    brokers.commits[group] = {PLACE: 100}
+    brokers.checkpoints[group] = brokers.checkpoints[WORKERS]
+    brokers.rebuilding.add(group)
+    assert brokers.trim() == 0
+
+
+def test_slowest_group_decides(brokers):
+    brokers.commits |= {"billing": {PLACE: 10}, "search": {PLACE: 40}}
+    assert brokers.trim() == 10
+
+
+def test_workers_of_other_topics_keep_nothing(brokers):
+    brokers.checkpoints["unrelated"] = []
+    assert brokers.trim() == 80
+
+
+def test_nothing_is_deleted_if_any_request_fails(brokers, monkeypatch):
+    for name, request in brokers.requests.items():
+        with monkeypatch.context() as patch:
+            patch.setattr(request, "side_effect", TransportError(name))
+            brokers.assert_refusal(name)
+
+
+def test_nothing_is_deleted_if_a_broker_does_not_list_its_groups(brokers):
+    brokers.listing_errors.append(KafkaError(KafkaError.COORDINATOR_LOAD_IN_PROGRESS))
+    brokers.assert_refusal("cannot list all consumer groups")
+
+
+def test_nothing_is_deleted_while_groups_have_no_coordinator(brokers):
+    brokers.offsets_partition.leader = -1
+    brokers.assert_refusal(r"__consumer_offsets\[7\] has no leader")
+
+
+async def test_worker_trims_only_changing_tables_whose_first_partition_it_has(monkeypatch):
+    def new_stage(topic, partition, primary_key):
+        return Mock(partition=partition, plan=Mock(topic=topic, tables=[Mock(table=Mock(primary_key=primary_key))]))
+
+    stages = [new_stage("meters", 0, ["id"]), new_stage("sites", 1, ["id"]), new_stage("readings", 0, [])]
+    worker = Mock(stages=dict(enumerate(stages)), clients=Mock(wall_clock=lambda: 5.0))
+    monkeypatch.setattr(trimming, "trim_topics", Mock())
+    await trimming.TopicTrimmer(worker, Settings())._trim()
+    trimming.trim_topics.assert_called_once_with(Settings(), ["meters"], 5_000)
