@@ -134,8 +134,8 @@ class ViewTasks(WorkerExtension):
             self._positions[state.tp] = ConfirmedPositions(table_digest)
         return self._positions[state.tp]
 
-    def _describe_commit(self, tp: TP) -> str:
-        return self._positions[tp].encode() if tp in self._positions else ""
+    def _describe_commit(self, tp: TP, max_bytes: int) -> str:
+        return self._positions[tp].encode(max_bytes) if tp in self._positions else ""
 
     def prepare_bounded_run(self) -> None:
         if self._has_views:  # nothing else happens while their marks are on their way
@@ -202,7 +202,8 @@ class ViewTasks(WorkerExtension):
             waiting_views = self._copiers.list_waiting_views(self._list_clock_views())
         stages = self._worker.stages.values()
         expiry_marks = self._expiry_pacer.list_marks(stages, self._worker.partitions, earliest_ms)
-        return [*expiry_marks, *self._pacer.list_barriers(stages, request, earliest_ms, waiting_views)]
+        barriers = self._pacer.list_barriers(stages, request, earliest_ms, waiting_views)
+        return [*expiry_marks, *barriers]
 
     def _list_clock_views(self) -> set[PlannedView]:
         return {view for plan in self._worker.plans.values() for view in plan.views if view.has_clock}

@@ -196,8 +196,8 @@ class BatchApp(faust.App):  # type: ignore[misc]
     batch_topic_names: set[str]
     positions: Positions | None = None
     on_revoked: Revoked | None = None
-    #: Returns the metadata that is committed with the offset of a partition.
-    describe_commit: Callable[[TP], str] | None = None
+    #: Returns the metadata that is committed with the offset of a partition, in at most so many bytes.
+    describe_commit: Callable[[TP, int], str] | None = None
     #: That of the deployment which the service follows. It is committed too, and `fluvial apply` waits for it.
     revision: int = 0
     gaps: GapPolicy = GapPolicy()

@@ -34,7 +34,7 @@ from fluvial.transport.gaps import (
     report_new_group,
     start_offsets,
 )
-from fluvial.transport.groups import add_revision
+from fluvial.transport.groups import MAX_METADATA_BYTES, add_revision
 from fluvial.transport.lag import PartitionStatus
 from fluvial.transport.thread import ConsumerThread, RebalanceListener
 from fluvial.transport.timeouts import running_timeout
@@ -60,6 +60,8 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         self.frozen = False
         #: The metadata of each partition's running or last commit.
         self.commit_metadata: dict[TP, str] = {}
+        #: It falls when Kafka refuses a commit for its size.
+        self.max_metadata_bytes = MAX_METADATA_BYTES
         self._handed_over = True
         self._drained = False
         self._draining = asyncio.Lock()
@@ -215,7 +217,9 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         return self.prefixes[tp].committable
 
     def _should_commit(self, tp: TP, offset: int) -> bool:
-        metadata = add_revision(self.app.describe_commit(tp) if self.app.describe_commit else "", self.app.revision)
+        max_bytes = self.max_metadata_bytes - len(add_revision("", self.app.revision))
+        description = self.app.describe_commit(tp, max_bytes) if self.app.describe_commit else ""
+        metadata = add_revision(description, self.app.revision)
         if metadata != self.commit_metadata.get(tp, ""):
             self.commit_metadata[tp] = metadata
             self._committed_offset[tp] = None

@@ -22,6 +22,8 @@ from fluvial.transport.offsets import PartitionId
 
 POLL_SECONDS = 0.5
 RETRY_SECONDS = 0.2
+# The default of offset.metadata.max.bytes. Some services allow less: Azure Event Hubs, 1,024.
+MAX_METADATA_BYTES = 4_096
 _REVISION = re.compile(r"r(\d+);")
 _TRANSIENT = (
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,

@@ -12,7 +12,7 @@ from aiokafka import AIOKafkaConsumer
 from aiokafka.client import ConnectionGroup
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment as Assignment
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberMetadata as Subscription
-from aiokafka.errors import IllegalStateError, KafkaError, NoOffsetForPartitionError
+from aiokafka.errors import IllegalStateError, KafkaError, NoOffsetForPartitionError, OffsetMetadataTooLargeError
 from aiokafka.protocol.group import JoinGroupRequest, SyncGroupRequest
 from faust.transport.consumer import ensure_TP
 from faust.transport.drivers import aiokafka as stock
@@ -169,9 +169,22 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         return [(node, PackedFetch(request)) for node, request in requests], *other_actions
 
     async def _commit_with_metadata(self, commit: Callable[[Any], Awaitable[None]], offsets: Mapping[Any, Any]) -> None:
-        """Faust commits none."""
-        metadata = self.consumer.commit_metadata
-        await commit({tp: at._replace(metadata=metadata.get(ensure_TP(tp), "")) for tp, at in offsets.items()})
+        """Faust commits none. If it is too large, commit the offsets alone; the next commit has shorter metadata."""
+        consumer = self.consumer
+        metadata = {tp: consumer.commit_metadata.get(ensure_TP(tp), "") for tp in offsets}
+        try:
+            await commit({tp: at._replace(metadata=metadata[tp]) for tp, at in offsets.items()})
+        except OffsetMetadataTooLargeError:
+            refused_bytes = max(map(len, metadata.values()))
+            while consumer.max_metadata_bytes >= refused_bytes > 0:
+                consumer.max_metadata_bytes //= 2
+            self.log.warning(
+                "Kafka refuses %d bytes of commit metadata: using at most %d",
+                refused_bytes,
+                consumer.max_metadata_bytes,
+            )
+            consumer.commit_metadata.clear()
+            await commit(offsets)
 
     async def _take_assignment(
         self, take: Callable[..., Awaitable[None]], generation: int, member_id: str, protocol: str, encoded: bytes

@@ -11,9 +11,10 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from fluvial.formats.versions import COMMIT_METADATA
+from fluvial.transport.groups import MAX_METADATA_BYTES
 
-# Kafka refuses a commit with more than offset.metadata.max.bytes. This is its default, less room for `add_revision`.
-MAX_METADATA_BYTES = 4096 - 16
+# An entry with this name, which no view has, says that other commits have the remaining views.
+MORE_VIEWS = ""
 _PREFIX = "views1:"
 _ANY_PREFIX = re.compile(r"views(?P<version>\d+):")
 # confluent-kafka takes metadata for a C string, and would read beyond its end.
@@ -27,16 +28,23 @@ class ViewPosition(NamedTuple):
     epoch: int
 
 
-def encode_positions(positions: Mapping[str, ViewPosition], table_digest: str = "") -> str:
-    """Return the metadata for positions by view. Of many hundred views, it has as many as fit."""
+def encode_positions(
+    positions: Mapping[str, ViewPosition], table_digest: str = "", max_bytes: int = MAX_METADATA_BYTES
+) -> str:
+    """Return the metadata for positions by view. If not all fit, it has the first ones and `MORE_VIEWS`."""
+    if not positions and not table_digest:
+        return ""
     items = list(positions.items())
-    while items or table_digest:
-        content = zlib.compress(json.dumps(dict(items), separators=(",", ":")).encode())
-        metadata = f"{_PREFIX}{table_digest}:{base64.b85encode(content).decode()}{_TERMINATOR}"
-        if len(metadata) <= MAX_METADATA_BYTES:
-            return metadata
+    metadata = _encode(positions, table_digest)
+    while items and len(metadata) > max_bytes:
         items = items[: len(items) * 9 // 10]
-    return ""
+        metadata = _encode(dict(items) | {MORE_VIEWS: ViewPosition(0, 0)}, table_digest)
+    return metadata if len(metadata) <= max_bytes else ""
+
+
+def _encode(positions: Mapping[str, ViewPosition], table_digest: str) -> str:
+    content = zlib.compress(json.dumps(dict(positions), separators=(",", ":")).encode())
+    return f"{_PREFIX}{table_digest}:{base64.b85encode(content).decode()}{_TERMINATOR}"
 
 
 @lru_cache(1024)  # each view of a partition asks
@@ -44,7 +52,10 @@ def decode_positions(metadata: str) -> Mapping[str, ViewPosition]:
     """Undo `encode_positions`. The commits of earlier releases and of Kafka's tools have no positions."""
     if not _has_positions(metadata):
         return {}
-    fields = json.loads(zlib.decompress(base64.b85decode(metadata.rpartition(":")[2].removesuffix(_TERMINATOR))))
+    try:
+        fields = json.loads(zlib.decompress(base64.b85decode(metadata.rpartition(":")[2].removesuffix(_TERMINATOR))))
+    except (ValueError, zlib.error):  # a tool has copied the commit without its end
+        return {}
     return {view: ViewPosition(*numbers) for view, numbers in fields.items()}
 
 
@@ -66,6 +77,7 @@ class ConfirmedPositions:
     def __init__(self, table_digest: str = "") -> None:
         self._table_digest = table_digest
         self._confirmed: Mapping[str, ViewPosition] = {}
+        self._next_view = 0
         self._pending = deque[tuple[Mapping[str, ViewPosition], list[asyncio.Task[None]]]]()
 
     def add(self, positions: Mapping[str, ViewPosition], deliveries: Iterable[asyncio.Task[None]]) -> None:
@@ -73,10 +85,15 @@ class ConfirmedPositions:
         self._pending.append((positions, list(deliveries)))
         self._confirm()
 
-    def encode(self) -> str:
-        """Return the metadata to commit."""
+    def encode(self, max_bytes: int = MAX_METADATA_BYTES) -> str:
+        """Return the metadata to commit. If it cannot hold all views, they take turns."""
         self._confirm()
-        return encode_positions(self._confirmed, self._table_digest)
+        items = list(self._confirmed.items())
+        items = items[self._next_view :] + items[: self._next_view]
+        metadata = encode_positions(dict(items), self._table_digest, max_bytes)
+        included_views = decode_positions(metadata).keys() - {MORE_VIEWS}
+        self._next_view = (self._next_view + len(included_views)) % max(len(items), 1)
+        return metadata
 
     def _confirm(self) -> None:
         while self._pending and all(task.done() and not task.cancelled() for task in self._pending[0][1]):

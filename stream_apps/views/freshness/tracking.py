@@ -7,7 +7,7 @@ the ends of the next topics. It compares offsets, so a reader who waits for it d
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from fluvial.stream_apps.views.freshness.positions import ViewPosition, decode_positions
+from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, ViewPosition, decode_positions
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.groups import GroupPosition
@@ -58,6 +58,7 @@ class FreshnessTracker:
         self._view = view
         self._offsets = Offsets(0, {}, {}, {})
         self._probes: list[_Probe] = []
+        self._positions: dict[str, ViewPosition] = {}
         self.confirmed_ms = 0
         self.freshness = ViewFreshness(view.name, None, None)
 
@@ -72,8 +73,10 @@ class FreshnessTracker:
         self._offsets = offsets
         if obstacle := self._find_obstacle():
             self._probes = []
+            self._positions = {}
             self.freshness = replace(self.freshness, waiting_for=obstacle)
             return
+        self._update_positions()
         probes = self._probes[: MAX_PROBES - 1]
         if all(probe.is_exact for probe in probes) and (epoch := self._find_published_epoch()):
             probes.append(_Probe(epoch, self._await_sinks(), is_exact=False))
@@ -86,6 +89,14 @@ class FreshnessTracker:
         self._probes = [probe for probe in probes if reasons[probe] and probe.time_ms > self.confirmed_ms]
         waiting_for = reasons[self._probes[0]] if self._probes else None
         self.freshness = ViewFreshness(self._view.name, complete_through or None, waiting_for)
+
+    def _update_positions(self) -> None:
+        """While it is the turn of other views, the last position remains a lower bound."""
+        for topic in self._view.topics.values():
+            for at in self._offsets.workers[topic]:
+                positions = decode_positions(at.metadata)
+                if self._view.name in positions or MORE_VIEWS not in positions:
+                    self._positions[_name(at)] = positions.get(self._view.name, _NO_POSITION)
 
     def _find_obstacle(self) -> str | None:
         view = self._view
@@ -139,12 +150,12 @@ class FreshnessTracker:
         has_shuffle = SHUFFLE in view.topics
         positions = self._list_positions([view.shuffle_topic] if has_shuffle else view.topics.values())
         unfinished = (position.epoch for at, position in positions if has_shuffle or position.published_before < at.end)
-        epoch = min(unfinished, default=0)
-        return epoch if epoch < now_ms else 0
+        time_ms = min(unfinished, default=0)
+        return time_ms if time_ms < now_ms else 0
 
     def _list_positions(self, topics: Iterable[str]) -> list[tuple[GroupPosition, ViewPosition]]:
         partitions = (at for topic in topics for at in self._offsets.workers[topic])
-        return [(at, decode_positions(at.metadata).get(self._view.name, _NO_POSITION)) for at in partitions]
+        return [(at, self._positions.get(_name(at), _NO_POSITION)) for at in partitions]
 
 
 def _await_commits(service: str, list_partitions: Callable[[], Sequence[GroupPosition]]) -> Iterator[str]:

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from fluvial.stream_apps.views.freshness.positions import (
-    MAX_METADATA_BYTES,
+    MORE_VIEWS,
     ConfirmedPositions,
     ViewPosition,
     decode_positions,
@@ -14,7 +14,7 @@ from fluvial.stream_apps.views.freshness.positions import (
     encode_positions,
 )
 from fluvial.stream_apps.views.freshness.tracking import FreshnessTracker, Offsets
-from fluvial.transport.groups import GroupPosition
+from fluvial.transport.groups import MAX_METADATA_BYTES, GroupPosition
 from support.dataflows import plan
 
 SHUFFLE_TOPIC = "fluvial.all-views.shuffle"
@@ -92,8 +92,28 @@ def test_positions_never_exceed_the_limit_of_a_commit(views):
     positions = {f"view_{rng.getrandbits(40):x}": ViewPosition(10**9 + rng.randrange(9), 10**12) for _ in range(views)}
     metadata = encode_positions(positions)
     assert len(metadata) <= MAX_METADATA_BYTES
-    assert decode_positions(metadata).items() <= positions.items()
+    assert decode_positions(metadata).items() <= (positions | {MORE_VIEWS: (0, 0)}).items()
     assert len(decode_positions(metadata)) >= min(views, 200)
+
+
+def test_views_that_do_not_fit_into_one_commit_take_turns():
+    rng = random.Random(1)
+    others = [f"view_{rng.getrandbits(40):x}" for _ in range(300)]
+    commits = {"readings": ConfirmedPositions(), SHUFFLE_TOPIC: ConfirmedPositions()}
+    commits["readings"].add(dict.fromkeys([*others, "v"], ViewPosition(10, 5)), [])
+    commits[SHUFFLE_TOPIC].add(dict.fromkeys([*others[:150], "v", *others[150:]], ViewPosition(10, 5)), [])
+    tracker = Groups().tracker
+    sinks = {"fluvial.v": [GroupPosition("fluvial.v", 0, 10, 0, 10)]}
+    for time_ms in range(100, 105):
+        workers = {topic: [GroupPosition(topic, 0, 10, 0, 10, commits[topic].encode(1_024))] for topic in commits}
+        assert all(len(position.metadata) <= 1_024 for [position] in workers.values())
+        tracker.update(Offsets(time_ms, {}, workers, sinks))
+    assert tracker.confirmed_ms == 104
+
+
+@pytest.mark.parametrize("metadata", ["billing-7.prod", "views1::", "views1::c$ é"])
+def test_metadata_of_other_tools_has_no_positions(metadata):
+    assert decode_positions(metadata) == {}
 
 
 async def test_position_is_only_committed_after_the_output_before_it():
