@@ -3,7 +3,7 @@
 A tick has a null value and an instant in a header (docs/reference/semantics.md). The broker stamps records, and a
 worker rejects an event too far ahead of that timestamp. This machine's clock may be behind the log: machines without a
 battery start in the past, and clocks are set back. Every event would then be rejected as too far ahead, so the newest
-record's timestamp is a lower bound.
+record's timestamp is a lower bound, if the broker's clock confirms it.
 
 The ticker advances the watermark of idle partitions. One per cluster is enough. Several do no harm, since the latest tick
 counts. A tick ahead of the actual time would make live events late permanently, so ticks follow the slower one of this
@@ -22,6 +22,7 @@ import asyncio
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -48,6 +49,8 @@ log = structlog.get_logger()
 
 TIMEOUT_SECONDS = 10.0
 WARN_BEHIND_MS = 60_000
+# A timestamp that is further ahead of this machine's clock is compared with that of a new record.
+PROBE_AHEAD_MS = 5_000
 
 
 def keyed_tick(key: bytes, instant: int) -> ProducerRecord:
@@ -104,11 +107,21 @@ async def broker_clock(publisher: Publisher, topic: str) -> BrokerClock:
 
 def event_clock(kafka: KafkaSettings, partitions: Mapping[str, int]) -> Callable[[], int]:
     """Return a clock in epoch ms; ``partitions`` has the partition count of each topic. Blocking."""
-    newest_ms = _newest_record_ms(kafka, partitions)
+    newest_ms = read_newest_timestamp(kafka, partitions)
+    if newest_ms > time.time_ns() // 1_000_000 + PROBE_AHEAD_MS:
+        # Its producer may have set that timestamp. A thread, because the calling one may have an event loop.
+        with suppress(PublishError, TransportError), ThreadPoolExecutor(1) as pool:
+            newest_ms = pool.submit(asyncio.run, _probe_time(kafka, min(partitions))).result()
     behind_ms = newest_ms - time.time_ns() // 1_000_000
     if behind_ms > WARN_BEHIND_MS:
         log.warning("clock is behind Kafka's newest record: synchronise it", behind_seconds=behind_ms // 1000)
     return clock_from(newest_ms)
+
+
+async def _probe_time(kafka: KafkaSettings, topic: str) -> int:
+    async with Publisher(kafka, timeout_seconds=TIMEOUT_SECONDS) as publisher:
+        clock = await broker_clock(publisher, topic)
+    return clock()
 
 
 def clock_from(
@@ -119,7 +132,7 @@ def clock_from(
     return lambda: max(wall_ns(), least_ns + steady_ns()) // 1_000_000
 
 
-def _newest_record_ms(kafka: KafkaSettings, partitions: Mapping[str, int]) -> int:
+def read_newest_timestamp(kafka: KafkaSettings, partitions: Mapping[str, int]) -> int:
     """Return the broker time of the topics' newest record; 0 if they are empty or Kafka does not answer."""
     try:
         timestamps = KafkaAdmin.connect(kafka, TIMEOUT_SECONDS).newest_timestamps(partitions_of(partitions))

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import math
 import secrets
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -13,8 +14,10 @@ import pyarrow.compute as pc
 
 from fluvial.formats.columnar.records import EARLIEST_MS, I64, Mask, RecordColumns
 from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.views.epochs.numbers import FIRST_ERA_START, MAX_AHEAD_MS
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.transport.erased import hash_id
+from fluvial.transport.format_header import FORMAT_HEADER
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, header_value
 
@@ -33,7 +36,9 @@ LOCAL_EPOCH = 0
 # On a refresh mark: the ``worker.view_memory_mb`` that applies to the view from here on.
 MEMORY_HEADER = "fluvial-view-memory"
 _MIN_MEMORY_MB = 256
-_MAX_EPOCH = 1 << 62
+# From this format on, a barrier does not wait for records with a timestamp in the future, and its epoch may have an era.
+BARRIER_FORMAT = b"2"
+_MAX_EPOCH = (1 << 63) - 1
 _BUCKETS = 256
 
 
@@ -50,7 +55,9 @@ def refresh_mark(
 ) -> ProducerRecord:
     """Return a mark at which some views refresh. ``generations`` is by their names."""
     mark = mark_record(plan, partition, EPOCH_HEADER, b"%d" % epoch)
-    headers = ((REFRESH_HEADER + view, b"%d" % generation) for view, generation in generations.items())
+    headers = [(REFRESH_HEADER + view, b"%d" % generation) for view, generation in generations.items()]
+    if epoch != LOCAL_EPOCH:
+        headers.append((FORMAT_HEADER, BARRIER_FORMAT))
     return ProducerRecord(mark.key, None, (*mark.headers, *headers), partition)
 
 
@@ -63,10 +70,31 @@ def add_mark(marks: list[ProducerRecord], mark: ProducerRecord) -> None:
     marks.append(mark)
 
 
-def read_epoch(records: RecordColumns, row: int) -> int | None:
-    """Return the epoch that a mark ends, if it has a valid one."""
-    value = header_value(records, row, EPOCH_HEADER) or b""
-    return int(value) if value.isdigit() and len(value) < 20 and int(value) < _MAX_EPOCH else None
+@dataclass(frozen=True, slots=True)
+class EpochMark:
+    """A mark that ends an epoch, which is `LOCAL_EPOCH` unless all partitions get it.
+
+    Attributes:
+        time_ms: its own timestamp.
+        max_time_ms: the records before it cannot have arrived later. One that says so counts as arrived with its predecessor.
+    """
+
+    epoch: int
+    offset: int
+    time_ms: int
+    max_time_ms: float
+
+    @classmethod
+    def read(cls, records: RecordColumns, row: int) -> Self | None:
+        """Return the mark in a record, if it has a valid epoch."""
+        text = header_value(records, row, EPOCH_HEADER) or b""
+        is_first_format = header_value(records, row, FORMAT_HEADER) != BARRIER_FORMAT
+        epoch_limit = FIRST_ERA_START if is_first_format else _MAX_EPOCH
+        if not text.isdigit() or len(text) >= 20 or int(text) >= epoch_limit:
+            return None
+        time_ms = int(records.timestamp[row])
+        max_time_ms = math.inf if is_first_format else time_ms + MAX_AHEAD_MS
+        return cls(int(text), int(records.offset[row]), time_ms, max_time_ms)
 
 
 def with_memory_limit(mark: ProducerRecord, memory_mb: int) -> ProducerRecord:

@@ -17,6 +17,7 @@ import pyarrow as pa
 
 from fluvial.diagnostics import metrics
 from fluvial.errors import FluvialError, ViewMemoryError
+from fluvial.formats.versions import FORMAT_FIELD
 from fluvial.plan.digests import Fingerprint
 from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints.frozen_states import summarize_frozen
@@ -25,6 +26,7 @@ from fluvial.stream_apps.operators.batch import EVENT, FILTERED
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput
 from fluvial.stream_apps.shared_state import SOURCE, SOURCE_HISTORY
+from fluvial.stream_apps.views.epochs.numbers import time_of
 from fluvial.stream_apps.views.epochs.progress import ViewProgress
 from fluvial.stream_apps.views.lost_files import naming_lost_files
 from fluvial.stream_apps.views.marks import AlertMark, add_mark, refresh_mark, with_memory_limit
@@ -47,6 +49,8 @@ from fluvial.stream_apps.views.workspace import open_workspace
 
 # A new view begins with the rows of a view that it scans, if a partition has at most so many bytes of them.
 MAX_SCANNED_BYTES = 64 << 20
+# 0.4 would misread the barriers that follow a checkpoint, and does not check their own format.
+BARRIER_CHECKPOINT_FORMAT = 3
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered")
 
 
@@ -198,8 +202,8 @@ class ViewOperator(Operator):
         self.erasures += sum(outcome.erasures for outcome in outcomes.values())
         if any(outcome.has_new_progress for outcome in outcomes.values()):
             self._update_progress()
-        elif self._newest_event_ms > self.progress.earliest_next_epoch:
-            self.progress = replace(self.progress, earliest_next_epoch=self._newest_event_ms)
+        elif self._newest_event_ms > self.progress.newest_change_ms:
+            self.progress = replace(self.progress, newest_change_ms=self._newest_event_ms)
 
     def _process_table(self, flow: Flow) -> dict[str, PartOutcome]:
         if self.shares is not None:
@@ -243,7 +247,7 @@ class ViewOperator(Operator):
     def _count_update(self, update: TableUpdate) -> None:
         self._counts.update(ticks=update.part.ticks, filtered=update.part.filtered)
         if update.changes is not None:
-            self._newest_event_ms = max(self._newest_event_ms, update.part.newest_ms)
+            self._newest_event_ms = update.part.newest_ms
             events = len(update.part.event_rows) - len(update.refused_rows)
             aggregated = events if update.table.declared.primary_key else len(update.changes)
             self._counts.update(aggregated=aggregated, duplicates=events - aggregated)
@@ -346,9 +350,10 @@ class ViewOperator(Operator):
             clock_due_ms=min(
                 (runner.due_ms for part in self.parts for runner in part.dataflow.clock_filters), default=np.inf
             ),
-            earliest_next_epoch=max(
-                self._newest_event_ms, own.newest_change_ms, *(epochs.newest_epoch + 1 for epochs in scanned)
-            ),
+            newest_change_ms=max(self._newest_event_ms, *(part.epochs.newest_change_ms for part in self.parts)),
+            awaited_ms=max(part.epochs.awaited_ms for part in self.parts),
+            newest_scanned_epoch=max((epochs.newest_epoch for epochs in scanned), default=0),
+            last_barrier=own.last_barrier,
             newest_epoch=own.newest_epoch,
             finished_epoch=own.finished_epoch,
             left_out_epoch=max(part.epochs.failed_epoch for part in self.parts),
@@ -404,7 +409,9 @@ class ViewOperator(Operator):
             states = [frozen for part in self.parts for frozen in part.dataflow.frozen.values()]
             by_digest = {frozen.step.digest: frozen.describe_completeness() for frozen in states}
             summary |= summarize_frozen(table.history.horizon_ms, by_digest)
-        return summary | ({CLOCK_MS: self.progress.finished_epoch} if self.view.has_clock else {})
+        if self.progress.has_barriers:
+            summary[FORMAT_FIELD] = BARRIER_CHECKPOINT_FORMAT
+        return summary | ({CLOCK_MS: time_of(self.progress.finished_epoch)} if self.view.has_clock else {})
 
     def _fork_state(self) -> State:
         if self.fork is None:

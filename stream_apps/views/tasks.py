@@ -202,7 +202,7 @@ class ViewTasks(WorkerExtension):
             waiting_views = self._copiers.list_waiting_views(self._list_clock_views())
         stages = self._worker.stages.values()
         expiry_marks = self._expiry_pacer.list_marks(stages, self._worker.partitions, earliest_ms)
-        barriers = self._pacer.list_barriers(stages, request, earliest_ms, waiting_views)
+        barriers = self._pacer.list_barriers(stages, request, earliest_ms, waiting_views, 1000 * clients.wall_clock())
         return [*expiry_marks, *barriers]
 
     def _list_clock_views(self) -> set[PlannedView]:

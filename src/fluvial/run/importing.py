@@ -30,7 +30,7 @@ from fluvial.producers.files.importing import FileProgress, FileSummary, Importe
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
-from fluvial.producers.ticks import BrokerClock, broker_clock, clock_from, completion_ticks, event_clock
+from fluvial.producers.ticks import BrokerClock, broker_clock, clock_from, completion_ticks, read_newest_timestamp
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.import_check import ImportCheck
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
@@ -215,7 +215,7 @@ def _dry_run_clock(kafka: KafkaSettings, topic: str) -> Callable[[], int]:
     """Return Kafka's clock, or that of this machine if Kafka does not answer. Blocking."""
     with suppress(FluvialError):
         if _accepts_connections(kafka):
-            return event_clock(kafka, partition_counts(kafka, {topic}))
+            return clock_from(read_newest_timestamp(kafka, partition_counts(kafka, {topic})))
     return clock_from(0)
 
 

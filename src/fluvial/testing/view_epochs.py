@@ -12,6 +12,7 @@ from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.audit.reference import Row, ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.epochs.numbers import MAX_AHEAD_MS, time_of
 from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER, compute_horizon
 from fluvial.stream_apps.views.marks import EPOCH_HEADER, REFRESH_HEADER
 from fluvial.stream_apps.views.plan.database import open_database
@@ -22,6 +23,7 @@ from fluvial.stream_apps.views.results.layout import PARTITION, carrier_type
 from fluvial.stream_apps.views.results.rows import fields_to_cells, restore_rows
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.transport.deletions import DELETED_HEADER
+from fluvial.transport.format_header import FORMAT_HEADER
 from fluvial.transport.messages import PlainRecord, columns_of
 
 REFERENCE_BYTES = 1 << 30
@@ -58,7 +60,7 @@ class PrefixQuery:
             place: (batch.kind == EVENT) & ~find_refused(self._logs[place], batch, new_stage(*place).plan.event_time)
             for place, batch in self._batches.items()
         }
-        self.whole_logs = Prefix(ends, max(self.list_epochs(0), default=0))
+        self.whole_logs = Prefix(ends, time_of(max(self.list_epochs(0), default=0)))
         self._database = open_database(REFERENCE_BYTES)
         self._results: dict[tuple[int, ...], list[Row]] = {}
 
@@ -100,10 +102,11 @@ class PrefixQuery:
         for place, log in logs.items():
             for mark in self._list_marks(place, generation):
                 if epoch := int(dict(mark.headers).get(EPOCH_HEADER) or 0):
-                    end = next(record.offset for record in log if record is mark or record.timestamp > epoch)
-                    prefixes[epoch].setdefault(place, end)
+                    prefixes[epoch].setdefault(place, _find_cut(log, mark, time_of(epoch)))
         return {
-            epoch: Prefix(prefixes[epoch], epoch) for epoch in sorted(prefixes) if len(prefixes[epoch]) == len(logs)
+            epoch: Prefix(prefixes[epoch], time_of(epoch))
+            for epoch in sorted(prefixes)
+            if len(prefixes[epoch]) == len(logs)
         }
 
     def list_local_epochs(self, partition: int, offset: int) -> list[Prefix]:
@@ -119,6 +122,12 @@ class PrefixQuery:
         if self._view.has_shared_shuffle:
             return marks
         return [mark for mark in marks if (header, b"%d" % generation) in mark.headers]
+
+
+def _find_cut(log: Sequence[PlainRecord], barrier: PlainRecord, time_ms: int) -> int:
+    """Return the offset of the first record that has arrived after a time, or that of the barrier."""
+    max_time_ms = barrier.timestamp + MAX_AHEAD_MS if FORMAT_HEADER in dict(barrier.headers) else np.inf
+    return next(record.offset for record in log if record is barrier or time_ms < record.timestamp <= max_time_ms)
 
 
 def find_refused(log: Sequence[PlainRecord], batch: StageBatch, event_time: str) -> Mask:

@@ -14,10 +14,11 @@ from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefi
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, Refreshed
 from fluvial.stream_apps.views.epochs.alignment import Aligner, Barrier, Lane
+from fluvial.stream_apps.views.epochs.numbers import time_of
 from fluvial.stream_apps.views.epochs.outbox import Outbox
 from fluvial.stream_apps.views.epochs.recent import RecentChanges
 from fluvial.stream_apps.views.expiry.horizons import Horizons
-from fluvial.stream_apps.views.marks import LOCAL_EPOCH
+from fluvial.stream_apps.views.marks import LOCAL_EPOCH, EpochMark
 from fluvial.stream_apps.views.nodes import portions
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN, Exchange, Node, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -71,6 +72,7 @@ class EpochFlow:
         is_local: whether its epochs are.
         left_out: the last epoch that this partition of a table could not cut out of its records.
         refreshes: how many it has had in this process.
+        last_barrier: the last one that this partition of a table has read in this process.
     """
 
     def __init__(
@@ -106,6 +108,7 @@ class EpochFlow:
         self.has_epochs = view.begins_with_epochs
         self.left_out = 0
         self.refreshes = 0
+        self.last_barrier: EpochMark | None = None
         # The exchanges that have got the barrier of the goal.
         self._ended: set[int] = set()
         # Whether the nodes have run since the last finished epoch.
@@ -157,6 +160,11 @@ class EpochFlow:
     def newest_change_ms(self) -> int:
         """The latest broker time of a change of its table, as of the last refresh or checkpoint."""
         return self._recent.newest_ms
+
+    @property
+    def awaited_ms(self) -> int:
+        """See `RecentChanges`."""
+        return self._recent.awaited_ms
 
     def read_published(self, last_node: Node, max_bytes: int) -> Iterator[pa.Table] | None:
         """Return the rows that it has published; see `Dataflow.read_output`."""
@@ -227,22 +235,24 @@ class EpochFlow:
         self._aligner.add_barrier(lane, Barrier(epoch, offset + 1))
         return self._aligner.find_reached(lane[:1]) > reached and self.is_due
 
-    def receive_mark(self, epoch: int, offset: int, time_ms: int) -> None:
-        """Take a mark with the header of an epoch, which is `LOCAL_EPOCH` unless all partitions get it."""
+    def receive_mark(self, mark: EpochMark) -> None:
+        """Take a mark with the header of an epoch."""
         self._store_collected()
         self.has_epochs = True
         if self._is_shuffled:
             return
-        if self.is_local and self._can_be_scanned and epoch != LOCAL_EPOCH:
+        if self.is_local and self._can_be_scanned and mark.epoch != LOCAL_EPOCH:
             self._end_local_epochs()
         if self.is_local:
             if not self.is_due:
-                self._end_table_epoch(max(time_ms, self.newest_epoch + 1), self._recent.take_all(), offset)
-        elif epoch > self.newest_epoch:
-            if epoch < self._recent.taken_ms:
-                self.left_out = epoch
+                self._end_table_epoch(max(mark.time_ms, self.newest_epoch + 1), self._recent.take_all(), mark.offset)
+        elif mark.epoch > self.newest_epoch:
+            self.last_barrier = mark
+            batches = self._recent.take_epoch(time_of(mark.epoch), mark.max_time_ms)
+            if batches is None:
+                self.left_out = mark.epoch
             else:
-                self._end_table_epoch(epoch, self._recent.take_through(epoch), offset)
+                self._end_table_epoch(mark.epoch, batches, mark.offset)
 
     def _end_local_epochs(self) -> None:
         self.is_local = False
@@ -331,7 +341,7 @@ class EpochFlow:
         if aligner.newest > aligner.finished and (goal := self._choose_goal()) != aligner.goal:
             aligner.goal = goal
             self._ended = set()
-            self._dataflow.set_clock(goal)
+            self._dataflow.set_clock(time_of(goal))
         if self._dataflow.backfill is not None:
             return
         admitted_bytes = 0

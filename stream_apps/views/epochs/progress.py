@@ -11,6 +11,7 @@ from fluvial.stream_apps.views.plan.step import ViewStep
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.stage import PartitionStage
+    from fluvial.stream_apps.views.marks import EpochMark
     from fluvial.stream_apps.views.operator import ViewOperator
 
 
@@ -26,7 +27,8 @@ class ViewProgress:
         needs_mark: whether it can continue with a mark of its own, and so does not wait for a barrier.
         rest_seconds: how far apart its refreshes should be, by the cost of the last.
         clock_due_ms: from when it needs an epoch even without changes; infinite without a clock.
-        earliest_next_epoch: one with all its changes, which none of the views that it reads has passed.
+        newest_change_ms: the timestamp through which an epoch would have all its changes.
+        newest_scanned_epoch: that of the views that it reads. Its next epoch must be later.
         published_before: while it is dirty, the offset before which it is not.
     """
 
@@ -40,7 +42,10 @@ class ViewProgress:
     needs_mark: bool
     rest_seconds: float
     clock_due_ms: float
-    earliest_next_epoch: int
+    newest_change_ms: int
+    awaited_ms: int
+    newest_scanned_epoch: int
+    last_barrier: "EpochMark | None"
     newest_epoch: int
     finished_epoch: int
     left_out_epoch: int

@@ -4,6 +4,7 @@ Barriers reach the partitions one after another. If their offsets ended an epoch
 was acknowledged before it. So the time of a barrier decides, which is a little earlier than any of its records.
 """
 
+import math
 from collections import deque
 from collections.abc import Sequence
 
@@ -28,6 +29,7 @@ class RecentChanges:
         names: the columns of the changes.
         newest_ms: the latest broker time of any change so far.
         taken_ms: the same of the changes that have left. No earlier epoch is possible any more.
+        awaited_ms: a time that the last epoch was too early for, or 0. It guides the next if `newest_ms` is wrong.
     """
 
     def __init__(self, workspace: Workspace, fields: Sequence[str]) -> None:
@@ -38,6 +40,7 @@ class RecentChanges:
         self._taken_before = 0
         self.newest_ms = 0
         self.taken_ms = 0
+        self.awaited_ms = 0
         self._settled_ms = 0
 
     def __bool__(self) -> bool:
@@ -60,16 +63,32 @@ class RecentChanges:
         """Note changes that the nodes get."""
         self.taken_ms = max(self.taken_ms, _find_newest(changes))
 
-    def take_through(self, time_ms: int) -> list[pa.Table]:
-        """Remove and return the changes before the first record with a later time."""
+    def take_epoch(self, time_ms: int, max_time_ms: float) -> list[pa.Table] | None:
+        """Like `take_through`, but return None if later changes have left already. Wrong times are forgotten afterwards."""
+        if time_ms < self.taken_ms <= max_time_ms:
+            self.awaited_ms = self.taken_ms
+            return None
+        self.awaited_ms = 0
+        batches = self.take_through(time_ms, max_time_ms)
+        self.taken_ms = min(self.taken_ms, time_ms)
+        if not self._segments:
+            self.newest_ms = min(self.newest_ms, time_ms)
+            self._settled_ms = min(self._settled_ms, time_ms)
+        return batches
+
+    def take_through(self, time_ms: int, max_time_ms: float = math.inf) -> list[pa.Table]:
+        """Remove and return the changes before the first record with a later time. One after ``max_time_ms`` is wrong."""
         batches = []
         has_later = False
         while self._segments and not has_later:
             changes = self._open_first()
             offsets = numbers_of(changes, RECORD_OFFSET)
-            later_offsets = offsets[numbers_of(changes, RECORD_TIME) > time_ms]
-            if has_later := bool(len(later_offsets)):
-                self._taken_before = int(later_offsets.min())
+            times = numbers_of(changes, RECORD_TIME)
+            later_rows = np.flatnonzero(times > time_ms)
+            later_rows = later_rows[times[later_rows] <= max_time_ms]
+            if has_later := bool(len(later_rows)):
+                self.awaited_ms = int(times[later_rows].max())
+                self._taken_before = int(offsets[later_rows].min())
                 changes = _select_rows(changes, offsets < self._taken_before)
             else:
                 self._segments.popleft()

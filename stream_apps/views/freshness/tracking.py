@@ -7,6 +7,7 @@ the ends of the next topics. It compares offsets, so a reader who waits for it d
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from fluvial.stream_apps.views.epochs.numbers import time_of
 from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, ViewPosition, decode_positions
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -150,7 +151,7 @@ class FreshnessTracker:
         has_shuffle = SHUFFLE in view.topics
         positions = self._list_positions([view.shuffle_topic] if has_shuffle else view.topics.values())
         unfinished = (position.epoch for at, position in positions if has_shuffle or position.published_before < at.end)
-        time_ms = min(unfinished, default=0)
+        time_ms = time_of(min(unfinished, default=0))
         return time_ms if time_ms < now_ms else 0
 
     def _list_positions(self, topics: Iterable[str]) -> list[tuple[GroupPosition, ViewPosition]]:

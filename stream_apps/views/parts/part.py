@@ -16,9 +16,10 @@ from fluvial.stream_apps.operators.protocol import Arrays, Flow, OperatorContext
 from fluvial.stream_apps.views.alerts import ViewAlerts
 from fluvial.stream_apps.views.dataflow import serialize_for_scan
 from fluvial.stream_apps.views.epochs.flow import EpochFlow, EpochStep
+from fluvial.stream_apps.views.epochs.numbers import time_of
 from fluvial.stream_apps.views.expiry.dataflow import ExpiringDataflow
 from fluvial.stream_apps.views.expiry.frozen_rows import drop_frozen
-from fluvial.stream_apps.views.marks import REFRESH_HEADER, AlertMark, read_epoch, read_memory_limit
+from fluvial.stream_apps.views.marks import LOCAL_EPOCH, REFRESH_HEADER, AlertMark, EpochMark, read_memory_limit
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.schedule import RefreshCause, RefreshSchedule, list_refreshes, sum_offsets
@@ -231,9 +232,9 @@ class ViewPart:
 
     def _follow_mark(self, flow: Flow, record_row: int, outcome: PartOutcome) -> None:
         records = flow.records
-        if (epoch := read_epoch(records, record_row)) is not None:
-            self.epochs.receive_mark(epoch, int(records.offset[record_row]), int(records.timestamp[record_row]))
-        if not epoch:
+        if (epoch_mark := EpochMark.read(records, record_row)) is not None:
+            self.epochs.receive_mark(epoch_mark)
+        if epoch_mark is None or epoch_mark.epoch == LOCAL_EPOCH:
             self.awaits_mark = False
         if memory_mb := read_memory_limit(records, record_row):
             self.dataflow.set_memory(memory_mb)
@@ -262,7 +263,7 @@ class ViewPart:
         ended_epoch = 0 if step.finished_before is None or epochs.is_local else epochs.finished_epoch
         horizons = epochs.horizons.advance_to(max(step.barriers.values(), default=epochs.finished_epoch))
         if horizons and step.finished_before is not None:
-            self.dataflow.expire(horizons, epochs.finished_epoch, self._context.plan.views)
+            self.dataflow.expire(horizons, time_of(epochs.finished_epoch), self._context.plan.views)
         checksums = {}
         if self._checksums is not None:
             self._checksums.add_sent(step.refreshed.exchanged)

@@ -149,7 +149,8 @@ class UpgradeTrial(ConvergenceTrial):
             timeout=START_SECONDS,
             check=False,
         )
-        if outcome.returncode != 1 or "upgrade this worker" not in outcome.stderr:
+        refusals = ("upgrade this worker", "not enough values to unpack")  # at format 2, and at later ones
+        if outcome.returncode != 1 or not any(refusal in outcome.stderr for refusal in refusals):
             self.add_violation(f"the old worker has not refused the new checkpoints: {outcome.stderr[-1000:]}")
         log_file = self.folder / f"{self.workers[0]}.log"
         log_length = len(log_file.read_text())
