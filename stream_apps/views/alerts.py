@@ -1,7 +1,8 @@
 """The alerts of a view in one partition: compares its rows with the alerts that are active.
 
 That happens at the end of each epoch, so all workers publish the same alerts with the same versions. It begins after an
-`AlertMark`, because a rebuilt view first has to get the alerts of its predecessor.
+`AlertMark`, because a rebuilt view first has to get the alerts of its predecessor. Any number of epochs can end before a
+slow worker reads that mark. Their rows are *deferred*: they fire afterwards, and resolve at once if they are gone by then.
 """
 
 import json
@@ -21,6 +22,7 @@ from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.marks import AlertMark
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.deployment import Rebuild
 
 # An alert with an older time is suppressed if a newer one of its key fires together with it.
 RECENT_MS = HOUR_MS
@@ -62,14 +64,19 @@ class ViewAlerts:
         has_begun: whether rows and alerts are compared.
     """
 
-    def __init__(self, view: PlannedView, generation: int, partition: int) -> None:
+    def __init__(self, view: PlannedView, generation: int, partition: int, rebuild: Rebuild | None) -> None:
         assert view.declared.alert is not None
         self._view = view
         self._declared = view.declared.alert
         self._origin = {"generation": generation, "source_partition": partition}
         self._rows: dict[Identity, Rows] = {}
         self._active: dict[Identity, Alert] = {}
+        self._deferred: dict[Identity, Rows] = {}
+        # A rebuilt view repeats epochs whose alerts its predecessor has sent, so it defers rows only after a mark.
+        self._has_predecessor = rebuild is not None and bool(rebuild.earlier_digests)
+        self._has_replaced_predecessor = False
         self._observed_before = 0
+        self._updated_at = -1
         self.pending: dict[Identity, int] = {}
         self.has_begun = False
 
@@ -87,8 +94,20 @@ class ViewAlerts:
             self._update_pending(identity)
         self._observed_before = offset + 1
 
+    def defer_rows(self) -> None:
+        """Let the present rows fire when the alerts begin, even if they are gone by then."""
+        if not self.has_begun and (self._has_replaced_predecessor or not self._has_predecessor):
+            self._deferred |= {identity: rows for identity, rows in self._rows.items() if identity not in self._active}
+
+    def drop_vanished_rows(self) -> None:
+        """Forget the deferred rows that are gone. After an erasure, any of them may have an erased id."""
+        for identity in self._deferred.keys() - self._rows.keys():
+            del self._deferred[identity]
+            self._update_pending(identity)
+
     def _update_pending(self, identity: Identity) -> None:
-        if (identity in self._rows) == (identity in self._active):
+        needs_alert = identity in self._rows or identity in self._deferred
+        if needs_alert == (identity in self._active):
             self.pending.pop(identity, None)
         else:
             self.pending.setdefault(identity, self._observed_before)
@@ -99,9 +118,15 @@ class ViewAlerts:
         for fields in () if self.has_begun else mark.inherited:
             self._inherit(Alert(*fields))
         self.has_begun |= mark.through is not None
+        if mark.through is None and not mark.inherited:
+            self._has_replaced_predecessor = True
+            self.defer_rows()
 
     def update(self, through: int, offset: int, time_ms: int) -> dict[str, Column] | None:
         """Fire and resolve what has been pending since an offset or longer, at a record. Return the records, if any."""
+        if offset == self._updated_at:  # the resolution of a deferred row needs a higher version than its firing
+            return None
+        self._updated_at = offset
         due = [identity for identity, since in self.pending.items() if since <= through]
         due.sort(key=lambda identity: (identity[0], identity[1] or 0))
         alerts = list(self._change_alerts(due, time_ms))
@@ -113,10 +138,13 @@ class ViewAlerts:
         if self._view.time or self._active.get(identity, alert).window_start != alert.window_start:
             identity = (alert.key, alert.window_start)
         self._active[identity] = alert
+        self._deferred.pop(identity, None)
         self._update_pending(identity)
 
     def _change_alerts(self, due: list[Identity], now_ms: int) -> Iterator[Alert]:
-        newest = dict(identity for identity in due if identity in self._rows)
+        newest = dict(identity for identity in due if identity not in self._active)
+        # A row that is gone must not suppress one that still needs attention.
+        newest_present = dict(identity for identity in due if identity in self._rows)
         for identity in due:
             del self.pending[identity]
             if alert := self._active.pop(identity, None):
@@ -125,10 +153,14 @@ class ViewAlerts:
                 continue
             key, time_ms = identity
             start_ms = _as_valid_time(now_ms) if time_ms is None else time_ms
-            state = "firing" if time_ms == newest[key] or start_ms >= now_ms - RECENT_MS else SUPPRESSED
-            rows = self._rows[identity]
+            is_present = identity in self._rows
+            is_newest = time_ms == (newest_present if is_present else newest)[key]
+            state = "firing" if is_newest or start_ms >= now_ms - RECENT_MS else SUPPRESSED
+            rows = self._rows[identity] if is_present else self._deferred[identity]
             value = rows.value if self._declared.value else rows.number
             self._active[identity] = Alert(key, start_ms, state, self._declared.value or "rows", value, rows.bound)
+            self._deferred.pop(identity, None)
+            self._update_pending(identity)
             yield self._active[identity]
 
     def _as_columns(self, alerts: list[Alert], offset: int) -> dict[str, Column]:
@@ -156,22 +188,31 @@ class ViewAlerts:
 
     def state_bytes(self) -> int:
         """Return about the size of `state`."""
-        return _ENTRY_BYTES * (len(self._rows) + len(self._active) + len(self.pending))
+        return _ENTRY_BYTES * (len(self._rows) + len(self._active) + len(self.pending) + len(self._deferred))
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        parts = [
+        parts: list[object] = [
             self.has_begun,
             self._observed_before,
             [*self._rows.items()],
             [*self._active.items()],
             [*self.pending.items()],
         ]
+        if self._deferred or (self._has_replaced_predecessor and not self.has_begun):
+            # Only while it is needed: 0.4 stops at a sixth part.
+            parts.append(
+                {"has_replaced_predecessor": self._has_replaced_predecessor, "rows": [*self._deferred.items()]}
+            )
         return {"alerts": np.frombuffer(json.dumps(parts).encode(), np.uint8)}
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self.has_begun, self._observed_before, rows, active, pending = json.loads(arrays["alerts"].tobytes())
+        self.has_begun, self._observed_before, rows, active, pending, *further = json.loads(arrays["alerts"].tobytes())
+        if further:
+            [deferred] = further
+            self._has_replaced_predecessor = deferred["has_replaced_predecessor"]
+            self._deferred = {tuple(identity): Rows(*fields) for identity, fields in deferred["rows"]}
         self._rows = {tuple(identity): Rows(*fields) for identity, fields in rows}
         self._active = {tuple(identity): Alert(*fields) for identity, fields in active}
         self.pending = {tuple(identity): offset for identity, offset in pending}

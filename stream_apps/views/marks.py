@@ -112,6 +112,8 @@ def read_memory_limit(records: RecordColumns, row: int) -> int | None:
 class AlertMark:
     """Lets the alerts of a view begin in a partition of its shuffle topic.
 
+    A mark without either attribute says that a rebuilt view has replaced its predecessor: its rows count from here on.
+
     Attributes:
         through: None: they do not begin yet. Before the first epoch, the changes up to this offset fire or resolve.
         inherited: the active alerts of earlier generations, each as the fields of an `Alert`.

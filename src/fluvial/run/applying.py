@@ -149,6 +149,8 @@ class Application:
         self._repeat_replays([step for step in steps if step not in later], replays)
         if held_names := list(filter(self._deployment.is_held, self._names_with_status("log"))):
             self._release(held_names)
+        if alert_views := [view for view in views if view.declared.alert]:
+            self._mark_replacements(alert_views)
         self._wait_for_sinks()
         self._repeat_replays(later, replays)
         if later:
@@ -156,7 +158,7 @@ class Application:
         self._delete_old_rows(pipelines)
         for view in views:
             self._delete_old_view_rows(view)
-        if alert_views := [view for view in views if view.declared.alert]:
+        if alert_views:
             self._hand_over_alerts(alert_views)
         self._wait_for_sinks()
         self._advance("log", "done")
@@ -445,6 +447,13 @@ class Application:
             report = partial(self._report_deleted, view.name)
             deletion = delete_old_view_rows(s.kafka, view, self._deployment, rows, encoder, report)
             self._applied.deleted_rows[view.name] = asyncio.run(deletion)
+
+    def _mark_replacements(self, views: Sequence[PlannedView]) -> None:
+        from fluvial.stream_apps.views.rebuild.alerts import mark_replacement  # loads DuckDB
+
+        for view in views:
+            plan = self._catalog.plans(view.name)[view.shuffle_topic]
+            asyncio.run(mark_replacement(self._settings.kafka, plan, view.name, self._deployment.generation(view.name)))
 
     def _hand_over_alerts(self, views: Sequence[PlannedView]) -> None:
         from fluvial.stream_apps.views.rebuild.alerts import hand_over_alerts, read_active_alerts  # loads DuckDB

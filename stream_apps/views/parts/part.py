@@ -97,7 +97,8 @@ class ViewPart:
             self._checksums = ShuffleChecksums(view, context.partitions)
         self.alerts = None
         if view.declared.alert and place == SHUFFLE:
-            self.alerts = ViewAlerts(view, context.generation, context.partition)
+            rebuild = context.deployment.rebuilds.get(view.name)
+            self.alerts = ViewAlerts(view, context.generation, context.partition, rebuild)
         generations = range(context.generation, context.generation + 1)
         if view.has_shared_shuffle:
             generations = range(context.deployment.worker_generation, _MAX_GENERATION)
@@ -247,9 +248,13 @@ class ViewPart:
                 self._update_alerts(outcome.refreshes[record_row], mark.through, outcome)
 
     def _update_alerts(self, refresh: PartRefresh, through: int, outcome: PartOutcome) -> None:
-        if self.alerts is None or not self.alerts.has_begun:
+        if self.alerts is None:
             return
-        if alerts := self.alerts.update(through, refresh.offset, refresh.time_ms):
+        if refresh.step.ends_purge:
+            self.alerts.drop_vanished_rows()
+        if not self.alerts.has_begun:
+            self.alerts.defer_rows()
+        elif alerts := self.alerts.update(through, refresh.offset, refresh.time_ms):
             outcome.alerts.append(alerts)
 
     def _refresh(self, flow: Flow, record_row: int, outcome: PartOutcome, *, is_backlog: bool) -> None:

@@ -1,6 +1,6 @@
 """Hands the active alerts of a rebuilt view to its workers, so that they only publish the difference."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -30,6 +30,12 @@ def read_active_alerts(rows: StoredRows, view: str) -> list[Alert]:
     return sorted(alerts, key=lambda alert: -alert.window_start)
 
 
+async def mark_replacement(kafka: KafkaSettings, plan: TopicPlan, view: str, generation: int) -> None:
+    """Tell a view that its predecessor sends no more alerts. Otherwise like `hand_over_alerts`."""
+    partitions = range(partition_counts(kafka, {plan.topic})[plan.topic])
+    await _publish_marks(kafka, plan, view, generation, [(partition, AlertMark()) for partition in partitions])
+
+
 async def hand_over_alerts(
     kafka: KafkaSettings, plan: TopicPlan, view: str, generation: int, alerts: Sequence[Alert]
 ) -> None:
@@ -39,6 +45,12 @@ async def hand_over_alerts(
         PublishError, TransportError: Kafka does not answer.
     """
     marks = _divide(alerts, partition_counts(kafka, {plan.topic})[plan.topic])
+    await _publish_marks(kafka, plan, view, generation, marks)
+
+
+async def _publish_marks(
+    kafka: KafkaSettings, plan: TopicPlan, view: str, generation: int, marks: Iterable[tuple[int, AlertMark]]
+) -> None:
     records = [mark.as_record(plan, partition, view, generation) for partition, mark in marks]
     async with Publisher(kafka, gapless=True) as publisher:
         await (await publisher.publish_records(plan.topic, records))

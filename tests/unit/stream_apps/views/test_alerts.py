@@ -1,5 +1,6 @@
 """Rows of a view fire and resolve alerts."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -8,8 +9,14 @@ from fluvial import Declaration
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.serving.api.access import series_by_id
+from fluvial.storage.log.versions import MAX_OFFSET
+from fluvial.stream_apps.operators.protocol import EncodedRecords
+from fluvial.stream_apps.views.marks import AlertMark, ErasureMark
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
 from fluvial.testing import run
-from fluvial.testing.memory import Deployment, MemoryWorker
+from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
+from fluvial.transport.deployment import DeploymentRecord, Rebuild
+from support.epoch_cluster import Cluster
 from support.markdown import find_file, tutorial_views
 
 PAGE = Path(__file__).parents[4] / "docs" / "alerts.md"
@@ -106,3 +113,71 @@ def test_key_with_a_prefix_reads_only_alerts_that_depend_on_its_own_ids(conditio
 def test_invalid_option_is_refused_with_its_place(options, problem):
     with pytest.raises(PipelineError, match=rf":1:\d+: {problem}"):
         Catalog([declare("FROM tanks", options)])
+
+
+def end_epoch(cluster, *tanks):
+    """Publish rows and a barrier, as another worker would, before this one has written a mark of its own."""
+    cluster.publish_events("tanks", tanks)
+    cluster._append_copies(cluster.prepare_barrier("low"))
+    cluster.read_logs()
+    for place in cluster._stages:
+        cluster.restart(place)
+
+
+def record_alerts(cluster, monkeypatch):
+    """Return a list that gets the key, state and version of each published alert."""
+    published = []
+
+    def record(output):
+        for columns in output.alerts:
+            fields = (columns["key"].tolist(), columns["state"].tolist(), columns["source_offset"].values.tolist())
+            published.extend(zip(*fields, strict=True))
+
+    monkeypatch.setattr(cluster, "_write_alerts", record)
+    return published
+
+
+@pytest.mark.parametrize("mark_position", ["after the next epoch", "within the next epoch"])
+def test_row_of_the_first_epoch_fires_although_the_worker_is_slow(mark_position, monkeypatch):
+    cluster = Cluster(declare("SELECT id FROM tanks WHERE level < 5"))
+    published = record_alerts(cluster, monkeypatch)
+    end_epoch(cluster, {"id": 1, "level": 1})
+    cluster.publish_events("tanks", [{"id": 1, "level": 9}])
+    cluster._append_copies(cluster.prepare_barrier("low"))
+    if mark_position == "within the next epoch":
+        cluster._process(("tanks", 0))
+        cluster.write_own_marks()
+    end_epoch(cluster)
+    cluster.catch_up()
+    [(_, first_state, first_version), (_, last_state, last_version)] = published
+    assert (first_state, last_state) == (b"firing", b"resolved")
+    assert first_version < last_version
+
+
+def test_erased_row_does_not_fire_later():
+    cluster = Cluster(declare("SELECT id FROM tanks WHERE level < 5"))
+    end_epoch(cluster, {"id": 1, "level": 1}, {"id": 2, "level": 1})
+    plan = cluster.deployment.plans["tanks"]
+    marks = [ErasureMark.of("id", ["1"]).as_record(plan, partition) for partition in range(PARTITIONS)]
+    cluster._append_copies([EncodedRecords("tanks", marks)])
+    end_epoch(cluster)
+    assert list_states(cluster.run().alerts) == [("2", "firing")]
+
+
+@pytest.mark.parametrize(
+    ("earlier_digests", "keys"), [((), ["1", "2"]), (("former",), ["2"])], ids=["added", "rebuilt"]
+)
+def test_rows_that_come_and_go_during_apply_fire_unless_the_predecessor_has_seen_them(
+    earlier_digests, keys, monkeypatch
+):
+    rebuilds = {"low": Rebuild("digest", 0, earlier_digests=earlier_digests)}
+    monkeypatch.setattr("fluvial.stream_apps.stage.DeploymentRecord", partial(DeploymentRecord, rebuilds=rebuilds))
+    cluster = Cluster(declare("SELECT id FROM tanks WHERE level < 5"))
+    plan = cluster.deployment.plans[SHARED_SHUFFLE_TOPIC]
+    for tank, mark in ((1, AlertMark()), (2, AlertMark(through=MAX_OFFSET))):
+        for level in (9, 1, 9):
+            end_epoch(cluster, {"id": tank, "level": level})
+        assert cluster.run().alerts == []
+        marks = [mark.as_record(plan, partition, "low", 0) for partition in range(PARTITIONS)]
+        cluster._append_copies([EncodedRecords(plan.topic, marks)])
+    assert list_states(cluster.run().alerts) == [(key, "resolved") for key in keys]
