@@ -6,7 +6,6 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
@@ -31,7 +30,7 @@ from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
 from fluvial.sinks.tables import Columns, TableTarget, prepare_insert, replica_owner, require_expiry
 from fluvial.sinks.topic_records import TopicRecords
 from fluvial.sinks.waiting_batches import SMALL_BYTES, SMALL_RECORDS, WaitingBatches, are_small
-from fluvial.sinks.writer import CassandraWriter, Urgency
+from fluvial.sinks.writer import SLOW_WRITE_SECONDS, CassandraWriter, Urgency
 from fluvial.storage.cassandra import CassandraError, close, require_answer
 from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
@@ -43,6 +42,7 @@ from fluvial.transport.joined_batches import EXPANSION, read_records
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.transport.publisher import ProducerRecord, Publisher, traceparents
+from fluvial.transport.stall_clock import MeasuredPool
 from fluvial.transport.triggers import Trigger
 
 log = logging.getLogger(__name__)
@@ -170,11 +170,13 @@ class Sink:
             max_in_flight=settings.max_in_flight,
             timeout_seconds=cassandra.request_timeout_seconds,
         )
+        if self._catalogue is not None:
+            self._catalogue.writer.on_slow_progress = self._report_progress
         self._loaders = self._open_loaders(self._plans)
         self._idle_topics = [idle_topic] if idle_topic else []
         self.counts = SinkCounts()
         self._publisher: Publisher | None = None
-        self._pool = ThreadPoolExecutor(2, "fluvial-rows")
+        self._pool = MeasuredPool(2, "fluvial-rows")
         #: Whether a worker on the same processors is about to publish many more rows to a topic. Then small batches would
         #: only slow it down.
         self.expects_more: Callable[[str], bool] = lambda topic: False
@@ -347,8 +349,15 @@ class Sink:
                 raise
 
     def _report_progress(self, table: str) -> None:
-        """Tell the watchdog: a single slice can take minutes while it yields to more urgent rows."""
-        self.app.advancing_topics.update(topic for topic, plan in self._plans.items() if plan.name == table)
+        """Tell the watchdog: a single slice can take minutes while it yields to more urgent rows, or Cassandra is slow."""
+        topics = [topic for topic, plan in self._plans.items() if plan.name == table]
+        self.app.advancing_topics.update(topics or self._topics)  # all topics write to the catalogue
+
+    async def _report_bulk_load(self, topic: str) -> None:
+        """Keep the watchdog from ending a load, each of whose steps has its own time limit."""
+        while True:
+            await asyncio.sleep(SLOW_WRITE_SECONDS)
+            self.app.advancing_topics.add(topic)
 
     async def _write_slices(self, taken: TopicRecords) -> list[RowError]:
         """Write the records; return the errors of those that are invalid or that Cassandra rejects."""
@@ -377,8 +386,12 @@ class Sink:
             return []
         now_ms = self._wall_ms()
         prepared_slices = [await self._prepare_slice(records, rows, now_ms) for rows in slices]
-        with self._trace_write(records, sum(prepared.rows.rows for prepared in prepared_slices)):
-            is_loaded = await loader.try_load([prepared.rows for prepared in prepared_slices], now_ms)
+        reporting = asyncio.create_task(self._report_bulk_load(records.topic))
+        try:
+            with self._trace_write(records, sum(prepared.rows.rows for prepared in prepared_slices)):
+                is_loaded = await loader.try_load([prepared.rows for prepared in prepared_slices], now_ms)
+        finally:
+            reporting.cancel()
         return prepared_slices if is_loaded else []
 
     async def _prepare_slice(self, records: RecordColumns, rows: I64, now_ms: int | None = None) -> _PreparedSlice:

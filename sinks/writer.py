@@ -177,7 +177,7 @@ class CassandraWriter:
         self._woken = False
         self._reminded = 0.0
         self._counts = WriterCounts()
-        #: Called with the name of a table when a write that has taken `SLOW_WRITE_SECONDS` advances.
+        #: Called with the name of a table when a write that has taken `SLOW_WRITE_SECONDS` advances, or has to retry.
         self.on_slow_progress: Callable[[str], None] = lambda table: None
         self.write_seconds = ArrayHistogram(metrics.SINK_WRITE_SECONDS)
         self.batch_rows = ArrayHistogram(metrics.SINK_BATCH_ROWS)
@@ -329,6 +329,8 @@ class CassandraWriter:
         self._moved.set()
         job = part.job
         job.in_flight -= 1
+        if now - job.begun >= SLOW_WRITE_SECONDS:
+            self.on_slow_progress(job.batches.plan.name)
         if error is None:
             self._limit.answered(sent_at, now, in_flight)
             self._fastest_seconds = min(self._fastest_seconds, now - sent_at)
@@ -337,8 +339,6 @@ class CassandraWriter:
             self._counts.rows += part.rows
             self.write_seconds.observe(now - sent_at)
             self.batch_rows.observe(part.rows)
-            if now - job.begun >= SLOW_WRITE_SECONDS:
-                self.on_slow_progress(job.batches.plan.name)
             job.settle()
             return
         action = action_for(error)

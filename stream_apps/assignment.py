@@ -55,7 +55,7 @@ class Assignment:
     unused: set[TP] = field(default_factory=set)
     # The loads of interrupted updates. Their threads go on, and the next update uses the segments that they download.
     _loads: list[asyncio.Future[_Snapshots]] = field(default_factory=list)
-    # These outlast an interrupted update too: converting the copies of 0.3 may take longer than any time limit.
+    # These outlast an interrupted update too: converting the copies of 0.3 may take longer than the time between two rebalances.
     _restores: dict[TP, asyncio.Task[None]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -124,12 +124,10 @@ class Assignment:
 
         if self.app.should_stop:
             raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")
-        self.app.is_restoring = True
         return cache_segment(self.factory.settings, file)
 
     async def _wait_for_restores(self) -> None:
         for tp, task in list(self._restores.items()):
-            self.app.is_restoring = True
             await asyncio.wait([task])
             if self._restores.get(tp) is task:
                 self._restores.pop(tp).result()

@@ -16,14 +16,14 @@ from fluvial.errors import FluvialError, TransportError
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter, small_groups, worth_a_checkpoint
 from fluvial.transport.app import BatchApp
+from fluvial.transport.lag import CHECKS_PER_STALL
+from fluvial.transport.stall_clock import StallClock
 
 log = logging.getLogger(__name__)
 
 # The part of the app's time limit that a hand-over uses.
 HAND_OVER_SHARE = 0.8
 REPORT_SECONDS = 10.0
-# Progress is checked at least so often within the time after which work counts as stalled.
-CHECKS_PER_STALL = 8
 
 
 class PartitionDroppedError(Exception):
@@ -82,8 +82,7 @@ class HandOver:
     async def resume(self, states: Sequence[PartitionState]) -> None:
         """Let partitions that are assigned again take batches, when their earlier ones have ended and their offsets are known."""
         while tasks := _list_tasks([state for state in states if state.is_revoked]):
-            self._app.is_restoring = True  # `_watch` limits this wait
-            await asyncio.wait(tasks)
+            await asyncio.wait(tasks)  # `_watch` limits this wait
         for state in states:
             state.is_revoked = False
 
@@ -114,18 +113,19 @@ class HandOver:
     async def _watch(self, states: Sequence[PartitionState], steps: set[asyncio.Task[None]]) -> None:
         """Log what a hand-over waits for, also after its time limit, and stop the worker if its batches are stalled."""
         interval = min(REPORT_SECONDS, self._stall_seconds / CHECKS_PER_STALL)
-        # A sum of intervals: while the process is suspended, there can be no progress.
+        clock = StallClock()
         standing_seconds = 0.0
         while (batches := _list_tasks(states)) or steps:
             earlier_progress = self.progress
             finished, unfinished = await asyncio.wait(batches | steps, timeout=interval)
             steps = steps - finished
             states = [state for state in states if state.is_revoked]
-            is_standing = batches and not finished and self.progress == earlier_progress
-            standing_seconds = standing_seconds + interval if is_standing else 0.0
+            standing_seconds += clock.count(interval)
+            if not batches or finished or self.progress != earlier_progress:
+                standing_seconds = 0.0
             if standing_seconds >= self._stall_seconds:
                 error = TransportError(
-                    f"no progress for {standing_seconds:.0f} s in a hand-over: {_describe_waits(states, steps)}",
+                    f"no progress for {self._stall_seconds:.0f} s in a hand-over: {_describe_waits(states, steps)}",
                     hint="check Kafka with `fluvial status`; raise worker.stall_seconds if one batch can take so long",
                 )
                 await asyncio.shield(self._app.fail_stop(error))  # stopping the app cancels this task

@@ -8,7 +8,6 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -58,6 +57,7 @@ from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
 from fluvial.transport.joined_batches import join_batches
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.publisher import LINGER_MS, MAX_IN_FLIGHT_RECORDS, Delivery, Publisher, traceparents
+from fluvial.transport.stall_clock import MeasuredPool
 
 log = logging.getLogger(__name__)
 # `PartitionStage.process` or `PartitionStage.catch_up`.
@@ -170,7 +170,7 @@ class Worker:
         #: False in a bounded run: it has no timed flushes and no ticks, so that its output follows from the log alone.
         self.is_live = True
         self.assigned = asyncio.Event()
-        self._pool = ThreadPoolExecutor(2, "fluvial-stage")
+        self._pool = MeasuredPool(2, "fluvial-stage")
         self._turns = Turns(self._pool)
         advisor = GapAdvisor(lambda: self.stages)
         gaps = GapPolicy(
@@ -417,8 +417,11 @@ class Worker:
         if state is None or state.stage is not stage or self.app.failure is not None:
             raise PartitionDroppedError
         if self.clients.clock() - began_at > LONG_BATCH_SHARE * self._settings.stall_seconds:
-            self._hand_over.progress += 1
-            self.app.advancing_topics.update(self.partitions)  # the batches of all topics may wait for this thread
+            self._note_slow_progress(stage.plan.topic)
+
+    def _note_slow_progress(self, topic: str) -> None:
+        self._hand_over.progress += 1
+        self.app.advancing_topics.add(topic)
 
     def _parse(self, batch: FetchedBatch) -> RecordColumns:
         return without_erased(batch.columns(), self._erased)
@@ -655,6 +658,7 @@ class Worker:
             publisher = self.clients.publisher(
                 self.kafka, gapless=True, linger_ms=self.linger_ms, max_in_flight=self.max_in_flight
             )
+            publisher.on_slow_progress = self._note_slow_progress
             self._publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
         return self._publisher
 
@@ -662,6 +666,7 @@ class Worker:
         """Return the publisher of checkpoints, ticks and the like. Their failure must not stop that of the results."""
         if self._side_publisher is None:
             publisher = self.clients.publisher(self.kafka)
+            publisher.on_slow_progress = self._note_slow_progress
             self._side_publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
         return self._side_publisher
 

@@ -4,7 +4,6 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Self
@@ -17,6 +16,7 @@ from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.stage import Branch, PartitionStage
 from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.stall_clock import MeasuredPool
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class ViewIsolation:
         self._slow_views: dict[str, SlowViews] = {}
         self._lanes: list[Lane] = []
         self._turns = defaultdict[LaneKind, asyncio.Lock](asyncio.Lock)
-        self._pool = ThreadPoolExecutor(MAX_THREADS, "fluvial-lane")
+        self._pool = MeasuredPool(MAX_THREADS, "fluvial-lane")
         self._tasks: set[asyncio.Task[None]] = set()
         self._has_started = False
         self._has_stopped = False

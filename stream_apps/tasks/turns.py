@@ -12,6 +12,8 @@ from contextlib import asynccontextmanager
 from functools import cache
 from typing import TypeVar
 
+from fluvial.transport.stall_clock import MeasuredPool
+
 _Result = TypeVar("_Result")
 
 SMALL_BATCH_BYTES = 64 << 10
@@ -31,7 +33,7 @@ class Turns:
         self._lock = asyncio.Lock()
         self._pool = pool
         # Each thread has its own prepared statements, so one runs as many as possible.
-        self.own_thread = concurrent.futures.ThreadPoolExecutor(1, "fluvial-turns")
+        self.own_thread = MeasuredPool(1, "fluvial-turns")
         self._running = 0
         self._rest_seconds = 0.0
 

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
+from aiokafka.errors import KafkaTimeoutError
 from faust.types import TP
 
 from fluvial.settings import KafkaSettings
@@ -240,18 +241,16 @@ async def test_long_fetch_of_an_idle_app_ends_at_the_first_record(
 
 
 @pytest.mark.extended
-async def test_restore_that_makes_progress_outlasts_the_time_limit(kafka: KafkaSettings) -> None:
+async def test_positions_are_found_again_after_a_timeout(kafka: KafkaSettings) -> None:
     async def positions(tps):
         calls.append(tps)
         if len(calls) == 1:
-            app.is_restoring = True
-            await asyncio.Event().wait()
+            raise KafkaTimeoutError
         return dict.fromkeys(tps, 1)
 
     with fresh_topic(kafka) as name:
         produce(kafka, name, [b"covered", b"new"])
         app = app_for(kafka, name, group_id(), positions=positions)
-        app.conf.broker_request_timeout = 10.0
         calls = []
         seen = []
 

@@ -151,15 +151,20 @@ def run_service(settings: Settings, service: Coroutine[Any, Any, None], *changes
                 watch.cancel()
             await asyncio.wait(watches)  # they close their connections
 
-    restart, exit_timer = _Restart(), threading.Timer(EXIT_SECONDS, _exit_at_once)
+    restart = _Restart()
+    exit_timer = threading.Timer(EXIT_SECONDS, lambda: _execute_again() if restart.is_due else _exit_at_once())
     try:
         asyncio.run(watched())
     finally:
         exit_timer.cancel()
     if restart.is_due:
-        sys.stdout.flush()
-        os.closerange(3, 1 << 16)  # connections of C libraries would remain open
-        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 — the command that started this process
+        _execute_again()
+
+
+def _execute_again() -> None:
+    sys.stdout.flush()
+    os.closerange(3, 1 << 16)  # connections of C libraries would remain open
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 — the command that started this process
 
 
 def _exit_at_once() -> None:

@@ -53,7 +53,8 @@ class WorkerSettings(Section):
     stall_seconds: float = Field(
         120.0,
         gt=0,
-        description="a partition counts as stalled if it has unread records and makes no progress for this long",
+        description="a partition counts as stalled if it has unread records and makes no progress for this long, "
+        "apart from delays by overload",
     )
     web_port: int | None = Field(None, description="port of Faust's web server; unset: off")
     tick_seconds: float = Field(

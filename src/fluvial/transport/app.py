@@ -87,6 +87,7 @@ BatchAgent = Callable[[Any], Awaitable[None]]
 AUTO = "auto"
 # How long a stop waits for services that are starting.
 FINISH_START_SECONDS = 10.0
+_UNLIMITED_SECONDS = 7 * 86_400.0
 _TOKEN = re.compile(r"[0-9a-f]{8}")
 
 
@@ -211,10 +212,8 @@ class BatchApp(faust.App):  # type: ignore[misc]
     #: The number of assignments, and for how many seconds the most delayed partition has had waiting records but no progress.
     assignments: int = 0
     standing_seconds: float = 0.0
-    #: Topics on which agents have advanced without acknowledging anything. The watchdog empties it.
+    #: Topics whose slow work has advanced without acknowledging anything. The watchdog empties it.
     advancing_topics: set[str]
-    #: ``positions`` sets this when it makes progress. At its time limit, it is then cancelled and awaited again.
-    is_restoring: bool = False
     #: Whether a regular stop leaves the group. A static member that does not leave keeps its partitions for the session.
     leaves_group: bool = True
     instance_id: str | None = None
@@ -417,8 +416,9 @@ def batch_app(
     ``web_port`` None means no web server. ``fetch_bytes`` limits a fetch per partition, ``buffered_batches`` the number of
     fetched batches that wait for an agent.
 
-    If a partition has waiting records but no progress for ``stall_seconds``, the worker stops. An agent that waits on purpose
-    (for example for a database that is down) does so in ``with app.expected_wait("why"):``.
+    If a partition has waiting records but no progress for ``stall_seconds``, the worker stops, unless it is only overloaded
+    (see `fluvial.transport.lag`). An agent that waits on purpose (for example for a database that is down) does so in
+    ``with app.expected_wait("why"):``.
 
     Methods of the app: ``app.batch_topic(name)`` returns the Faust topic for ``@app.agent``, ``await app.fail_stop(error)``
     stops the worker without further acknowledgements, and ``await app.run()`` starts it in the running event loop, waits until
@@ -452,14 +452,14 @@ def batch_app(
         web_port=web_port or 6066,
         web_bind="127.0.0.1",  # Faust's pages have no authentication
         worker_redirect_stdouts=False,
-        # Loading the state of a partition may take long, and Faust limits `positions` by the request timeout.
-        broker_request_timeout=300.0,
+        # Loading state may take any time, and Faust limits `positions` by this. Requests have their own limits.
+        broker_request_timeout=_UNLIMITED_SECONDS,
         broker_session_timeout=kafka.session_seconds,
         # Members learn of a rebalance from the response to a heartbeat. Partitions of a stopped member wait for this.
         broker_heartbeat_interval=1.0,
         broker_rebalance_timeout=max(60.0, 3 * drain_seconds),
         # An app that is paused, because its database is unavailable, must stay in the group; the watchdog detects stalls.
-        broker_max_poll_interval=7 * 86_400.0,
+        broker_max_poll_interval=_UNLIMITED_SECONDS,
         broker_commit_every=10_000,
         broker_commit_interval=2.8,
         producer_partitioner=None,

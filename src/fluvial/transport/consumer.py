@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any
 
 import faust
-from aiokafka.errors import IllegalStateError, KafkaError, OffsetOutOfRangeError
+from aiokafka.errors import IllegalStateError, KafkaError, KafkaTimeoutError, OffsetOutOfRangeError
 from faust.transport.conductor import Conductor
 from faust.transport.consumer import ensure_TP, ensure_TPset
 from faust.transport.drivers import aiokafka as stock
@@ -105,12 +105,11 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         await super().on_partitions_assigned(assigned, generation_id)
 
     async def perform_seek(self) -> None:
-        """Seek every assigned partition to its next offset. An error stops the worker."""
+        """Seek every assigned partition to its next offset. A timeout repeats that, and any other error stops the worker."""
         # Faust empties the agents' buffers after this call. It has not stopped the flow if this member had no partitions.
         self.stop_flow()
         limit = 0.95 * self.app.conf.broker_request_timeout
         self.app.assignments += 1
-        self.app.is_restoring = False
         generation = self._generation
         try:
             async with asyncio.timeout(limit):
@@ -118,18 +117,10 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
                 positions = await self.seek_to_committed()
         except IllegalStateError:
             raise  # another rebalance has started, so Faust repeats the recovery
-        except TimeoutError:
-            if self.app.is_restoring:
-                # Faust's limit cannot be extended, but a new recovery has a new one.
-                self.app.tables.recovery.signal_recovery_start.set()
-                raise IllegalStateError("the state is still being restored") from None
-            await self.app.fail_stop(
-                TransportError(
-                    f"finding the positions of {len(self.assignment())} partitions took more than {limit:.0f} s",
-                    hint="check the brokers and the checkpoint topic",
-                )
-            )
-            raise
+        except (TimeoutError, KafkaTimeoutError) as e:
+            self.log.warning("Finding the positions of the partitions has timed out, trying again: %r", e)
+            self.app.tables.recovery.signal_recovery_start.set()
+            raise IllegalStateError("the positions are not known yet") from None
         except Exception as e:
             await self.app.fail_stop(e)
             raise

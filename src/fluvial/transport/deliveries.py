@@ -84,11 +84,13 @@ class DeliveryChunk:
 class UnacknowledgedChunks:
     """Chunks that wait for their acknowledgement, the oldest first.
 
-    Time in which the process itself was suspended does not count, because nothing could be acknowledged then.
+    Time in which the process itself was suspended does not count, because nothing could be acknowledged then. Nor does the
+    time in a queue that moves: the wait restarts whenever records of the oldest chunk are acknowledged.
     """
 
     # A longer interval between two checks counts as a suspension.
     STEP_SECONDS = 1.0
+    SLOW_SECONDS = 5.0
 
     def __init__(self, timeout_seconds: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._timeout_seconds = timeout_seconds
@@ -96,6 +98,11 @@ class UnacknowledgedChunks:
         self._chunks: deque[tuple[float, DeliveryChunk]] = deque()
         self._checked_at = clock()
         self._now = 0.0
+        self._moved_at = 0.0
+        # The acknowledged records of the oldest chunk, at the last check.
+        self._acknowledged = 0
+        #: Called with the topic of a chunk that advances after it has waited for `SLOW_SECONDS`.
+        self.on_slow_progress: Callable[[str], None] = lambda topic: None
 
     def __bool__(self) -> bool:
         return bool(self._chunks)
@@ -107,10 +114,18 @@ class UnacknowledgedChunks:
     def overdue(self) -> DeliveryChunk | None:
         """Return the oldest chunk if it has waited longer than the timeout."""
         now = self._advance()
-        while self._chunks and not self._chunks[0][1].open:
+        while self._chunks:
+            added_at, chunk = self._chunks[0]
+            acknowledged = chunk.records - chunk.open - chunk.failed
+            if acknowledged > self._acknowledged:
+                self._acknowledged = acknowledged
+                self._moved_at = now
+                if now - added_at >= self.SLOW_SECONDS:
+                    self.on_slow_progress(chunk.delivery.topic)
+            if chunk.open:
+                return chunk if now - max(added_at, self._moved_at) > self._timeout_seconds else None
             self._chunks.popleft()
-        if self._chunks and now - self._chunks[0][0] > self._timeout_seconds:
-            return self._chunks[0][1]
+            self._acknowledged = 0
         return None
 
     def _advance(self) -> float:

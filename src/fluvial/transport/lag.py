@@ -1,5 +1,6 @@
 """The lag of assigned partitions: stalled ones stop the worker; metrics and readiness show the others.
 
+Overload is no stall: a restart would only repeat work. So a partition may wait for as long as other delayed work advances.
 Faust's own detector compares epoch time with a monotonic clock and never fires.
 """
 
@@ -7,7 +8,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from confluent_kafka import KafkaException
@@ -19,12 +20,14 @@ from mode import Service
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import TransportError
+from fluvial.transport.stall_clock import StallClock
 
 PROBE_SECONDS = 2.0
 # The response of a broker is used for this time, because probes are frequent and have several sources.
 CACHE_SECONDS = 2.0
 # A partition that has been stalled for this share of stall_seconds makes its process not ready.
 STALLED_SHARE = 0.5
+CHECKS_PER_STALL = 8
 STARTING = "it is starting or stopping"
 
 
@@ -39,10 +42,15 @@ class PartitionStatus:
 
 @dataclass(frozen=True, slots=True)
 class PartitionProgress:
-    """The last position of a partition, and the second (of a monotonic clock) since when it has been there."""
+    """The last position of a partition, and the second (of a monotonic clock) since when it has been there.
+
+    ``end`` is that of its records at that second. ``has_stood`` says that a later check has found it still waiting there.
+    """
 
     position: int
     since: float
+    end: int = 0
+    has_stood: bool = False
 
 
 def find_stalled(
@@ -59,12 +67,23 @@ def find_stalled(
         known = before.get(tp)
         waiting = reading.end is not None and reading.position < reading.end and not reading.paused
         if known is None or known.position != reading.position or not waiting:
-            after[tp] = PartitionProgress(reading.position, now)
+            after[tp] = PartitionProgress(reading.position, now, reading.end or 0)
             continue
-        after[tp] = known
+        after[tp] = replace(known, has_stood=True)
         if now - known.since >= stall_seconds:
             stalled.append(tp)
     return after, sorted(stalled)
+
+
+def list_advancing_topics(before: Mapping[TP, PartitionProgress], readings: Mapping[TP, PartitionStatus]) -> set[str]:
+    """Return the topics in which delayed work has advanced. Partitions that keep up must not hide the stall of another."""
+    topics = set()
+    for tp in before.keys() & readings.keys():
+        position = readings[tp].position
+        is_delayed = before[tp].has_stood or position < before[tp].end
+        if is_delayed and position > before[tp].position:
+            topics.add(tp.topic)
+    return topics
 
 
 class Watchdog(Service):  # type: ignore[misc]
@@ -78,18 +97,20 @@ class Watchdog(Service):  # type: ignore[misc]
     @Service.task
     async def _watch(self) -> None:
         progress: dict[TP, PartitionProgress] = {}
-        every, looked, now = self.stall_seconds / 8, time.monotonic(), 0.0
+        interval = self.stall_seconds / CHECKS_PER_STALL
+        clock = StallClock()
+        now = 0.0
         while not self.should_stop:
-            await self.sleep(every)
+            await self.sleep(interval)
+            now += clock.count(interval)
             consumer = self.app.consumer
             if self.app.rebalancing or self.app.is_waiting or not consumer.flow_active:
                 progress = {}
                 continue
             readings = await consumer.partition_status()
-            # While this process itself was suspended, there could be no progress.
-            now += min(time.monotonic() - looked, 2 * every)
-            looked = time.monotonic()
-            progress = {tp: since for tp, since in progress.items() if tp.topic not in self.app.advancing_topics}
+            # All topics share the threads and the connections, so each may have to wait for any other.
+            if self.app.advancing_topics or list_advancing_topics(progress, readings):
+                progress = {tp: replace(known, since=now) for tp, known in progress.items()}
             self.app.advancing_topics.clear()
             progress, stalled = find_stalled(progress, readings, now, self.stall_seconds)
             self.app.standing_seconds = max((now - p.since for p in progress.values()), default=0.0)
@@ -100,15 +121,18 @@ class Watchdog(Service):  # type: ignore[misc]
 def explain(
     stalled: Iterable[TP], readings: Mapping[TP, PartitionStatus], consumer: Any, app: Any, stall_seconds: float
 ) -> TransportError:
-    """Return an error with the stalled partitions and what the agents are doing."""
-    app.log.error("Agents while partitions were stalled:\n%s", app.agents.human_tracebacks())
+    """Return an error with the stalled partitions, and log what the agents are doing."""
+    app.log.error(
+        "Partitions are stalled, with %d unacknowledged batches. Agents are working on %s:\n%s",
+        sum(len(prefix) for prefix in consumer.prefixes.values()),
+        ", ".join(str(message) for message in consumer.in_progress) or "nothing",
+        app.agents.human_tracebacks(),
+    )
     where = ", ".join(f"{tp.topic}[{tp.partition}] at {readings[tp].position} of {readings[tp].end}" for tp in stalled)
-    held = sum(len(prefix) for prefix in consumer.prefixes.values())
-    doing = ", ".join(str(message) for message in consumer.in_progress) or "nothing"
     return TransportError(
-        f"no progress for {stall_seconds:.0f} s on {where}; "
-        f"agents are working on {doing}, {held} deliveries are unfinished",
-        hint="acknowledge every batch that is held, give every await in an agent a timeout; tracebacks are in the log",
+        f"no progress for {stall_seconds:.0f} s on {where}",
+        hint="start the service again, which repeats the unfinished work. If it recurs, check `fluvial status`, and look for "
+        "a Python function that does not return; raise worker.stall_seconds if one step needs so much CPU time",
     )
 
 

@@ -4,7 +4,7 @@ A trace travels in a header of the first record of those that are published toge
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Self
 
@@ -39,8 +39,8 @@ class Publisher:
 
     Use it as an async context manager; leaving it waits for all records in flight.
     ``broken`` is set when nothing can be published any more (`fatal`). ``max_in_flight`` limits the number of unacknowledged
-    records, whose size is limited to 128 MiB. A record that is not acknowledged within ``timeout_seconds`` has failed,
-    and so have the others that are unacknowledged at that moment.
+    records, whose size is limited to 128 MiB. If none of the oldest is acknowledged for ``timeout_seconds``, they have
+    failed, and so have the others that are unacknowledged at that moment.
     A record waits at most ``linger_ms`` for others of its partition, and not at all after a pause of that length.
 
     ``gapless``: after a record has failed, no later one reaches its partition. Everything that is still queued fails as well,
@@ -70,6 +70,8 @@ class Publisher:
         self._pending: set[Delivery] = set()
         self._failures: list[Delivery] = []
         self._next_check: asyncio.TimerHandle | None = None
+        #: See `UnacknowledgedChunks`. Set it before entering the publisher.
+        self.on_slow_progress: Callable[[str], None] = lambda topic: None
 
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
@@ -78,6 +80,7 @@ class Publisher:
         self._admission = asyncio.Lock()
         self._stopped: asyncio.Future[None] = self._loop.create_future()
         self._unacknowledged = UnacknowledgedChunks(self._options.timeout_seconds)
+        self._unacknowledged.on_slow_progress = self.on_slow_progress
         self._is_closed = False
         self._producer = self._new_producer()
         self._producer.start()

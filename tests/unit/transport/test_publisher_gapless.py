@@ -1,6 +1,7 @@
 """A gapless publisher on a mock cluster: after a record has failed, no later one reaches the log."""
 
 import asyncio
+import itertools
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -114,3 +115,17 @@ async def test_time_of_a_suspended_process_does_not_count() -> None:
     assert waiting.overdue() is chunk
     chunk.open = 0
     assert waiting.overdue() is None
+
+
+async def test_records_may_wait_as_long_as_a_slow_broker_acknowledges_earlier_ones() -> None:
+    waiting = UnacknowledgedChunks(3, itertools.count().__next__)
+    slow_topics = set()
+    waiting.on_slow_progress = slow_topics.add
+    first, second = (DeliveryChunk(Delivery(TOPIC, 9, asyncio.get_running_loop()), 9, 0, open=9) for _ in range(2))
+    waiting.add(first)
+    waiting.add(second)
+    while first.open:
+        first.open -= 1
+        assert waiting.overdue() is None
+    assert slow_topics == {TOPIC}
+    assert [waiting.overdue() for _ in range(4)] == [None, None, None, second]

@@ -2,15 +2,16 @@
 
 import asyncio
 import logging
+import threading
 import time
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 from faust.types import TP
 
 from fluvial.transport import lag
 from fluvial.transport.lag import PartitionProgress, PartitionStatus, find_stalled
+from fluvial.transport.stall_clock import MeasuredPool, StallClock
 
 P = TP("readings", 0)
 Q = TP("readings", 1)
@@ -64,50 +65,77 @@ def test_partitions_are_tracked_separately_and_removed_when_they_leave() -> None
     assert stalled == [Q]
 
 
-async def test_time_of_a_suspended_process_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    looks: list[float] = []
+async def count_checks_until_failure(read_others) -> int:
+    """Watch `P`, which never moves. ``read_others`` gets the app and the number of the check, and returns further readings."""
+    checks = []
+    failed_at = asyncio.Queue[int]()
 
-    def monotonic() -> float:
-        """Jump like the clock of a process that was suspended once, after the third check."""
-        return time.monotonic() + (1000.0 if len(looks) > 3 else 0.0)
-
-    async def readings() -> dict[TP, PartitionStatus]:
-        looks.append(time.monotonic())
-        return {P: WAITING if len(looks) > 3 else PartitionStatus(position=5, end=5, paused=False)}
-
-    async def fail_stop(error: Exception) -> None:
-        failed.set()
-
-    failed = asyncio.Event()
-    app = SimpleNamespace(
-        rebalancing=False, is_waiting=False, advancing_topics=set(), log=logging.getLogger(), fail_stop=fail_stop,
-        consumer=SimpleNamespace(flow_active=True, partition_status=readings, prefixes={}, in_progress=set()),
-        agents=SimpleNamespace(human_tracebacks=lambda: ""),
-    )  # fmt: skip
-    monkeypatch.setattr(lag, "time", SimpleNamespace(monotonic=monotonic))
-    async with lag.Watchdog(app, stall_seconds=0.4), asyncio.timeout(30):
-        await failed.wait()
-    assert len(looks) > 5, "a real stall takes several checks after the suspension"
-
-
-async def test_partitions_of_a_topic_on_which_agents_advance_are_not_stalled() -> None:
-    checks, failed = 0, asyncio.Event()
-
-    async def readings() -> dict[TP, PartitionStatus]:
-        nonlocal checks
-        if (checks := checks + 1) <= 20:
-            app.advancing_topics.add(P.topic)
-        return {P: WAITING}
+    async def read_partitions() -> dict[TP, PartitionStatus]:
+        checks.append(None)
+        return {P: WAITING} | (read_others(app, len(checks)) or {})
 
     app = SimpleNamespace(
         rebalancing=False,
         is_waiting=False,
         advancing_topics=set(),
         log=logging.getLogger(),
-        fail_stop=AsyncMock(side_effect=lambda error: failed.set()),
-        consumer=SimpleNamespace(flow_active=True, partition_status=readings, prefixes={}, in_progress=set()),
+        fail_stop=lambda error: failed_at.put(len(checks)),
+        consumer=SimpleNamespace(flow_active=True, partition_status=read_partitions, prefixes={}, in_progress=set()),
         agents=SimpleNamespace(human_tracebacks=lambda: ""),
     )
-    async with lag.Watchdog(app, stall_seconds=0.1), asyncio.timeout(30):
-        await failed.wait()
-    assert checks > 20
+    async with lag.Watchdog(app, stall_seconds=1 / 32), asyncio.timeout(60):
+        return await failed_at.get()
+
+
+async def test_time_of_a_suspended_process_does_not_count() -> None:
+    checks = await count_checks_until_failure(lambda app, check: time.sleep(0.1 if check == 2 else 0))
+    assert checks > lag.CHECKS_PER_STALL
+
+
+@pytest.mark.parametrize("topic", [P.topic, "other"])
+async def test_partition_may_wait_while_slow_work_advances(topic: str) -> None:
+    def report_progress(app, check):
+        if check <= 20:
+            app.advancing_topics.add(topic)
+
+    assert await count_checks_until_failure(report_progress) > 20
+
+
+async def test_partition_may_wait_behind_the_backlog_of_another() -> None:
+    assert await count_checks_until_failure(lambda app, check: {Q: PartitionStatus(min(check, 20), 20, False)}) > 20
+
+
+async def test_partition_may_wait_while_others_have_their_turns() -> None:
+    def finish_one_partition(app, check):
+        return {TP("other", number): PartitionStatus(int(number < check), 1, False) for number in range(20)}
+
+    assert await count_checks_until_failure(finish_one_partition) > 20
+
+
+async def test_partition_that_keeps_up_hides_no_stall() -> None:
+    assert await count_checks_until_failure(lambda app, check: {Q: PartitionStatus(check, check + 1, False)}) < 20
+
+
+def test_computing_job_counts_with_its_cpu_time_and_waiting_one_with_all_time() -> None:
+    turn = threading.Barrier(2, timeout=60)
+
+    def compute_and_wait() -> None:
+        turn.wait()
+        turn.wait()
+        end = time.thread_time() + 0.1
+        while time.thread_time() < end:
+            pass
+        turn.wait()
+        turn.wait()
+
+    with MeasuredPool(1) as pool:
+        pool.submit(compute_and_wait)
+        turn.wait()
+        clock = StallClock()
+        turn.wait()
+        turn.wait()
+        while_computing = clock.count(10)
+        while_waiting = clock.count(10)
+        turn.wait()
+    assert 0.09 < while_computing < 5
+    assert while_waiting == 10

@@ -1,0 +1,74 @@
+"""The time that counts towards a stall. It tells work that gets little CPU time from work that is stuck.
+
+While a long job computes, only its CPU time counts. So a batch that a whole core finishes within the limit is also within the
+limit on a tenth of a core. Jobs are registered for the whole process, because one can wait for another, as for a compilation.
+"""
+
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from typing import ParamSpec, TypeVar
+
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
+_Clock = Callable[[], float]
+
+# A job that uses less of a core than this is only polling while it waits.
+MIN_COMPUTING_SHARE = 0.005
+
+# One for each running job. The lock keeps its thread alive while the clock is read.
+_job_clocks: set[_Clock] = set()
+_job_clocks_lock = threading.Lock()
+
+
+class MeasuredPool(ThreadPoolExecutor):
+    """A pool whose jobs a `StallClock` sees."""
+
+    def submit(
+        self, job: Callable[_Arguments, _Result], /, *args: _Arguments.args, **kwargs: _Arguments.kwargs
+    ) -> Future[_Result]:
+        """Schedule a job."""
+        return super().submit(_run_measured, partial(job, *args, **kwargs))
+
+
+def _run_measured(job: Callable[[], _Result]) -> _Result:
+    clock = _create_cpu_clock()
+    with _job_clocks_lock:
+        _job_clocks.add(clock)
+    try:
+        return job()
+    finally:
+        with _job_clocks_lock:
+            _job_clocks.remove(clock)
+
+
+def _create_cpu_clock() -> _Clock:
+    """Return a new function with which other threads read the CPU time of this one."""
+    if hasattr(time, "pthread_getcpuclockid"):
+        return partial(time.clock_gettime, time.pthread_getcpuclockid(threading.get_ident()))
+    return partial(time.process_time)  # macOS only tells this upper bound, so a stuck job is noticed later
+
+
+def _read_job_clocks() -> dict[_Clock, float]:
+    with _job_clocks_lock:
+        return {clock: clock() for clock in _job_clocks}
+
+
+class StallClock:
+    """The clock of one observer, which checks for progress at intervals."""
+
+    def __init__(self) -> None:
+        self._cpu_seconds = _read_job_clocks()
+
+    def count(self, interval_seconds: float) -> float:
+        """Return how much counts of the interval since the last call.
+
+        Pass its planned length. If it has lasted longer, the process or its event loop could not run.
+        """
+        before = self._cpu_seconds
+        after = self._cpu_seconds = _read_job_clocks()
+        computed_seconds = max((after[job] - before[job] for job in before.keys() & after.keys()), default=0.0)
+        is_computing = computed_seconds >= MIN_COMPUTING_SHARE * interval_seconds
+        return min(computed_seconds, interval_seconds) if is_computing else interval_seconds
