@@ -15,8 +15,9 @@ _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
 _Clock = Callable[[], float]
 
-# A job that uses less of a core than this is only polling while it waits.
-MIN_COMPUTING_SHARE = 0.005
+# A job that stays below both of these shares is only polling while it waits.
+MIN_SHARE_OF_CORE = 0.005
+MIN_SHARE_OF_PROCESS = 0.2
 
 # One for each running job. The lock keeps its thread alive while the clock is read.
 _job_clocks: set[_Clock] = set()
@@ -61,6 +62,7 @@ class StallClock:
 
     def __init__(self) -> None:
         self._cpu_seconds = _read_job_clocks()
+        self._process_seconds = time.process_time()
 
     def count(self, interval_seconds: float) -> float:
         """Return how much counts of the interval since the last call.
@@ -70,5 +72,8 @@ class StallClock:
         before = self._cpu_seconds
         after = self._cpu_seconds = _read_job_clocks()
         computed_seconds = max((after[job] - before[job] for job in before.keys() & after.keys()), default=0.0)
-        is_computing = computed_seconds >= MIN_COMPUTING_SHARE * interval_seconds
+        process_seconds = time.process_time() - self._process_seconds
+        self._process_seconds += process_seconds
+        polling_seconds = min(MIN_SHARE_OF_CORE * interval_seconds, MIN_SHARE_OF_PROCESS * process_seconds)
+        is_computing = computed_seconds > polling_seconds
         return min(computed_seconds, interval_seconds) if is_computing else interval_seconds

@@ -119,12 +119,15 @@ async def test_partition_that_keeps_up_hides_no_stall() -> None:
 def test_computing_job_counts_with_its_cpu_time_and_waiting_one_with_all_time() -> None:
     turn = threading.Barrier(2, timeout=60)
 
-    def compute_and_wait() -> None:
-        turn.wait()
-        turn.wait()
+    def compute() -> None:
         end = time.thread_time() + 0.1
         while time.thread_time() < end:
             pass
+
+    def compute_and_wait() -> None:
+        turn.wait()
+        turn.wait()
+        compute()
         turn.wait()
         turn.wait()
 
@@ -135,6 +138,7 @@ def test_computing_job_counts_with_its_cpu_time_and_waiting_one_with_all_time() 
         turn.wait()
         turn.wait()
         while_computing = clock.count(10)
+        compute()  # other threads of the process do not count
         while_waiting = clock.count(10)
         turn.wait()
     assert 0.09 < while_computing < 5
