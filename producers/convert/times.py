@@ -50,7 +50,7 @@ POWERS: dict[str, int] = {"auto": BY_SIZE, "s": SECONDS, "ms": MILLIS, "us": MIC
 # Since the introduction of standard time, UTC offsets have only changed at full quarter hours of local time.
 _QUARTER_HOUR = 900
 _EPOCH = datetime(1970, 1, 1)
-_SECONDS_LOW, _SECONDS_HIGH = -62_135_510_400, 253_402_214_400
+_SECONDS_LOW, _SECONDS_HIGH = -62_135_596_800, 253_402_300_799
 
 UNIT_NAMES = ("seconds", "milliseconds", "microseconds", "nanoseconds")
 _FIRST_DAY = datetime(1899, 12, 30)
