@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from fluvial.errors import SchemaError
-from fluvial.formats.avro.sql_types import TIMESTAMPS, parse_sql_type
+from fluvial.formats.avro.sql_types import MAX_COLLECTION_NESTING, MAX_NESTING, TIMESTAMPS, parse_sql_type
 from fluvial.stream_apps.views.declare.definitions import Location
 from fluvial.stream_apps.views.declare.grammar import read_type
 from fluvial.stream_apps.views.declare.tokens import Token, tokenize
@@ -67,9 +67,14 @@ def read_column_type(tokens: Sequence[Token], text: str, named_types: NamedTypes
     text = time[1] + (time[3] or "") + time[4] if time else replacement + text[len(tokens[0].text) :]
     name = read_type(text, location)
     try:
-        parse_sql_type(name)
+        sql_type = parse_sql_type(name)
     except SchemaError as error:
         location.refuse(error.message, error.hint)
+    if sql_type.nesting > MAX_NESTING or sql_type.collection_nesting > MAX_COLLECTION_NESTING:
+        location.refuse(
+            "this type is nested too deeply",
+            f"use at most {MAX_NESTING} levels, and {MAX_COLLECTION_NESTING} of lists and maps, or write JSON",
+        )
     if time and (digits := int(time[2])) < _MAX_DIGITS:
         if digits <= _MAX_ROUNDED_DIGITS and name in (*TIMESTAMPS, "TIME"):
             return ColumnType(name, time_digits=digits)

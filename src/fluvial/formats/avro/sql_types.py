@@ -37,6 +37,9 @@ DAY_US = 86_400_000_000
 _FIRST_DAY = -719_162
 _LAST_DAY = 2_932_896
 _MAX_PRECISION = 38
+# The decoder follows so many nested types, of which so many may be lists and maps.
+MAX_NESTING = 31
+MAX_COLLECTION_NESTING = 16
 _AVRO_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _LABEL = "'(?:[^']|'')*'"
 
@@ -84,6 +87,17 @@ class SqlType:
         """The number of digits of a decimal."""
         assert self.bounds is not None
         return len(str(self.bounds[1]))
+
+    @property
+    def nesting(self) -> int:
+        """How many lists, structs and maps are inside each other."""
+        return max((1 + member_type.nesting for _, member_type in self.members), default=0)
+
+    @property
+    def collection_nesting(self) -> int:
+        """Like `nesting`, without counting structs."""
+        inner_levels = max((member_type.collection_nesting for _, member_type in self.members), default=0)
+        return inner_levels + (self.carrier in ("array", "map"))
 
     @property
     def item(self) -> "SqlType":
