@@ -9,6 +9,8 @@ import pyarrow.ipc
 import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
+from fluvial.formats.columnar.interval_structs import intervals_to_structs
+
 
 def pack_recent_rows(segments: Iterable[NDArray[np.uint8]]) -> list[bytes]:
     """Return the small segments of a checkpoint as one file, or as several if the table's columns have changed."""
@@ -18,5 +20,5 @@ def pack_recent_rows(segments: Iterable[NDArray[np.uint8]]) -> list[bytes]:
 
 def _as_parquet(rows: pa.Table) -> bytes:
     sink = pa.BufferOutputStream()
-    pq.write_table(rows, sink, compression="zstd")
+    pq.write_table(intervals_to_structs(rows), sink, compression="zstd")
     return bytes(sink.getvalue())

@@ -6,7 +6,8 @@ whose names begin with two underscores, may be reduced to what the file's metada
     {"__position": {"equals": "event_time"}}    the column has only nulls
     {"__id": {"step": 65536, "base": 3}}        the column has (value − base) / step
 
-Rows that Parquet would change, such as intervals, are packed as a compressed Arrow stream instead.
+A column of intervals is stored as structs. Views can have values that Parquet would change, such as lists of intervals.
+Their rows are packed as a compressed Arrow stream instead, as 0.4 has packed all rows with intervals.
 """
 
 import base64
@@ -21,8 +22,9 @@ import pyarrow as pa
 import pyarrow.ipc
 import pyarrow.parquet as pq
 
+from fluvial.formats.columnar.interval_structs import INTERVAL, intervals_to_structs, structs_to_intervals
 from fluvial.formats.columnar.records import F64, I64
-from fluvial.formats.versions import ROW_FILE
+from fluvial.formats.versions import FORMAT_FIELD, ROW_FILE
 from fluvial.stream_apps.views.storage.hashing import as_array, as_integers
 
 # So many values decide the encoding of a column. Smaller files are not worth a reduction.
@@ -34,6 +36,8 @@ _RUN_ROWS = 16
 _METADATA_KEY = b"fluvial"
 _PARQUET_MAGIC = b"PAR1"
 _STREAM_MAGIC = b"\xff\xff\xff\xff"
+# The format of files with intervals.
+_INTERVAL_FORMAT = 2
 _LOCATION = "the state of a table or view"
 # A stream of up to this size is put together from its messages. Arrow's stream classes would take most of the time.
 _MAX_COPIED_BYTES = 256 << 10
@@ -134,6 +138,8 @@ def unpack_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.
         values = as_array(rows[source])
         if source in reductions:
             values = pa.array(as_integers(values) * reductions[source]["step"] + reductions[source]["base"])
+        if fields[name].type == INTERVAL:
+            values = structs_to_intervals(values)
         # Parquet renames the items of lists, which only a view undoes.
         arrays.append(values.cast(fields[name].type).view(fields[name].type))
     return pa.Table.from_arrays(arrays, schema=pa.schema(fields.values(), schema.metadata))
@@ -148,7 +154,7 @@ def _write_parquet(rows: pa.Table) -> pa.Buffer:
     names = rows.schema.names
     if "" in names or len(set(names)) < len(names):
         names = [f"__{number}" for number in range(len(names))]
-    columns = dict(zip(names, map(as_array, rows.columns), strict=True))
+    columns = dict(zip(names, map(as_array, intervals_to_structs(rows).columns), strict=True))
     reductions = _reduce_columns(columns) if len(rows) >= SAMPLE_ROWS else {}
     encodings = {name: _choose_encoding(values) for name, values in columns.items()}
     # Parquet spends time on each value of an optional column. Declared ones must be alike in all files, for other readers.
@@ -166,7 +172,12 @@ def _write_parquet(rows: pa.Table) -> pa.Buffer:
         write_statistics=[one.name for one in fields if not _is_internal(one.name) and one.type not in _TEXT_TYPES],
     ) as writer:
         writer.write_table(stored)
-        metadata = {"schema": base64.b64encode(rows.schema.serialize()).decode(), "reductions": reductions}
+        metadata: dict[str, Any] = {
+            "schema": base64.b64encode(rows.schema.serialize()).decode(),
+            "reductions": reductions,
+        }
+        if INTERVAL in rows.schema.types:
+            metadata[FORMAT_FIELD] = _INTERVAL_FORMAT
         writer.add_key_value_metadata({_METADATA_KEY: json.dumps(metadata)})
     return sink.getvalue()
 

@@ -34,8 +34,10 @@ PARQUET_VALUES = [
     "{'a': n, 'b': [{'c': 'x', 'd': true}, NULL]}",
     "MAP {'a': [n], 'b': NULL}",
     "[MAP {'a': {'b': 'c'}}]",
+    "to_months(-n::INTEGER) + to_days(n::INTEGER) + to_microseconds(-n)",
+    "NULL::INTERVAL",
 ]
-OTHER_VALUES = ["to_days(n::INTEGER)", "(n, 'a')", "[n, n]::BIGINT[2]", "make_timestamp(n)::TIMESTAMP_S", "NULL"]
+OTHER_VALUES = ["[to_days(n::INTEGER)]", "(n, 'a')", "[n, n]::BIGINT[2]", "make_timestamp(n)::TIMESTAMP_S", "NULL"]
 
 
 @pytest.mark.parametrize("value", PARQUET_VALUES + OTHER_VALUES)
