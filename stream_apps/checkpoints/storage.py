@@ -124,6 +124,16 @@ class FileStorage:
             if not self._client.create(path, io.BytesIO(content), {}) and self.get(path) is None:
                 raise OSError("the upload was discarded")
 
+    def overwrite(self, path: str, content: bytes) -> None:
+        """Write a file in place of any that has its path, and read it back."""
+        self.delete(path)
+        self.put(path, content)
+        if self.get(path) != content:
+            self.delete(path)  # a damaged list would hide the previous one
+            raise StorageUnavailableError(
+                f"{self.url}/{path} differs from what was just written to it", hint="check that storage and its disks"
+            )
+
     def get(self, path: str) -> bytes | None:
         """Return the content of a file; None if it does not exist."""
         with self._translate_errors("read", path), suppress(FileNotFoundError):

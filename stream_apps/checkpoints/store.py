@@ -366,6 +366,12 @@ class CheckpointStore:
         table = find_table(self.storage, name, partition, topic_id) if self.storage else None
         return table.with_segments(self.segments.keep) if table else None
 
+    def load_tables(self, places: Iterable[StateId]) -> Iterator[ListedTable]:
+        """Yield the tables of the newest checkpoints, as their next lists will have them. Blocking."""
+        for group in self.load_in_groups(places):
+            for place in group:
+                yield from self._lines[place].lists.pending
+
     def drop_listed_table(self, name: str) -> None:
         """Delete the lists of a table, so that its files are removed once no checkpoint has them. Blocking."""
         if self.storage is None:

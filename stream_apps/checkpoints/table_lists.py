@@ -89,8 +89,7 @@ def rewrite_list(storage: FileStorage, table: ListedTable) -> None:
 
     def put_or_repair(path: str, content: bytes) -> None:
         if storage.get(path) != content:
-            storage.delete(path)
-            storage.put(path, content)
+            storage.overwrite(path, content)
 
     new_path = _write_list(storage, table, put_or_repair)
     for path in storage.list_sizes(new_path.rpartition("/")[0]):

@@ -2,6 +2,7 @@
 
 import shlex
 import sys
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -12,6 +13,7 @@ from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.errors import LostFileError, StorageError
 
 if TYPE_CHECKING:
+    from fluvial.operations.files.backup import CopiedPartition
     from fluvial.operations.files.restore import PartitionRestore
 
 
@@ -70,21 +72,46 @@ def backup(
     from fluvial.stream_apps.checkpoints.frozen_states import UNLISTED_VIEWS
 
     unlisted_views: set[str] = set()
+    outdated_tables: set[str] = set()
+    has_unprocessed_records = False
     for copied in back_up(settings_for({}), open_backup(target)):
-        table = copied.table
-        unlisted_views.update(table.component.get(UNLISTED_VIEWS, ()))
-        megabytes = sum(file.stored_bytes for file in copied.new_files) / 1e6
-        typer.echo(
-            f"{table.name}[{table.partition}]: {table.component['rows']:,} rows "
-            f"before offset {table.component['next_offset']:,}; "
-            f"copied its recent rows, and {len(copied.new_files):,} of {len(table.files):,} older files ({megabytes:,.1f} MB)"
+        for line in _describe_copy(copied):
+            typer.echo(f"{copied.partition}: {line}")
+        if copied.table is not None:
+            unlisted_views.update(copied.table.component.get(UNLISTED_VIEWS, ()))
+        if copied.failure or (copied.lag is not None and copied.lag.is_stale):
+            outdated_tables.add(copied.partition.name)
+        has_unprocessed_records |= copied.lag is not None
+    if outdated_tables:
+        raise StorageError(
+            f"the backup is incomplete: it lacks the current rows of {', '.join(sorted(outdated_tables))}",
+            hint="see the lines above. If workers are behind, check their log and the storage's free space, "
+            "let them catch up, and repeat the backup",
         )
     if unlisted_views:
         raise StorageError(
             f"the backup has all tables, but lacks the frozen totals of {', '.join(sorted(unlisted_views))}",
             hint="these views are behind: let them catch up, or rebuild or drop them, and repeat the backup",
         )
-    typer.echo("The backup is complete.")
+    if has_unprocessed_records:
+        typer.echo("The backup has all that workers have processed. The later records are only in Kafka.")
+    else:
+        typer.echo("The backup is complete.")
+
+
+def _describe_copy(copied: "CopiedPartition") -> Iterator[str]:
+    if (table := copied.table) is not None:
+        megabytes = sum(file.stored_bytes for file in copied.new_files) / 1e6
+        yield (
+            f"{table.component['rows']:,} rows before offset {table.component['next_offset']:,}; "
+            f"copied its recent rows, and {len(copied.new_files):,} of {len(table.files):,} older files ({megabytes:,.1f} MB)"
+        )
+    if copied.repaired_files:
+        yield f"damaged files in the backup were replaced: {copied.repaired_files:,}"
+    if copied.failure:
+        yield copied.failure
+    if copied.lag is not None:
+        yield copied.lag.description
 
 
 def restore(

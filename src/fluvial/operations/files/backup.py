@@ -1,23 +1,25 @@
 """Backups of tables. One has the layout of a deployment's folder, so other tools read it alike. All functions block.
 
-Views are not copied: they follow from the tables, and from the frozen states that the lists of these have.
+Views are not copied: they follow from the tables, and from the frozen states that the lists of these have. Tables are taken
+from the checkpoints, because the lists in the storage may be far behind these.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fluvial.errors import StorageError
+from fluvial.errors import LostFileError, StorageError
+from fluvial.operations.files.checking import FileChecker
+from fluvial.operations.files.table_progress import Lag, TablePartition, TableProgress
 from fluvial.paths import object_url
 from fluvial.settings import Settings
 from fluvial.storage.archive.locations import file_client_at
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
-from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.checkpoints.table_lists import LISTS, TABLE_PREFIX, ListedTable, read_list, rewrite_list
+from fluvial.stream_apps.checkpoints.table_lists import LISTS, ListedTable, read_list, rewrite_list
 
 CONCURRENT_COPIES = 8
 # It has the folder of the deployment that a backup is of.
@@ -26,10 +28,21 @@ SOURCE_FILE = "_backup-of"
 
 @dataclass(frozen=True, slots=True)
 class CopiedPartition:
-    """A partition of a table in a backup, and the files that the backup did not have before."""
+    """What a backup has done for a partition of a table.
 
-    table: ListedTable
-    new_files: list[StoredFile]
+    Attributes:
+        table: the state that it has copied, if any.
+        new_files: the files that the backup lacked, including ``repaired_files`` damaged ones.
+        lag: what that state lacks.
+        failure: why the backup could not be updated.
+    """
+
+    partition: TablePartition
+    table: ListedTable | None = None
+    new_files: Sequence[StoredFile] = ()
+    repaired_files: int = 0
+    lag: Lag | None = None
+    failure: str = ""
 
 
 def open_backup(location: str) -> FileStorage:
@@ -56,17 +69,14 @@ def back_up(settings: Settings, backup: FileStorage) -> Iterator[CopiedPartition
     storage = require_storage(store)
     storage.require_marker()
     _claim_folder(backup, storage)
-    unlisted_folders = _list_expected_folders(settings, storage)
     with lease_files(settings):
-        for folder in storage.list_table_folders():
-            if (table := read_list(storage, folder)) is not None:
-                unlisted_folders.discard(folder)
-                yield _copy_partition(table, backup)
-    if unlisted_folders:
-        raise StorageError(
-            f"the backup is incomplete: {storage.url}/{min(unlisted_folders)} has no list of its files yet",
-            hint="let workers run until they have moved all files from Kafka, and repeat the backup",
-        )
+        progress = TableProgress(settings, store, storage)
+        progress.wait_for_checkpoints()
+        tables = progress.load_tables()
+        for partition in sorted(tables.keys() | progress.positions.keys()):
+            table = tables.get(partition)
+            copied = _back_up_partition(partition, table, storage, backup)
+            yield replace(copied, lag=progress.find_lag(partition, table))
 
 
 def name_copy(file: StoredFile, folder: str) -> str:
@@ -78,9 +88,7 @@ def copy_files(files: Collection[StoredFile], target: FileStorage, folder: str) 
     """Verify files, and put them into a folder, in place of any with the same names."""
 
     def copy(file: StoredFile) -> None:
-        content = file.fetch()
-        target.delete(name_copy(file, folder))
-        target.put(name_copy(file, folder), content)
+        target.overwrite(name_copy(file, folder), file.fetch())
 
     with ThreadPoolExecutor(CONCURRENT_COPIES, "fluvial-copy") as pool:
         list(pool.map(copy, files))
@@ -95,17 +103,63 @@ def replace_lists(target: FileStorage, table: ListedTable) -> None:
             target.delete(path)
 
 
-def _copy_partition(table: ListedTable, backup: FileStorage) -> CopiedPartition:
-    folder = backup.table_folder(table.name, table.partition)
-    sizes = backup.list_sizes(folder)
+def _back_up_partition(
+    partition: TablePartition, table: ListedTable | None, storage: FileStorage, backup: FileStorage
+) -> CopiedPartition:
+    """Copy a partition unless that would lose rows. A failure leaves the other partitions their backup."""
+    if _is_backup_ahead(partition, table, backup):
+        failure = (
+            "the backup has later records than the deployment, and stays as it is; "
+            "if Kafka has lost these, keep this backup, and choose an empty folder"
+        )
+        return CopiedPartition(partition, failure=failure)
+    if table is None:
+        return CopiedPartition(partition)
+    folder = storage.table_folder(*partition)
+    if not all(file.name.startswith(f"{folder}/") for file in table.files.values()):
+        return CopiedPartition(partition, failure=f"workers have not moved all its files to {storage} yet")
+    try:
+        return _copy_partition(partition, table, backup)
+    except LostFileError as error:
+        return CopiedPartition(
+            partition, failure=f"{error.message}; check storage.url, and run `fluvial storage verify`"
+        )
+
+
+def _is_backup_ahead(partition: TablePartition, table: ListedTable | None, backup: FileStorage) -> bool:
+    try:
+        previous = read_list(backup, backup.table_folder(*partition))
+    except LostFileError:  # the new list replaces the damaged one
+        return False
+    if previous is None:
+        return False
+    if table is None:
+        return bool(previous.component["rows"])
+    is_same_log = previous.topic_id == table.topic_id
+    return is_same_log and previous.component["next_offset"] > table.component["next_offset"]
+
+
+def _copy_partition(partition: TablePartition, table: ListedTable, backup: FileStorage) -> CopiedPartition:
+    folder = backup.table_folder(*partition)
+    existing_paths = backup.list_sizes(folder).keys()
     files = {name_copy(file, folder): file for file in table.files.values()}
-    new_files = [file for path, file in files.items() if sizes.get(path) != file.stored_bytes]
+    missing_files = [file for path, file in files.items() if path not in existing_paths]
+    damaged_files = _find_bad_copies([file for path, file in files.items() if path in existing_paths], backup, folder)
+    new_files = [*missing_files, *damaged_files]
     copy_files(new_files, backup, folder)
     replace_lists(backup, table)
-    for path in sizes.keys() - files.keys():
+    for path in existing_paths - files.keys():
         if not path.startswith(f"{folder}/{LISTS}/"):
             backup.delete(path)
-    return CopiedPartition(table, new_files)
+    return CopiedPartition(partition, table, new_files, len(damaged_files))
+
+
+def _find_bad_copies(files: Sequence[StoredFile], backup: FileStorage, folder: str) -> list[StoredFile]:
+    """Return the files whose copies in a folder do not have their checksums."""
+    copies = [file._replace(name=name_copy(file, folder), source=backup) for file in files]
+    with ThreadPoolExecutor(CONCURRENT_COPIES, "fluvial-verify") as pool:
+        problems = pool.map(FileChecker().find_problem, copies)
+        return [file for file, problem in zip(files, problems, strict=True) if problem]
 
 
 def _claim_folder(backup: FileStorage, storage: FileStorage) -> None:
@@ -118,14 +172,3 @@ def _claim_folder(backup: FileStorage, storage: FileStorage) -> None:
             f"{backup} has tables, and is not a backup of this deployment", hint="choose an empty folder"
         )
     backup.mark()
-
-
-def _list_expected_folders(settings: Settings, storage: FileStorage) -> set[str]:
-    return {
-        storage.table_folder(name.removeprefix(TABLE_PREFIX), stored.place.partition)
-        for stored in read_all_checkpoints(settings)
-        if stored.place.generation == settings.worker.generation and not stored.place.is_seed
-        for newest in stored.complete()[:1]
-        for name in newest.manifest.arrays
-        if name.startswith(TABLE_PREFIX)
-    }

@@ -74,6 +74,7 @@ class Restore:
 
     def plan(self) -> list[PartitionRestore]:
         """Check the present files, and return the partitions that need the backup. It changes nothing."""
+        self._backup.has_marker()  # refuses the layout of a newer release
         tables = list(filter(None, (read_list(self._backup, folder) for folder in self._backup.list_table_folders())))
         if not tables:
             raise StorageError(

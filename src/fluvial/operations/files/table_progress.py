@@ -1,0 +1,183 @@
+"""Finds the newest stored state of each table, and compares it with the log and with what workers have processed.
+
+Neither lists nor checkpoints show by themselves that they are stale: while the storage is full, workers go on without both.
+"""
+
+import logging
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from operator import itemgetter
+from typing import NamedTuple
+
+from fluvial.errors import FluvialError
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower, read_all_checkpoints
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
+from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
+from fluvial.stream_apps.loading import load_catalog_quietly
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.deployment import read_deployment
+from fluvial.transport.groups import GroupPosition, GroupProgress
+from fluvial.transport.ranges import read_range
+from fluvial.transport.record_batches import TICK_HEADER
+
+log = logging.getLogger(__name__)
+
+# How long running workers get for a checkpoint, beyond their interval. Large states are checkpointed less often.
+CHECKPOINT_WAIT_SECONDS = 120.0
+POLL_SECONDS = 0.5
+# Under traffic, some records are always unprocessed. Older ones mean that the workers are down or far behind.
+MAX_UNPROCESSED_SECONDS = 3_600.0
+
+
+class TablePartition(NamedTuple):
+    """The name of a table, and the number of a partition."""
+
+    name: str
+    partition: int
+
+    def __str__(self) -> str:
+        return f"{self.name}[{self.partition}]"
+
+
+@dataclass(frozen=True, slots=True)
+class Lag:
+    """What a stored state lacks. It ``is_stale`` unless that is only the usual delay of workers."""
+
+    description: str
+    is_stale: bool = True
+
+
+class TableProgress:
+    """How far the tables were when it was created. Blocking; all methods raise `FluvialError`.
+
+    Attributes:
+        positions: those of the workers, for all partitions of the tables that are declared or stored.
+    """
+
+    def __init__(self, settings: Settings, store: CheckpointStore, storage: FileStorage) -> None:
+        self._settings = settings
+        self._store = store
+        self._admin = KafkaAdmin.connect(settings.kafka)
+        self._deployment = read_deployment(settings)
+        self._places = self._find_checkpointed_tables()
+        checkpointed_folders = {storage.table_folder(*partition) for partition in self._places}
+        other_folders = sorted(set(storage.list_table_folders()) - checkpointed_folders)
+        # After a restore or a loss of checkpoints, workers continue from these.
+        self._listed_tables = [table for folder in other_folders if (table := read_list(storage, folder))]
+        topics = _list_declared_topics(settings)
+        topics |= {table.name: table.topic for table in self._listed_tables}
+        topics |= {partition.name: place.topic for partition, place in self._places.items()}
+        self.positions = self._read_positions(topics)
+        self._topic_ids = self._admin.topic_ids({position.topic for position in self.positions.values()})
+
+    def wait_for_checkpoints(self) -> None:
+        """Give running workers the time to store what they had processed."""
+        worker = self._settings.worker
+        topic = self._store.topic
+        places = {partition: self._locate(position) for partition, position in self.positions.items()}
+        count = self._admin.partition_counts([topic])[topic]
+        follower = CheckpointFollower(self._settings.kafka, topic, count, places.values())
+
+        def are_checkpoints_behind() -> bool:
+            manifests = follower.poll()
+            for partition, place in places.items():
+                components = manifests[place].values["components"] if place in manifests else {}
+                next_offset = components.get(TABLE_PREFIX + partition.name, {}).get("next_offset", 0)
+                if next_offset < self.positions[partition].committed:
+                    return True
+            return False
+
+        deadline = time.monotonic() + worker.checkpoint_seconds + CHECKPOINT_WAIT_SECONDS
+        while self._admin.describe_group(worker.group).members and are_checkpoints_behind():
+            if time.monotonic() > deadline:
+                return
+            time.sleep(POLL_SECONDS)
+
+    def load_tables(self) -> dict[TablePartition, ListedTable]:
+        """Return the states from which workers would continue."""
+        places = {*self._places.values(), *map(self._locate, self.positions.values())}
+        checkpointed_tables = sorted(self._store.load_tables(places), key=lambda table: table.component["generation"])
+        tables = [*self._listed_tables, *checkpointed_tables]
+        return {TablePartition(one.name, one.partition): one for one in tables if not self._is_dropped(one.name)}
+
+    def find_lag(self, partition: TablePartition, table: ListedTable | None) -> Lag | None:
+        """Return what the state of a partition lacks, if anything. ``table`` is None if nothing is stored."""
+        position = self.positions.get(partition)
+        if position is None:  # its topic is gone, so there is nothing newer
+            return None
+        if table is None:
+            # A table that no worker has read yet will begin at the start of the log.
+            return self._compare_with_log(position, position.begin if position.committed < 0 else 0)
+        if table.component["generation"] < self._deployment.generation(TABLE_PREFIX + table.name):
+            return Lag("it is being rebuilt, and only its former state is stored")
+        if table.topic_id and table.topic_id != self._topic_ids.get(position.topic, table.topic_id):
+            return Lag("it was stored from a former topic, and needs `fluvial apply`")
+        return self._compare_with_log(position, table.component["next_offset"])
+
+    def _compare_with_log(self, position: GroupPosition, next_offset: int) -> Lag | None:
+        if next_offset < position.begin:
+            return Lag(f"it lacks the offsets {next_offset:,} to {position.begin - 1:,}, which Kafka has deleted")
+        [stable_end] = self._admin.last_stable_offsets([(position.topic, position.partition)]).values()
+        if next_offset > stable_end:
+            return Lag("its topic has lost records, so newer ones may be missing until `fluvial apply` has run")
+        end = min(position.end, stable_end)
+        if next_offset >= end:
+            return None
+        for _, record in read_range(self._settings.kafka, position.topic, {position.partition: (next_offset, end)}):
+            is_mark = record.value is None and TICK_HEADER in dict(record.headers)
+            if is_mark:
+                continue
+            if record.offset < position.committed:
+                return Lag(
+                    f"it is stored up to offset {next_offset:,}, but workers have reached {position.committed:,}"
+                )
+            arrival = datetime.fromtimestamp(record.timestamp / 1_000, UTC)
+            return Lag(
+                f"workers have not processed the {end - record.offset:,} offsets since {arrival:%Y-%m-%dT%H:%M:%SZ}",
+                is_stale=time.time() - arrival.timestamp() > MAX_UNPROCESSED_SECONDS,
+            )
+        return None
+
+    def _find_checkpointed_tables(self) -> dict[TablePartition, StateId]:
+        components = [
+            (component["generation"], name.removeprefix(TABLE_PREFIX), stored.place)
+            for stored in read_all_checkpoints(self._settings)
+            if stored.place.generation == self._settings.worker.generation and not stored.place.is_seed
+            for newest in stored.complete()[:1]
+            for name, component in newest.manifest.values["components"].items()
+            if name.startswith(TABLE_PREFIX)
+        ]
+        # A table that has got another topic is still in the checkpoints of the former one, with a lower generation.
+        components.sort(key=itemgetter(0))
+        return {TablePartition(name, place.partition): place for _, name, place in components}
+
+    def _read_positions(self, topics: Mapping[str, str]) -> dict[TablePartition, GroupPosition]:
+        positions = GroupProgress(self._settings.kafka).positions(self._settings.worker.group, set(topics.values()))
+        return {
+            TablePartition(name, position.partition): position
+            for name, topic in topics.items()
+            for position in positions
+            if position.topic == topic and not self._is_dropped(name)
+        }
+
+    def _is_dropped(self, table_name: str) -> bool:
+        rebuild = self._deployment.rebuilds.get(TABLE_PREFIX + table_name)
+        return rebuild is not None and rebuild.status == "removed"
+
+    def _locate(self, position: GroupPosition) -> StateId:
+        return StateId(position.topic, position.partition, self._settings.worker.generation)
+
+
+def _list_declared_topics(settings: Settings) -> dict[str, str]:
+    """Return the topics by table. Only the declarations know a table of which nothing could be stored yet."""
+    try:
+        tables = load_catalog_quietly(settings).select_tables(settings.worker.pipelines)
+    except FluvialError as error:  # a mistake in them must not prevent a backup
+        log.warning("cannot check for tables that were never stored: %s", error.message)
+        return {}
+    return {table.name: table.topic for table in tables}
