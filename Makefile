@@ -106,7 +106,7 @@ endurance: $(VENV)/.wheel ## three brokers and nodes under load, changes and fau
 	MINUTES=$(MINUTES) SEED=$(SEED) $(BIN)/pytest -q -s tests/faults/endurance.py$(if $(ONLY),::test_$(ONLY))
 
 upgrade: $(VENV)/.wheel ## upgrade a running deployment of each release: FROM=revision or path
-	FROM=$(FROM) $(BIN)/pytest -q -s tests/faults/upgrade.py
+	FROM=$(FROM) $(BIN)/pytest -q -s tests/integration/test_upgrade.py tests/faults/upgrade.py
 
 debezium: $(VENV)/.wheel ## compare tables with PostgreSQL through a real Debezium: SEED=1 TRANSACTIONS=100
 	$(BIN)/pytest -q -s tests/faults/debezium.py

@@ -12,6 +12,7 @@ from confluent_kafka import OFFSET_END, TopicPartition
 
 from fluvial.settings import Settings
 from fluvial.transport.admin import admin_client
+from support.old_releases import RELEASE_0_4
 from support.trials import tolls
 from support.trials.convergence import Size
 from support.trials.report import RECORD, ROOT, SEED
@@ -24,8 +25,9 @@ from releases import other_release
 
 pytestmark = [pytest.mark.faults, pytest.mark.integration]
 
-# The last commits of versions 0.1, 0.2 and 0.3.
-RELEASES = [os.environ["FROM"]] if os.environ.get("FROM") else ["2a48da6", "2e3831ee", "241407b9"]
+RELEASE_0_3 = "241407b9"
+# The last commits of versions 0.1 to 0.4.
+RELEASES = [os.environ["FROM"]] if os.environ.get("FROM") else ["2a48da6", "2e3831ee", RELEASE_0_3, RELEASE_0_4]
 SIZE = Size(history=300, hours=30, seconds=4.0, kills=0, workers=2, partitions=2, converge_seconds=300.0)
 
 
@@ -36,7 +38,7 @@ def test_tables_equal_sql_after_an_upgrade(release: str, cluster_settings: Setti
 
 
 def test_views_can_change_before_any_new_worker_has_run(cluster_settings: Settings, tmp_path: Path) -> None:
-    old_program: Path = other_release(RELEASES[-1], RECORD.parent, print).commands / "fluvial"
+    old_program: Path = other_release(os.environ.get("FROM") or RELEASE_0_3, RECORD.parent, print).commands / "fluvial"
     if " 0.3." not in subprocess.check_output([old_program, "--version"], text=True):
         pytest.skip("only the views of 0.3 have copies of their tables")
     times = [datetime(2024, 3, 30, tzinfo=UTC) + timedelta(seconds=n) for n in range(8_000)]

@@ -1,10 +1,15 @@
 """Run the source of a release with the packages of this environment, which is much quicker than installing it."""
 
+import json
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+
+from support.commands import Commands
 
 RELEASE_0_4 = "8f177c67"
 
@@ -34,3 +39,57 @@ import fluvial
 assert fluvial.__file__.startswith({str(source)!r}), fluvial.__file__
 """
     return [sys.executable, "-c", prelude + program]
+
+
+# Runs the command in each line of its input, and answers with its exit code and its output.
+_COMMAND_LOOP = """
+import json, tempfile, traceback
+from fluvial.cli import main
+
+answers = os.fdopen(os.dup(1), "w")
+for line in sys.stdin:
+    arguments, variables, folder = json.loads(line)
+    variables["PYTHONPATH"] = sys.path[0]
+    os.environ.clear()
+    os.environ.update(variables)
+    os.chdir(folder)
+    with tempfile.TemporaryFile("w+") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+        try:
+            main(arguments)
+        except SystemExit as end:
+            code = end.code or 0
+        except Exception:
+            traceback.print_exc()
+            code = 1
+        sys.stdout.flush()
+        output.seek(0)
+        print(json.dumps([code, output.read()]), file=answers, flush=True)
+"""
+
+
+class OldRelease:
+    """Runs the commands of a release in one process, because its imports take longer than most commands."""
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self._process = process
+
+    def run(self, commands: Commands, *arguments: str, code: int = 0) -> str:
+        """Run a command with the environment and the folder of ``commands``, check its exit code, and return its output."""
+        request = [arguments, dict(commands.environment), str(commands.folder)]
+        print(json.dumps(request), file=self._process.stdin, flush=True)
+        actual_code, output = json.loads(self._process.stdout.readline())
+        assert actual_code == code, f"the old fluvial {' '.join(arguments)} ended with {actual_code}\n{output}"
+        return output
+
+
+@contextmanager
+def started_release(source: Path) -> Iterator[OldRelease]:
+    """Provide the commands of a result of `extract_release`."""
+    command = build_command(source, _COMMAND_LOOP)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield OldRelease(process)
+        finally:
+            process.kill()

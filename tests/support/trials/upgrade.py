@@ -47,7 +47,7 @@ RULES_OF_0_1 = "\n".join(line for line in RULES.splitlines() if "hashtag_authors
 
 
 def old_environment(settings: Settings) -> dict[str, str]:
-    """Leave out the storage, which releases do not know, and the place of this version's kernels."""
+    """Leave out the storage, which releases up to 0.3 do not know, and the place of this version's kernels."""
     return {
         name: value
         for name, value in environment(settings).items()
@@ -66,6 +66,7 @@ class UpgradeTrial(ConvergenceTrial):
         version = subprocess.check_output([old_program, "--version"], text=True)
         self._is_version_0_1 = " 0.1." in version
         self._had_views = not self._is_version_0_1 and " 0.2." not in version
+        self._had_copies_of_tables = " 0.3." in version
         self._rides_file = self._write_declaration(
             "rides.sql", TABLES + (VIEWS + tolls.VIEWS if self._had_views else "")
         )
@@ -100,7 +101,7 @@ class UpgradeTrial(ConvergenceTrial):
         self._pings.send(visits.PINGS, self._pings.sent[visits.PINGS][-1] | {"event_time": int(time.time() * 1000)})
         self._pings.send_pings(NEW_PINGS)
         self._pings.revisit(30)
-        if self._had_views:
+        if self._had_copies_of_tables:
             self._require_shared_tables()
             self._require_refusal_of_unstored_column()
             self._require_refusal_by_old_worker()
@@ -242,10 +243,9 @@ class UpgradeTrial(ConvergenceTrial):
     def _delete_processed_rides(self, settings: Settings) -> None:
         """Do what retention does to tables and shuffles, so that only the old version's checkpoints have the history."""
         tables = [settings.kafka.topic(name) for name in (rides.RIDES, rides.TOLLS, rides.RIDERS)]
-        topics = [
-            *tables,
-            *(view.shuffle_topic for view in load_catalog(settings).original.views if SHUFFLE in view.topics),
-        ]
+        catalog = load_catalog(settings)
+        views = catalog.original.views if self._had_copies_of_tables else catalog.views
+        topics = [*tables, *{view.shuffle_topic for view in views if SHUFFLE in view.topics}]
 
         def list_checkpointed() -> list[TopicPartition]:
             return [

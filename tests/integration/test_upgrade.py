@@ -1,0 +1,183 @@
+"""This version continues a deployment of 0.4 whose only copy of its history is in its stored state, and restores its backup."""
+
+import asyncio
+import json
+import random
+import shlex
+import shutil
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import pyarrow as pa
+import pytest
+
+from fluvial.declare.durations import DAY_MS
+from fluvial.operations.rebuild.deployed import delete_checkpoints
+from fluvial.storage.cassandra import connected
+from fluvial.stream_apps.checkpoints.format import pack_manifest
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, read_topic
+from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER
+from fluvial.stream_apps.views.marks import mark_record
+from fluvial.transport.deployment import read_deployment
+from fluvial.transport.messages import write_records
+from fluvial.transport.publisher import Publisher
+from support.commands import Commands, environment
+from support.deployment import configured, separate_deployment
+from support.old_releases import RELEASE_0_4, extract_release, started_release
+from support.view_deployments import ViewDeployment
+
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+NOW = datetime.now(UTC).replace(microsecond=0)
+METERS = [f"{number:x}" for number in random.Random(1).sample(range(1 << 40), 24)]
+# So many that each partition has files.
+MANY_READINGS = 8_000
+SQL = """
+CREATE TABLE readings (
+    meter VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, power BIGINT CHECK (power >= 0), unit VARCHAR NOT NULL DEFAULT 'W'
+) WITH (key = 'meter', time = 't', identity = 'meter, t', retention = '1000 days');
+CREATE TABLE meters (meter VARCHAR PRIMARY KEY, amperes BIGINT NOT NULL DEFAULT 16 CHECK (amperes > 0));
+
+CREATE MATERIALIZED VIEW totals AS SELECT unit, count(*) AS n, sum(power) AS power FROM readings GROUP BY unit;
+CREATE MATERIALIZED VIEW daily AS SELECT meter, date_trunc('day', t) AS began, median(power) AS power FROM readings GROUP BY ALL;
+CREATE MATERIALIZED VIEW fuses AS SELECT label_fuse(amperes) AS fuse, count(*) AS n FROM meters GROUP BY ALL;
+"""
+FUNCTIONS = """
+import math
+
+import fluvial
+
+UNITS = {"current": "A"}
+
+
+class Steps:
+    size = 10
+
+    def round_up(self, number):
+        return math.ceil(number / self.size) * self.size
+
+
+STEPS = Steps()
+
+
+def add_unit(number, separator=" "):
+    return f"{number}{separator}{UNITS['current']}"
+
+
+@fluvial.function
+def label_fuse(amperes: int) -> str:
+    return add_unit(STEPS.round_up(amperes))
+"""
+
+
+@pytest.fixture(scope="module")
+def old_release(tmp_path_factory):
+    with started_release(extract_release(RELEASE_0_4, tmp_path_factory)) as release:
+        yield release
+
+
+@pytest.fixture(params=[1, 4])
+def views(request, old_release, cluster_settings, tmp_path):
+    """A deployment that 0.4 has provisioned, with so many partitions."""
+    (tmp_path / "views.sql").write_text(SQL)
+    (tmp_path / "fuses.py").write_text(FUNCTIONS)
+    cluster = configured(
+        cluster_settings,
+        kafka={"partitions": request.param},
+        storage={"url": str(tmp_path / "storage")},
+        worker={"declarations": f"{tmp_path / 'views.sql'},{tmp_path / 'fuses.py'}", "shipped": False},
+    )
+    with separate_deployment(cluster, "upgrade") as settings:
+        # Tables only get four partitions if that default is set explicitly.
+        commands = Commands(environment(settings, FLUVIAL_KAFKA__PARTITIONS=str(request.param)), tmp_path)
+        old_release.run(commands, "init")
+        with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
+            yield ViewDeployment(settings, commands, session)
+
+
+def list_readings(age_days, count):
+    first_time = NOW - timedelta(days=age_days)
+    return [
+        {"meter": METERS[number % len(METERS)], "t": first_time + timedelta(seconds=number), "power": age_days * number}
+        for number in range(count)
+    ]
+
+
+def import_rows(run, views, table, rows, defaults):
+    (views.commands.folder / "rows.ndjson").write_text("\n".join(json.dumps(row, default=str) for row in rows))
+    run("import", table, "rows.ndjson")
+    views.reference.add_records(table, pa.Table.from_pylist([defaults | row for row in rows]))
+
+
+def expire_readings(views, age_days):
+    """Write the marks that workers would write in time."""
+    plan = views.catalog.plans()[views.catalog.tables["readings"].topic]
+    partitions = range(views.settings.kafka.partitions)
+    marks = [mark_record(plan, partition, RETENTION_HEADER, b"%d" % (age_days * DAY_MS)) for partition in partitions]
+
+    async def write():
+        async with Publisher(views.settings.kafka) as publisher:
+            await (await publisher.publish_records(plan.topic, marks))
+
+    asyncio.run(write())
+
+
+def assert_readings(run, count):
+    assert f"<{count}>" in str(run("sql", "SELECT '<' || count(*) || '>' FROM readings"))
+
+
+def assert_newer_checkpoint_stops_both(views, run_old):
+    kafka = views.settings.kafka
+    topic = kafka.topic(checkpoint_topic(views.settings.worker.group))
+    place = StateId(views.catalog.tables["readings"].topic, 0, 0)
+    [newest] = [stored.complete()[0] for stored in read_all_checkpoints(views.settings) if stored.place == place]
+    manifest = replace(newest.manifest, values={**newest.manifest.values, "format": 99})
+    write_records(kafka, topic, {newest.key.decode(): pack_manifest(manifest)}, 0)
+
+    for command in (["apply", "--yes"], ["run", "--until-caught-up"]):
+        assert "written by a newer release" in views.commands.run(*command, code=1).err
+        assert "not enough values to unpack" in run_old(*command, code=1)
+    last_values = {record.key: record.value for record in read_topic(kafka, topic, {0: (0, None)})}
+    assert all(last_values[key] for key in newest.list_records(place))
+
+
+def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restored(views, old_release, tmp_path):
+    run = views.commands.run
+    run_old = partial(old_release.run, views.commands)
+    readings = list_readings(90, 100) + list_readings(70, 100) + list_readings(10, MANY_READINGS)
+    import_rows(run_old, views, "readings", readings, {"unit": "W"})
+    import_rows(run_old, views, "meters", [{"meter": meter} for meter in METERS], {"amperes": 16})
+    expire_readings(views, 80)
+    run_old("run", "--until-caught-up")
+    assert_readings(run_old, 100 + MANY_READINGS)
+    run_old("storage", "backup", "backup")
+    assert list(tmp_path.glob("backup/tables/readings/*/*.parquet"))
+    views.expire(list(views.catalog.plans()))
+
+    assert "No changes" in run("plan").out
+    run("init")
+    run("apply")
+    # Late events for rows that are not frozen yet, and repetitions of stored events.
+    import_rows(run, views, "readings", list_readings(70, 150) + list_readings(5, 50), {"unit": "W"})
+    views.publish("meters", [{"meter": METERS[0], "amperes": 32}])
+    expire_readings(views, 60)
+    views.catch_up()
+    assert views.differences() == {}
+    assert_readings(run, MANY_READINGS + 50)
+    assert "No changes" in run("plan").out
+    assert read_deployment(views.settings).rebuilds == {}
+
+    shutil.copytree(tmp_path / "backup", tmp_path / "renewed")
+    assert "The backup is complete" in run("storage", "backup", "renewed").out
+
+    delete_checkpoints(views.settings, list(views.catalog.plans()))
+    shutil.rmtree(tmp_path / "storage")
+    next_command = run("storage", "restore", "backup", "--yes").out.partition("Next: fluvial ")[2]
+    run(*shlex.split(next_command), "--yes")
+    assert views.differences() == {}
+    assert_readings(run, MANY_READINGS + 50)
+
+    if views.settings.kafka.partitions == 1:
+        assert_newer_checkpoint_stops_both(views, run_old)
