@@ -4,6 +4,7 @@ import json
 import shutil
 import zlib
 from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -11,6 +12,7 @@ from confluent_kafka import Consumer, TopicPartition
 
 from fluvial.operations.files import table_progress
 from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.connection import librdkafka_config
@@ -135,6 +137,25 @@ def test_outdated_copy_of_the_storage_gives_all_rows_or_fails(shop, tmp_path):
     files = read_files(tmp_path / "backup/tables/orders")
     assert "is missing; check storage.url" in with_former_url.run("storage", "backup", "backup", code=1).out
     assert read_files(tmp_path / "backup/tables/orders") == files
+
+
+def test_state_that_does_not_fit_the_log_is_stale(shop):
+    shop.views.expire([shop.views.catalog.tables["orders"].topic])
+    store = open_checkpoints(shop.views.settings)
+    progress = table_progress.TableProgress(shop.views.settings, store, store.storage)
+    partition = table_progress.TablePartition("orders", 0)
+    table = progress.load_tables()[partition]
+    assert progress.find_lag(partition, table) is None
+    for state, description in (
+        (None, "which Kafka has deleted"),
+        (replace(table, component=table.component | {"next_offset": 1}), "which Kafka has deleted"),
+        (replace(table, component=table.component | {"next_offset": 10**6}), "its topic has lost records"),
+        (replace(table, component=table.component | {"generation": -1}), "being rebuilt"),
+        (replace(table, topic_id="former"), "a former topic"),
+    ):
+        lag = progress.find_lag(partition, state)
+        assert lag.is_stale
+        assert description in lag.description
 
 
 def test_rows_that_are_not_stored_are_reported(shop, tmp_path, monkeypatch):

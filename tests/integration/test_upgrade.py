@@ -5,7 +5,6 @@ import json
 import random
 import shlex
 import shutil
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -15,18 +14,20 @@ import pytest
 from fluvial.declare.durations import DAY_MS
 from fluvial.operations.rebuild.deployed import delete_checkpoints
 from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.checkpoints.format import pack_manifest
-from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
-from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, read_topic
+from fluvial.stream_apps.checkpoints.format import Manifest, pack_manifest
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic, manifest_key
+from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER
 from fluvial.stream_apps.views.marks import mark_record
 from fluvial.transport.deployment import read_deployment
+from fluvial.transport.groups import GroupProgress
 from fluvial.transport.messages import write_records
 from fluvial.transport.publisher import Publisher
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.old_releases import RELEASE_0_4, extract_release, started_release
 from support.view_deployments import ViewDeployment
+from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
@@ -132,15 +133,23 @@ def assert_newer_checkpoint_stops_both(views, run_old):
     kafka = views.settings.kafka
     topic = kafka.topic(checkpoint_topic(views.settings.worker.group))
     place = StateId(views.catalog.tables["readings"].topic, 0, 0)
-    [newest] = [stored.complete()[0] for stored in read_all_checkpoints(views.settings) if stored.place == place]
-    manifest = replace(newest.manifest, values={**newest.manifest.values, "format": 99})
-    write_records(kafka, topic, {newest.key.decode(): pack_manifest(manifest)}, 0)
+    key = manifest_key(place, "successor", 0)
+    manifest = pack_manifest(Manifest(0, {"format": 99}, {}))
+    progress = GroupProgress(kafka)
+    views.publish("readings", list_readings(2, 1))
+    with views.commands.started("worker", FLUVIAL_WORKER__CHECKPOINT_SECONDS="1") as worker:
+        until(lambda: not progress.lag(views.settings.worker.group, [place.topic]), 180, "the worker runs")
+        write_records(kafka, topic, {key.decode(): manifest}, 0)
+        views.publish("readings", list_readings(1, 1))
+        assert worker.wait(180) == 1
+    [worker_log] = views.commands.folder.glob("fluvial-worker-*.log")
+    assert "written by a newer release" in worker_log.read_text()
 
     for command in (["apply", "--yes"], ["run", "--until-caught-up"]):
         assert "written by a newer release" in views.commands.run(*command, code=1).err
         assert "not enough values to unpack" in run_old(*command, code=1)
     last_values = {record.key: record.value for record in read_topic(kafka, topic, {0: (0, None)})}
-    assert all(last_values[key] for key in newest.list_records(place))
+    assert last_values[key] == manifest
 
 
 def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restored(views, old_release, tmp_path):

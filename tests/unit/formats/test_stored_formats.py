@@ -1,12 +1,13 @@
 """Every reader stops at a format that it does not know, and the reference page lists all formats."""
 
+import asyncio
 import re
 import sqlite3
 import subprocess
 import zlib
 from contextlib import closing
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pyarrow as pa
@@ -22,6 +23,7 @@ from fluvial.formats.columnar.records import EventColumns
 from fluvial.operations.cluster import state as cluster_state
 from fluvial.operations.dead_letters.letters import parse_mark
 from fluvial.operations.provision.tables import stored_table
+from fluvial.operations.rebuild import services
 from fluvial.operations.stores.marks import read_marks
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external import positions
@@ -146,6 +148,13 @@ def test_file_of_a_newer_format_is_not_rewritten(name, content, update, tmp_path
     with pytest.raises(UnknownFormatError, match=f"file.json: the {name} was written by a newer release"):
         update(path)
     assert path.read_bytes() == content
+
+
+def test_running_service_does_not_ignore_a_newer_deployment_record(monkeypatch):
+    monkeypatch.setattr(services.KafkaAdmin, "connect", Mock(return_value=AsyncMock()))
+    monkeypatch.setattr(services, "_follow_revisions", lambda *_: unpack_deployment(NEWER, 0))
+    with pytest.raises(UnknownFormatError):
+        asyncio.run(asyncio.wait_for(services.wait_for_revision(Settings(), 0), 30))
 
 
 def test_all_formats_are_tried():
