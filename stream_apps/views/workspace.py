@@ -51,12 +51,20 @@ class Workspace:
         self._retry_lock = threading.Lock()
         self._threads = threading.local()
         self._arrow_types: dict[str, pa.DataType] = {}
+        self._empty_tables: dict[bytes, pa.Table] = {}
 
     def schema_of(self, columns: Sequence[str], types: Mapping[str, str]) -> pa.Schema:
         """Return the schema in which `run` returns columns."""
         for sql_type in {types[column] for column in columns} - self._arrow_types.keys():
             self._arrow_types[sql_type] = self.run(f"SELECT NULL::{carrier_type(sql_type)}", [], types).schema.types[0]
         return pa.schema([(column, self._arrow_types[types[column]]) for column in columns])
+
+    def find_empty_table(self, schema: pa.Schema) -> pa.Table:
+        """Return a shared table without rows. Building one would take a third of the time of creating an operator."""
+        key = schema.serialize().to_pybytes()
+        if key not in self._empty_tables:
+            self._empty_tables[key] = schema.empty_table()
+        return self._empty_tables[key]
 
     def run(
         self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits = NO_LIMITS

@@ -21,6 +21,7 @@ from fluvial.stream_apps.views.plan.clock import CLOCK_FUNCTIONS
 from fluvial.stream_apps.views.plan.function_calls import define_functions
 from fluvial.stream_apps.views.plan.memory_meter import MAX_RESULT_BYTES, Limits, enforce_limits
 from fluvial.stream_apps.views.plan.metering import meter_query
+from fluvial.stream_apps.views.plan.planner import find_upstream
 from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
 from fluvial.stream_apps.views.results.python_values import list_values
 
@@ -93,12 +94,19 @@ class ViewReference:
 
         This is a separate run, so that the expected rows come from the unchanged text.
         """
-        if all(meter_query(view.select) == view.select for view in self._views.values()):
+        views = self._select_needed(view_name)
+        if all(meter_query(view.select) == view.select for view in views):
             return
-        definitions = (f"{quote_name(name)} AS ({meter_query(view.select)}\n)" for name, view in self._views.items())
+        definitions = (f"{quote_name(view.name)} AS ({meter_query(view.select)}\n)" for view in views)
         limits = Limits(value_bytes=MAX_RESULT_BYTES, is_per_vector=True)
         with enforce_limits(limits), suppress(duckdb.BinderException, duckdb.ParserException):
             self._execute(f"WITH {', '.join(definitions)} FROM {quote_name(view_name)} SELECT max(hash(COLUMNS(*)))")
+
+    def _select_needed(self, view_name: str) -> list[View]:
+        """Return a view after those that it reads."""
+        if (view := self._views.get(view_name)) is None:
+            return []
+        return [*find_upstream(view, [other for other in self._views.values() if other is not view]), view]
 
     def compute(self, view_name: str, text_columns: Iterable[str] = ()) -> pa.Table:
         """Return the rows of a view, with some columns as text. Raises DuckDB's error if an expression fails for any row."""

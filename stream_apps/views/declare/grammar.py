@@ -2,7 +2,7 @@
 
 import json
 import re
-from functools import cache
+from functools import cache, lru_cache
 
 import duckdb
 
@@ -34,24 +34,35 @@ def read_type(text: str, location: Location) -> str:
     """Return a type as DuckDB prints it: ``int8`` is ``BIGINT``."""
     if _DEEP_LIST.search(text):
         location.refuse("the type is nested too deeply", "use fewer levels of lists, or JSON")
+    try:
+        return _print_type(text)
+    except duckdb.Error as error:
+        hint = str(error).partition(": ")[2].split("\n\n")[0].splitlines()[-1]
+        if habit := find_habit(tokenize(text, location), TYPE_HABITS):
+            hint = habit.hint
+        elif isinstance(error, duckdb.CatalogException):
+            hint = "use one such as VARCHAR, BOOLEAN, BIGINT, DOUBLE, DECIMAL(12, 2), DATE or TIMESTAMPTZ"
+        elif hint.startswith("syntax error"):
+            hint = "put a comma between columns"
+        location.refuse(f"{' '.join(text.split())} is not a type", hint)
+
+
+@lru_cache(1024)
+def _print_type(text: str) -> str:
     with _database().cursor() as cursor:
-        try:
-            return str(cursor.sql(f"SELECT CAST(NULL AS {text})").types[0])
-        except duckdb.Error as error:
-            hint = str(error).partition(": ")[2].split("\n\n")[0].splitlines()[-1]
-            if habit := find_habit(tokenize(text, location), TYPE_HABITS):
-                hint = habit.hint
-            elif isinstance(error, duckdb.CatalogException):
-                hint = "use one such as VARCHAR, BOOLEAN, BIGINT, DOUBLE, DECIMAL(12, 2), DATE or TIMESTAMPTZ"
-            elif hint.startswith("syntax error"):
-                hint = "put a comma between columns"
-            location.refuse(f"{' '.join(text.split())} is not a type", hint)
+        return str(cursor.sql(f"SELECT CAST(NULL AS {text})").types[0])
+
+
+@lru_cache(256)
+def _serialize_syntax(query: str) -> str:
+    """Return the syntax tree of a query as JSON, or its error."""
+    with _database().cursor() as cursor:
+        return str(cursor.execute(f"SELECT json_serialize_sql({quote_text(query)})").fetchall()[0][0])
 
 
 def check_syntax(select: str, location: Location, subject: str) -> None:
     """Raise a `PipelineError` unless a text is one query. Its message begins with ``subject``."""
-    with _database().cursor() as cursor:
-        serialized = cursor.execute(f"SELECT json_serialize_sql({quote_text(select)})").fetchall()[0][0]
+    serialized = _serialize_syntax(select)
     try:
         parsed = json.loads(serialized)
     except RecursionError:

@@ -73,7 +73,7 @@ class Joiner(StatefulNode):
         # Only DuckDB knows how it compares the nulls in lists.
         has_list_key = any(types[column].endswith("]") for column in node.accesses[0].scope)
         self._only_compares_keys = node.fallible_condition == "true" and not has_list_key
-        self._empty = workspace.schema_of([ID, SIGN, *node.columns], types).empty_table()
+        self._empty = workspace.find_empty_table(workspace.schema_of([ID, SIGN, *node.columns], types))
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
         schemas = [workspace.schema_of([*KEY_COLUMNS, *one.columns], types) for one in node.inputs]
         policy = WIDE_ROWS.adapt_to(node.accesses[0])

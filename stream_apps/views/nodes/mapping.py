@@ -44,7 +44,7 @@ class Mapper:
         self._query = f"SELECT {select_list({ID: ID, **self._computed}, types)} FROM {node.source} WHERE {where}"
         outcome = f"CASE WHEN {where} THEN hash({', '.join([ID, *self._computed.values()])}) ELSE 0 END"
         self._failing_query = f"SELECT {ID} FROM {node.source} WHERE try({outcome}) IS NULL"
-        self._empty = workspace.schema_of([ID, *self._computed], types).empty_table()
+        self._empty = workspace.find_empty_table(workspace.schema_of([ID, *self._computed], types))
         self._buckets = find_buckets(node, types)
         others = {column: text for column, text in node.computed.items() if column not in self._buckets}
         self._after_buckets = Mapper(replace(node, computed=others), types, workspace) if self._buckets else None

@@ -1,10 +1,10 @@
 """Checks the names and types in a view with DuckDB's binder, and explains its errors."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import duckdb
 
@@ -34,6 +34,16 @@ _FUNCTIONS_BY_WORD = {
     **{word: f"get_{word}" for word in ("current_time", "current_timestamp")},
     **{word: f"current_{word}" for word in ("localtime", "localtimestamp")},
 }
+MAX_VALID_QUERIES = 1024
+
+
+class _BoundQuery(NamedTuple):
+    select: str
+    columns: list[str]
+
+
+# By all that the binder sees. Services plan all views again at each edit. Errors are not kept, because they have locations.
+_valid_queries: dict[Hashable, _BoundQuery] = {}
 
 
 @cache
@@ -53,6 +63,24 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
     Raises:
         PipelineError: the query or the key is invalid.
     """
+    inputs = (
+        view.select,
+        tuple((table.name, *((column.name, column.type) for column in table.columns)) for table in tables),
+        tuple((other.name, other.select) for other in upstream),
+        view.functions,
+    )
+    if (bound := _valid_queries.get(inputs)) is None:
+        bound = _bind_query(view, tables, upstream, missing_hints)
+        if len(_valid_queries) >= MAX_VALID_QUERIES:
+            _valid_queries.clear()
+        _valid_queries[inputs] = bound
+    key = None if view.key is None else tuple(find_column(name, bound.columns, view.key_location) for name in view.key)
+    return replace(view, select=bound.select, key=key)
+
+
+def _bind_query(
+    view: View, tables: Sequence[SqlTable], upstream: Sequence[View], missing_hints: dict[str, str]
+) -> _BoundQuery:
     with install_functions(_database()).cursor() as cursor:
         define_functions(cursor, view.functions)
         for table in tables:
@@ -68,14 +96,12 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
             if (select := _spell_out_clock(view, str(error))) != view.select:
                 view = replace(view, select=select)
                 check_clock_places(view)
-                return bind_view(view, tables, upstream, missing_hints)
+                return _bind_query(view, tables, upstream, missing_hints)
             # Only this function tells the position of the error.
             _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), missing_hints)
         check_constants(view)
         check_literals(view, _serialize_plan(cursor, view))
-    if view.key is None:
-        return view
-    return replace(view, key=tuple(find_column(name, columns, view.key_location) for name in view.key))
+    return _BoundQuery(view.select, columns)
 
 
 def bind_saved_view(view: View, cursor: Any) -> tuple[SqlColumn, ...]:

@@ -66,7 +66,7 @@ def _plan_through_version_4(
         for table in tables
     }
     planner = QueryPlanner(builder, readables)
-    upstream = _find_upstream(view, earlier)
+    upstream = find_upstream(view, earlier)
     scannable = list(materialized)
     if has_collation([parse_query(other.select) for other in upstream]):
         scannable = []
@@ -244,7 +244,8 @@ def _read_table(builder: Builder, table: SqlTable) -> Relation:
     return Relation(node, tuple(Field(name, column) for name, column in columns.items()))
 
 
-def _find_upstream(view: View, earlier: Sequence[View]) -> tuple[View, ...]:
+def find_upstream(view: View, earlier: Sequence[View]) -> tuple[View, ...]:
+    """Return those of the earlier views that a view reads, also through others."""
     names = set(tables_in(parse_query(view.select)))
     upstream = []
     for other in reversed(earlier):

@@ -128,7 +128,7 @@ class Store:
         adapt: Adapt = match_positions,
     ) -> None:
         self.schema = schema
-        self.empty = schema.empty_table()
+        self.empty = workspace.find_empty_table(schema)
         self._workspace = workspace
         self._is_by_time = is_by_time
         self._policy = policy
