@@ -153,7 +153,7 @@ def test_a_table_without_its_state_does_not_start_again_unasked(cluster_settings
         assert "Table visits lacks up to" in views.commands.run("plan").out
 
 
-def test_a_type_can_only_be_narrowed_while_the_log_is_whole(cluster_settings, tmp_path):
+def test_a_type_can_be_narrowed_with_and_without_the_log(cluster_settings, tmp_path):
     with deployed_views(cluster_settings, tmp_path, OLDER_SQL.replace("BIGINT", "INTEGER")) as views:
         shops = Shops(views)
         shops.sell(20)
@@ -166,4 +166,6 @@ def test_a_type_can_only_be_narrowed_while_the_log_is_whole(cluster_settings, tm
         shops.declare(OLDER_SQL.replace("BIGINT", "TINYINT"))
         change = shops.plan("--incomplete")["table:sales"]
         assert change["reasons"] == ["column sales.pieces is stored as SMALLINT, but declared as TINYINT"]
-        assert "add a column with a new name" in change["needs"][0]
+        assert change["needs"] == []
+        views.commands.run("apply", "--yes")
+        assert views.differences() == {}

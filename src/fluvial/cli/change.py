@@ -1,6 +1,7 @@
 """``fluvial plan`` and ``fluvial apply``: change the pipelines of a deployment."""
 
 import json
+from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -81,7 +82,7 @@ def plan(
         shown = {
             "changes": [asdict(c) for c in changes.changes],
             "unchanged": changes.unchanged,
-            "notes": changes.notes,
+            "notes": [*changes.notes, *_describe_left_out_tables(changes)],
             "incomplete_tables": changes.incomplete_tables,
         }
         typer.echo(json.dumps(shown, indent=2))
@@ -121,21 +122,33 @@ def apply(
 
     Example: fluvial apply --rebuild building_day
     """
-    from fluvial.operations.rebuild import UnfinishedError
     from fluvial.operations.rebuild.changes import PlanOptions
-    from fluvial.run.applying import Application
 
     options = PlanOptions(incomplete, names(",".join(rebuild or ())), drop_removed, waits=wait, keep_copies=keep_copies)
+    apply_changes(archive, options, None if yes else confirm_losses)
+
+
+def confirm_losses(changes: "ChangePlan") -> None:
+    """End the command unless a plan loses nothing, or the user accepts that."""
+    if changes.has_losses:
+        confirm("Apply this, and accept the losses?")
+
+
+def apply_changes(archive: str | None, options: "PlanOptions", ask: "Callable[[ChangePlan], None] | None") -> None:
+    """Print the plan, and carry it out unless ``ask`` ends the command."""
+    from fluvial.operations.rebuild import UnfinishedError
+    from fluvial.run.applying import Application
+
     settings, catalog, changes = _plan(archive, options)
     _print_plan(changes)
     changes.require_applicable()
-    if changes.has_losses and not yes:
-        confirm("Apply this, and accept the losses?")
+    if ask is not None:
+        ask(changes)
     try:
         with progress() as report:
             application = Application(settings, catalog, changes, report)
             application.start()
-            applied = application.finish() if wait else None
+            applied = application.finish() if options.waits else None
     except UnfinishedError as e:
         print_error(e.message, e.hint)
         raise typer.Exit(EXIT_UNFINISHED) from None
@@ -161,6 +174,14 @@ def _plan(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catal
     return settings, catalog, plan_changes(settings, catalog, replace(options, fills_tables=bool(archive)))
 
 
+def _describe_left_out_tables(changes: "ChangePlan") -> list[str]:
+    return [
+        f"Table {table} is no longer declared, so its new records are not stored, and Kafka deletes them in time. "
+        f"Its rows stay ({rows:,}); --drop-removed drops them."
+        for table, rows in changes.left_out_tables.items()
+    ]
+
+
 def _print_plan(changes: "ChangePlan") -> None:
     for change in changes.changes:
         generation = f" (generation {change.generation})" if change.action in ("rebuild", "finish") else ""
@@ -175,7 +196,9 @@ def _print_plan(changes: "ChangePlan") -> None:
             typer.secho(f"Table {table} lacks {lack}.", fg="yellow")
     for note in changes.notes:
         typer.echo(note)
-    if not changes.changes and not changes.notes:
+    for warning in _describe_left_out_tables(changes):
+        typer.secho(warning, fg="yellow")
+    if not changes.changes and not changes.notes and not changes.left_out_tables:
         typer.echo("No changes: the deployment matches the declarations.")
     elif changes.unchanged:
         typer.echo(f"Unchanged: {', '.join(changes.unchanged)}.")

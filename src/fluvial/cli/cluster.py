@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from fluvial.cli.console import progress
-from fluvial.cli.options import TextOrJsonOption, existing_file
+from fluvial.cli.options import TextOrJsonOption, YesOption, existing_file
 from fluvial.cli.settings import check_local_cluster, settings_for
 from fluvial.errors import ClusterError, SettingsError
 
@@ -51,11 +51,13 @@ def up(
     foreground: Annotated[
         bool, typer.Option("--foreground", "-f", help="Keep running, and stop the servers on Ctrl-C.")
     ] = False,
+    yes: YesOption = False,
 ) -> None:
     """Start local servers, with the views of a SQL file.
 
     Starts Kafka, a schema registry and Cassandra. With files, it then does what `fluvial apply` does, and later commands
-    use these files without any setting. Repeat the command after editing them.
+    use these files without any setting. Repeat the command after editing them. It asks before anything is lost, and on a
+    terminal also before it removes views.
 
     All data are stored in `.fluvial/` in the current directory, or in FLUVIAL_CLUSTER_DIR; other commands find the
     servers automatically. The first run downloads Java and the servers, and caches them.
@@ -90,10 +92,9 @@ def up(
     _print_addresses(cluster)
     next_command = "fluvial init"
     if declarations:
-        from fluvial.cli.local_declarations import deploy
+        from fluvial.cli.local_declarations import ask_about, deploy
 
-        cluster.store_declarations(declarations)
-        next_command = deploy()
+        next_command = deploy(cluster, declarations, None if yes else ask_about)
     typer.echo(f"Data and logs are in {cluster.directory}. Next: {next_command}. Stop with: fluvial down")
     if foreground:
         _stay(cluster)

@@ -1,16 +1,22 @@
 """What ``fluvial up FILE`` does with its files, before and after the servers start."""
 
 import os
-from collections.abc import Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
+import typer
+
 from fluvial.cli import ALL, SLOW_SECONDS
-from fluvial.cli.change import apply
-from fluvial.cli.console import progress
+from fluvial.cli.change import apply_changes, confirm_losses
+from fluvial.cli.console import confirm, progress
 from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.errors import SettingsError
+from fluvial.operations.cluster import LocalCluster
 from fluvial.operations.monitoring.servers import require
-from fluvial.settings import load_settings
+from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
+from fluvial.settings import DECLARATIONS_FILE, load_settings
 from fluvial.stream_apps.loading import load_undeployed_catalog
 
 
@@ -43,10 +49,33 @@ def check_files(files: Sequence[Path]) -> str:
     return ",".join(str(file.absolute()) for file in files)
 
 
-def deploy() -> str:
-    """Apply the declarations, copy their external topics, and return the command that the user most likely needs next."""
-    require(settings_for({}), ALL, SLOW_SECONDS)  # some of them may not be local
-    apply()
+def ask_about(changes: ChangePlan) -> None:
+    """End the command unless the user accepts the losses, and on a terminal the removals: a file is easily forgotten."""
+    removed = [change.name for change in changes.changes if change.action == "remove"]
+    confirm_losses(changes)
+    if removed and sys.stdin.isatty():
+        confirm(f"These files do not declare {', '.join(removed)}. Stop computing them?")
+
+
+@contextmanager
+def _trying_declarations(cluster: LocalCluster, declarations: str) -> Iterator[None]:
+    """Make files the default of all commands. If the user declines their plan, the deployed files stay the default."""
+    path = cluster.directory / DECLARATIONS_FILE
+    former = path.read_text(encoding="utf-8").strip() if path.exists() else ""
+    cluster.store_declarations(declarations)
+    try:
+        yield
+    except typer.Abort:
+        if former:
+            cluster.store_declarations(former)
+        raise
+
+
+def deploy(cluster: LocalCluster, declarations: str, ask: Callable[[ChangePlan], None] | None) -> str:
+    """Apply declarations, copy their external topics, and return the command that the user most likely needs next."""
+    with _trying_declarations(cluster, declarations):
+        require(settings_for({}), ALL, SLOW_SECONDS)  # some of them may not be local
+        apply_changes(None, PlanOptions(), ask)
     settings, catalog = settings_and_catalog()
     if not catalog.external_topics(settings.worker.pipelines):
         return "fluvial import TABLE FILE --wait"

@@ -12,9 +12,11 @@ from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.sql_types import SQL_TABLE
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.alterations import alter_table, replace_schema
 from fluvial.operations.provision.deployment import provision
+from fluvial.operations.provision.table_subjects import register_as_latest
 from fluvial.operations.provision.tables import DDL_SECONDS
 from fluvial.operations.provision.topics import delete_topics, ensure_topics, topic_specs
 from fluvial.operations.rebuild import ChangeError
@@ -273,6 +275,9 @@ class Application:
         self._report(ProgressStep("tables", "ready: as declared"))
 
     def _alter_tables(self, names: Sequence[str], dropped_names: Sequence[str] = ()) -> None:
+        for view in self._catalog.views:
+            if view.name in names and self._deployment.rebuilds[view.name].frozen_rows:
+                self._convert_frozen_rows(view)
         cassandra = self._settings.cassandra
         with cassandra_errors(), connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
             for name in names:
@@ -281,6 +286,16 @@ class Application:
                 )
             for name in dropped_names:
                 session.execute(f"DROP TABLE IF EXISTS {protect_name(name)}", timeout=DDL_SECONDS)
+
+    def _convert_frozen_rows(self, view: PlannedView) -> None:
+        from fluvial.stream_apps.views.rebuild.edits.view_columns import publish_converted_rows  # loads DuckDB
+
+        s = self._settings
+        schema = self._catalog.schema_of(view.result_topic)
+        with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
+            rows = StoredRows(session, s.cassandra.keyspace)
+            encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
+            asyncio.run(publish_converted_rows(s.kafka, view, self._deployment, rows, encoder))
 
     def _list_held_views(self) -> list[str]:
         """Return the views whose tables keep their former rows and columns, until `_switch_views`."""
@@ -308,6 +323,10 @@ class Application:
 
     def _provision(self, altered: Sequence[str] = ()) -> None:
         s = self._settings
+        with Registry(s.registry) as registry:
+            for table in self._catalog.tables.values():
+                if SQL_TABLE in (schema := self._catalog.schema_of(table.topic)):
+                    register_as_latest(registry, f"{table.topic}-value", schema)
         for finding in provision(s.kafka, s.registry, s.cassandra, s.worker.group, self._catalog).findings:
             if finding.kind != "table" or finding.name not in (*altered, *self._list_held_views()):
                 self._applied.notes += [

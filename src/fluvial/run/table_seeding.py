@@ -5,13 +5,13 @@ rows that the later steps discard.
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
-from fluvial.errors import LostFileError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.provision.topics import topic_specs
@@ -36,13 +36,19 @@ from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, Expi
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
 from fluvial.stream_apps.views.rebuild.frozen_seeds import FrozenSeeds
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
-from fluvial.stream_apps.views.tables.batches import open_table
-from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows, continue_partition
 from fluvial.stream_apps.views.tables.operator import ObserveUpdate, TableOperator
 from fluvial.stream_apps.views.tables.reader import TablePartition
 from fluvial.stream_apps.views.tables.stored import StoredTable
-from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, RebuildInput, read_deployment
-from fluvial.transport.erased import read_skipped_by_views
+from fluvial.transport.dead_letters import DeadLetter
+from fluvial.transport.deployment import (
+    APPLY_HINT,
+    DeploymentRecord,
+    Rebuild,
+    RebuildInput,
+    RecordedEdit,
+    read_deployment,
+)
 from fluvial.transport.publisher import Publisher
 
 
@@ -50,7 +56,7 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
     """Store the seeds of a plan, and return its record with them. Blocking.
 
     Raises:
-        ChangeError: records were deleted since the plan was made.
+        ChangeError: records were deleted since the plan was made, or an edit would alter new ones.
         FluvialError: Kafka, the store or the archive fails.
     """
     recorded = read_deployment(settings)
@@ -69,6 +75,8 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
             for name, seeded in seeding.store(number).items():
                 tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].tables)
                 rebuilds[name] = replace(rebuilds[name], tables=tables)
+            if recipe.is_rebuilt:
+                rebuilds[step.name] = replace(rebuilds[step.name], edits=seeding.list_lasting_edits())
             expired[step.table.name] = seeding.expired
             failpoints.hit("apply.after-seed")
     # Horizons may have moved since the plan was made.
@@ -103,6 +111,7 @@ class TableSeeding:
         if self._recipe.log == "copied":
             specs = topic_specs(catalog, settings.kafka, settings.worker.group)
             self._partition_count = next(spec.partitions for spec in specs if spec.name == topic)
+        self._rows = TableRows(inputs, self._plan, deployment.generation(self._step.name), report)
         self._factory = StageFactory(
             settings.worker,
             {},
@@ -110,9 +119,7 @@ class TableSeeding:
             {topic: self._partition_count},
             # The recorded offsets are not known yet.
             replace(deployment, rebuilds={name: one.as_removed() for name, one in deployment.rebuilds.items()}),
-            skipped_by_views=read_skipped_by_views(
-                settings.kafka, [topic], {self._step.name: deployment.generation(self._step.name)}
-            ),
+            skipped_by_views=self._rows.erased_offsets,
         )
         self._frozen = FrozenSeeds(inputs, self.expired, self._read_again)
 
@@ -124,6 +131,8 @@ class TableSeeding:
         partitions = list(map(self._fill, self._inputs.partitions))
         if recipe.redistributes or recipe.log != "same":
             partitions = self._renumber(partitions)
+        else:
+            self._require_planned([partition.table for partition in partitions])
         self.expired.horizon_ms = max((one.table.history.horizon_ms for one in partitions), default=0)
         forks = {view.name: self._inputs.choose_forks(view) for view in recipe.views}
         offsets = asyncio.run(self._write(number, partitions, forks))
@@ -135,96 +144,57 @@ class TableSeeding:
             for name in names
         }
 
+    def list_lasting_edits(self) -> tuple[RecordedEdit, ...]:
+        """Return the edits that later rebuilds must know to get the same rows from the log."""
+        if self._recipe.log != "same":
+            return ()
+        edit = self._former.edit
+        is_lasting = self._recipe.alters_rows or edit.changes_defaults or edit.new_names
+        return self._rows.edits if is_lasting else self._inputs.last_rebuild.edits
+
     # --- the rows
 
     def _fill(self, source: PartitionInput) -> TablePartition:
-        """Return a former partition under the declared rules, with the records that workers will not read."""
         former = source.former
-        partition = self._keep_rows(source)
-        if not self._recipe.is_rebuilt or not self._inputs.has_former_log:
-            return partition
-        log = self._former.log
         read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
-        end = log.end_offsets[former.number]
-        if not self._recipe.redistributes and self._recipe.log == "same":
-            end = min(max(read_offset, log.first_offsets[former.number]), end)
-        if partition.next_offset >= end:
-            return partition
-        return asyncio.run(self._read(partition, end, read_offset, self._frozen.observe(former)))
+        listener = LogListener(self._frozen.observe(former), partial(self._publish_letters, read_offset))
+        return self._rows.fill(source, listener)
 
     def _read_again(self, partition: TablePartition, end: int, observe: ObserveUpdate) -> None:
-        asyncio.run(self._read(partition, end, end, observe))
+        self._rows.read_log(partition, end, LogListener(observe))
 
-    def _keep_rows(self, source: PartitionInput) -> TablePartition:
-        former = source.former
-        table = self._new_table(former.number, source.history)
-        if former.number >= self._former.partition_count:  # it must refuse the repetitions of expired events too
-            table.history = replace(table.history, horizon_ms=self.expired.horizon_ms)
-        if not source.history.periods:
-            return TablePartition(table, source.first_offset)
-        stored = self._former.open(former)
-        if not self._recipe.rereads and former.component["fingerprint"] == self._step.digest:
-            stored.history = table.history
-            return TablePartition(stored, source.first_offset)
-        self._report(ProgressStep(self._step.name, f"copying the rows of partition {former.number}"))
-        if stored.declared.primary_key:
-            rewriting.copy_versions(stored, table)
-            return TablePartition(table, source.first_offset)
-        events = self._read_events(stored, table)
-        return TablePartition(
-            table, rewriting.copy_events_before(events, table, source.first_offset, former.next_offset)
-        )
-
-    def _read_events(self, stored: StoredTable, target: StoredTable) -> Iterator[Any]:
-        for number, run in enumerate(stored.store.runs):
-            try:
-                yield stored.read_part(number)
-            except LostFileError as error:
-                if not self._recipe.accepts_losses:
-                    hint = "restore it from a backup, or give --archive. --incomplete drops its rows"
-                    raise ChangeError(f"cannot rebuild {self._step.name}: {error.message}", hint=hint) from None
-                target.history = target.history.with_missing(run.rows)
-
-    async def _read(
-        self, partition: TablePartition, end: int, read_offset: int, observe: ObserveUpdate
-    ) -> TablePartition:
-        number = partition.table.partition
-        first = partition.next_offset
-        stage = self._new_stage(partition, ())
-        [operator] = stage.operators_of(TableOperator)
-        operator.observe = observe
+    async def _publish_letters(self, read_offset: int, letters: Sequence[DeadLetter]) -> None:
+        """Publish those of the records that no worker has read."""
+        new_letters = [letter for letter in letters if letter.fields["offset"] >= read_offset]
+        if not new_letters:
+            return
+        plan = replace(self._plan, steps=(self._step,))
+        encoders = topic_encoders({self._topic: plan}, set(), self._catalog, self._inputs.registry)
+        encoded = encode_output(StageOutput(dead=new_letters), plan, encoders, {})
         async with Publisher(self._settings.kafka) as publisher:
-            async for records in self._inputs.read(number, first, end):
-                output = await asyncio.to_thread(stage.process, records, end)
-                if letters := [letter for letter in output.dead if letter.fields["offset"] >= read_offset]:
-                    encoders = topic_encoders({self._topic: stage.plan}, set(), self._catalog, self._inputs.registry)
-                    encoded = encode_output(StageOutput(dead=letters), stage.plan, encoders, {})
-                    for delivery in await publish_output(encoded, publisher):
-                        await delivery
-                self._report(
-                    ProgressStep(
-                        self._step.name, f"records of partition {number}", records.next_offset - first, end - first
-                    )
-                )
-        return TablePartition(partition.table, end)
+            for delivery in await publish_output(encoded, publisher):
+                await delivery
+
+    def _require_planned(self, tables: Sequence[StoredTable]) -> None:
+        """Nobody was asked about an edit that altered no row when it was planned. Records may have arrived since."""
+        recipe = self._recipe
+        if not recipe.converts or recipe.alters_rows or recipe.log != "same":
+            return
+        counts = self._rows.count_conversion()
+        if self._rows.may_displace_rows:
+            counts = self._rows.add_differences(counts, tables)
+        if counts.changes_rows:
+            problem = f"the edit would remove or alter rows that {self._step.name} has got since the plan was made"
+            raise ChangeError(f"{problem}, so nothing was changed", hint=APPLY_HINT)
 
     def _renumber(self, partitions: Sequence[TablePartition]) -> list[TablePartition]:
         """Return the partitions of the present or future log."""
-        self._report(ProgressStep(self._step.name, "distributing its rows"))
-        declared = self._step.table
-        count = self._partition_count
         sources = [partition.table for partition in partitions]
-        histories = [table.history for table in sources]
-        if self._recipe.log == "recreated":
-            histories.append(TableHistory(missing_records=self._inputs.skipped_records))
-        targets = list(map(self._new_table, range(count), rewriting.combine_histories(histories, count)))
-        choose: rewriting.ChoosePartitions = rewriting.keep_partition
-        if self._recipe.redistributes or count != len(sources):
-            choose = rewriting.partition_like_producers(declared, self._inputs.schema, count)
         if self._recipe.kept_until_ms is not None:
             for table in sources:
                 rewriting.drop_events_after(table, self._recipe.kept_until_ms)
-        rewriting.redistribute(sources, targets, choose)
+        targets, choose = self._rows.redistribute(sources, self._partition_count)
+        self._require_planned(targets)
         self._frozen.move(targets, choose)
         return [TablePartition(table, self._find_next_offset(table.partition, partitions)) for table in targets]
 
@@ -238,23 +208,13 @@ class TableSeeding:
             return log.first_offsets[number]
         return min(former[number].next_offset, log.end_offsets[number])
 
-    def _new_table(self, number: int, history: TableHistory) -> StoredTable:
-        table = open_table(self._step.table, self._former.workspace, number)
-        table.reset(history)
-        return table
-
     # --- the seeds
 
     def _new_stage(self, partition: TablePartition, views: Sequence[str]) -> PartitionStage:
         plan = replace(
             self._plan, steps=tuple(step for step in self._plan.steps if step.name in (self._step.name, *views))
         )
-        stage = replace(self._factory, plans={self._topic: plan}).new_stage(self._topic, partition.table.partition)
-        [operator] = stage.operators_of(TableOperator)
-        operator.table = partition.table
-        for branch in stage.branches:
-            branch.next_offset = partition.next_offset
-        return stage
+        return continue_partition(replace(self._factory, plans={self._topic: plan}), partition)
 
     def _begin_views(
         self, partition: TablePartition, forks: Mapping[str, Mapping[int, FormerPartition]]

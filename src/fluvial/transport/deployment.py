@@ -5,7 +5,7 @@ Without it, every pipeline has the generation of the settings.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, Literal
@@ -18,6 +18,8 @@ from fluvial.transport.control import ControlTopic
 FORMAT = 1
 # Of a record with seeds. Version 0.3 must refuse it: its workers would start these views without the rows of their tables.
 SEEDED_FORMAT = 2
+# Of a record with edits of tables. Version 0.4 must refuse it: it would read their old records under the new declarations.
+EDITED_FORMAT = 3
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 _KEY = "deployment"
 
@@ -82,6 +84,21 @@ class AcceptedLoss:
 
 
 @dataclass(frozen=True, slots=True)
+class RecordedEdit:
+    """How a table was declared for the records before some offsets. `views.rebuild.edits.replay` writes and reads it.
+
+    Attributes:
+        end_offsets: by partition.
+        columns: the former definitions of the edited columns, by their names after the edit.
+        checks: the columns that each former check reads, by its condition.
+    """
+
+    end_offsets: Sequence[int]
+    columns: Mapping[str, Mapping[str, Any]]
+    checks: Mapping[str, Sequence[str]]
+
+
+@dataclass(frozen=True, slots=True)
 class Rebuild:
     """The newest rebuild of a pipeline, view or stored table, or of the copies in a declared rekeyed topic.
 
@@ -109,6 +126,7 @@ class Rebuild:
         seed: the number of the checkpoints with its state at ``first_offsets``, which `fluvial apply` has made from a stored
             table. 0: there are none.
         frozen_rows: of a view, those that it neither computes nor deletes, because their events have expired.
+        edits: of a stored table, those without which its log would give other rows, the oldest first.
     """
 
     digest: str
@@ -131,6 +149,7 @@ class Rebuild:
     losses: tuple[AcceptedLoss, ...] = ()
     seed: int = 0
     frozen_rows: FrozenRows | None = None
+    edits: tuple[RecordedEdit, ...] = ()
 
     def by_topic(self) -> "list[Rebuild]":
         """Return itself for each topic that is read again, with the offsets of that topic."""
@@ -154,7 +173,7 @@ class Rebuild:
     @property
     def differs_from_log(self) -> bool:
         """Whether a stored table has rows that do not follow from the log of their partition, even if that is whole."""
-        return bool(self.keeps_below or self.combines_partitions)
+        return bool(self.keeps_below or self.combines_partitions or self.edits)
 
     @property
     def is_unfinished(self) -> bool:
@@ -247,10 +266,14 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
                 stored["format"] = SEEDED_FORMAT
             else:
                 del part["seed"]
+        if not rebuild["edits"]:
+            del rebuild["edits"]
         if not rebuild["frozen_rows"]:
             del rebuild["frozen_rows"]
         if not rebuild["tables"]:  # version 0.2 rejects attributes that it does not know
             del rebuild["tables"]
+    if any(rebuild.edits for rebuild in deployment.rebuilds.values()):
+        stored["format"] = EDITED_FORMAT
     return json.dumps(stored, separators=(",", ":")).encode()
 
 
@@ -286,6 +309,7 @@ def _unpack_rebuild(stored: Mapping[str, Any]) -> Rebuild:
     if right := stored.get("right"):
         values["right"] = _unpack_input(right)
     values["tables"] = tuple(map(_unpack_input, stored.get("tables", ())))
+    values["edits"] = tuple(RecordedEdit(**edit) for edit in stored.get("edits", ()))
     return Rebuild(**values)
 
 

@@ -70,7 +70,7 @@ class SqlColumn:
     """A column of a table or view. ``type`` is spelled as DuckDB prints it, such as ``DECIMAL(12,2)``.
 
     ``per_second`` is the unit in which a topic that is declared in Python stores a time. Times are rounded to
-    ``time_digits`` after the second.
+    ``time_digits`` after the second. Records and stored rows may have it under one of its ``former_names``.
     """
 
     name: str
@@ -80,6 +80,21 @@ class SqlColumn:
     per_second: int | None = field(default=None, compare=False, repr=False)
     default: ColumnDefault | None = field(default=None, repr=False, kw_only=True)
     time_digits: int | None = field(default=None, repr=False, kw_only=True)
+    former_names: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """Its name, and then the former ones."""
+        return self.name, *self.former_names
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnRename:
+    """An entry of the option ``renamed_from``."""
+
+    name: str
+    former_name: str
+    location: Location = field(default=Location(), compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +145,11 @@ class SqlTable:
         return self.source is not None and bool(self.primary_key)
 
     @property
+    def new_names(self) -> dict[str, str]:
+        """The names of its renamed columns, by their former names."""
+        return {former_name: column.name for column in self.columns for former_name in column.former_names}
+
+    @property
     def version_beyond_key(self) -> tuple[str, ...]:
         """The columns of the version that a tombstone lacks. It has those of the primary key."""
         return tuple(name for name in self.version if name not in self.primary_key)
@@ -172,6 +192,7 @@ class View:
         retention_ms: rows leave its table so long after their time; 0 keeps them.
         order: the columns by which each partition of its table is sorted, with their directions.
         bucket: the span of time that a partition covers; None derives it.
+        renames: its table may have columns under former names, whose values frozen rows keep.
         functions: the Python functions that it may call. The planner sets them.
     """
 
@@ -189,6 +210,7 @@ class View:
     order_location: Location = field(default=Location(), compare=False, repr=False)
     bucket: Literal["none", "day", "month", "year"] | None = None
     bucket_location: Location = field(default=Location(), compare=False, repr=False)
+    renames: tuple[ColumnRename, ...] = field(default=(), kw_only=True, repr=False)
     is_materialized: bool = field(default=True, kw_only=True)
     column_names: tuple[str, ...] = field(default=(), kw_only=True)
     written: str = field(default="", kw_only=True, compare=False, repr=False)

@@ -10,12 +10,13 @@ from fluvial.stream_apps.views.declare.habits import STATEMENT_HABITS, refuse_ha
 from fluvial.stream_apps.views.declare.layout_options import read_bucket, read_order
 from fluvial.stream_apps.views.declare.macros import NEXT_STATEMENTS, change_texts, read_macro
 from fluvial.stream_apps.views.declare.options import Option, read_options, suggest_name
+from fluvial.stream_apps.views.declare.renames import RENAMED_FROM, read_renames
 from fluvial.stream_apps.views.declare.table_statements import TableStatements
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
 _HINT = "write CREATE TABLE name (…) or CREATE MATERIALIZED VIEW name AS SELECT …"
 _ALERT_OPTIONS = ("severity", "value", "bound")
-_VIEW_OPTIONS = ("key", "order", "time", "bucket", "retention", "alert", *_ALERT_OPTIONS)
+_VIEW_OPTIONS = ("key", "order", "time", "bucket", "retention", RENAMED_FROM, "alert", *_ALERT_OPTIONS)
 _SEVERITIES = ("info", "warning", "critical")
 # Cassandra's greatest time to live.
 _MAX_RETENTION_DAYS = 20 * 365
@@ -87,6 +88,8 @@ def _read_view(cursor: Cursor, name: Token) -> View:
         view = replace(view, bucket=read_bucket(bucket), bucket_location=bucket.location)
     if retention := options.get("retention"):
         view = replace(view, retention_ms=_read_retention(retention, view), retention_location=retention.location)
+    if renamed_from := options.get(RENAMED_FROM):
+        view = replace(view, renames=read_renames(renamed_from))
     return view
 
 

@@ -16,6 +16,7 @@ from fluvial.stream_apps.views.declare.definitions import Location, SqlTable
 from fluvial.stream_apps.views.declare.habits import CLAUSE_HABITS, refuse_habit
 from fluvial.stream_apps.views.declare.options import Option, find_column, read_options
 from fluvial.stream_apps.views.declare.problems import Problems
+from fluvial.stream_apps.views.declare.renames import RENAMED_FROM, read_renames, resolve_renames
 from fluvial.stream_apps.views.declare.table_drafts import TableDraft
 from fluvial.stream_apps.views.declare.tokens import Cursor
 
@@ -47,7 +48,7 @@ def read_table(cursor: Cursor, draft: TableDraft) -> None:
         cursor.take_parenthesized("remove PARTITION BY")  # how PostgreSQL stores the rows
     earlier_problems = len(cursor.problems)
     draft.options = read_options(
-        cursor, (*_COLUMN_OPTIONS, "retention", "unknown_fields", "external", *_SOURCE_OPTIONS)
+        cursor, (*_COLUMN_OPTIONS, "retention", "unknown_fields", RENAMED_FROM, "external", *_SOURCE_OPTIONS)
     )
     draft.is_partial |= len(cursor.problems) > earlier_problems
     refuse_habit(cursor, CLAUSE_HABITS)
@@ -83,6 +84,8 @@ def _apply_option(table: SqlTable, option: Option, draft: TableDraft) -> SqlTabl
         return replace(table, retention_ms=option.read_duration())
     if option.name == "unknown_fields":
         return replace(table, ignores_unknown_fields=_ignores_unknown_fields(option))
+    if option.name == RENAMED_FROM and not draft.unclear_names:
+        return _add_former_names(table, option)
     if option.name not in _COLUMN_OPTIONS or not table.columns:
         return table
     if not draft.unclear_names.isdisjoint(name.lower() for name in option.split_names()):
@@ -92,6 +95,15 @@ def _apply_option(table: SqlTable, option: Option, draft: TableDraft) -> SqlTabl
         option.location.refuse(f"{option.name} names {len(names)} columns", "name one")
     value: Any = names if option.name in ("identity", "version") else names[0]
     return replace(table, **{option.name: value})
+
+
+def _add_former_names(table: SqlTable, option: Option) -> SqlTable:
+    columns = {column.name: column for column in table.columns}
+    for former_name, name in resolve_renames(read_renames(option), list(columns)).items():
+        if not (former_name.isascii() and former_name.isidentifier()):
+            option.location.refuse(f"no column can have had the name {former_name!r}", "correct the former name")
+        columns[name] = replace(columns[name], former_names=(*columns[name].former_names, former_name))
+    return replace(table, columns=tuple(columns.values()))
 
 
 def _resolve_columns(table: SqlTable, option: Option) -> tuple[str, ...]:
@@ -186,7 +198,14 @@ def _read_source(table: SqlTable, draft: TableDraft, problems: Problems) -> Exte
             value = _convert_source_option(option, names)
             with _locating_errors(option):
                 source = replace(source, **{option.name: value})
-    return source
+    return _add_former_paths(source, table)
+
+
+def _add_former_paths(source: External, table: SqlTable) -> External:
+    """A new copy must find a renamed column in the old records of its source, unless the options say where it is."""
+    mapped_names = {*source.fields, *source.constants}
+    aliases = {one.name: one.former_names for one in table.columns if one.former_names and one.name not in mapped_names}
+    return replace(source, aliases={**aliases, **source.aliases}) if aliases else source
 
 
 @contextmanager

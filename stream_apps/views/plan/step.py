@@ -59,7 +59,7 @@ def describe_options(table: SqlTable) -> dict[str, str]:
 
 
 def describe_constraints(table: SqlTable) -> dict[str, str]:
-    """Return the checks, defaults and precisions of a table. They apply to old records too, so a change rebuilds it."""
+    """Return the checks, defaults and precisions of a table. They decide how records are read, so a change rebuilds it."""
     parts = {f"default of {column.name}": column.default.text for column in table.columns if column.default}
     parts |= {f"precision of {one.name}": str(one.time_digits) for one in table.columns if one.time_digits is not None}
     return parts | {str(check): "enforced" for check in table.checks}

@@ -142,7 +142,7 @@ def _parse_type(column: SqlColumn) -> SqlType:
 
 
 def _as_field(table: SqlTable, column: SqlColumn) -> dict[str, Any]:
-    avro_type = _parse_type(column).as_avro(f"{NAMESPACE}.{table.name}.{column.name}_type")
+    avro_type = _parse_type(column).as_avro(*(f"{NAMESPACE}.{table.name}.{name}_type" for name in column.names))
     if column.name == find_event_time(table):
         avro_type["logicalType"] = avro_type["logicalType"].replace("micros", "millis")
     # A deletion has only the primary key, and a truncation not even that.
@@ -157,4 +157,6 @@ def _as_field(table: SqlTable, column: SqlColumn) -> dict[str, Any]:
     else:
         field = {"name": column.name, "type": avro_type}
     field[SQL_TYPE] = column.type
+    if column.former_names:
+        field["aliases"] = list(column.former_names)
     return field if column.default is None else field | {SQL_DEFAULT: json.loads(column.default.text)}

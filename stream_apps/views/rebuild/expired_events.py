@@ -3,7 +3,7 @@
 Its first steps continue the frozen states of equal steps, of any view. Old rows that do not follow from these stay in Cassandra.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
 
@@ -77,14 +77,19 @@ class ExpiredEvents:
             for part in view.parts
             for step in list_first_steps(part)
             if step.scan.table == self.table_name and (step.can_move or not self._recipe.redistributes)
-            if len(self._find_sources(step.digest)) == len(self._horizons)
+            if len(self._find_sources(self._find_digest(step))) == len(self._horizons)
         ]
+
+    def _find_digest(self, step: FirstStep) -> str:
+        """Return the digest under which the state of a step is stored. It is another one if a column is renamed."""
+        former_digest = step.compute_former_digest({new: old for old, new in self._former.edit.new_names.items()})
+        return former_digest if self._find_sources(former_digest) else step.digest
 
     def find_frozen_times(self, view: PlannedView) -> FrozenTimes:
         """Return from when the frozen states of a view are complete in all partitions."""
         times = {}
         for step in self.list_continued_steps(view):
-            sources = self._find_sources(step.digest).values()
+            sources = self._find_sources(self._find_digest(step)).values()
             if any(one.began_late for one in sources) and not self._has_begun_late(view, step):
                 continue  # the state of a younger view must not silently replace its totals
             times[step.digest] = max((one.complete_from for one in sources), key=rank_completeness, default=None)
@@ -93,15 +98,15 @@ class ExpiredEvents:
     def _has_begun_late(self, view: PlannedView, step: FirstStep) -> bool:
         components = (component for _, name, component in self._former.list_components() if name == view.name)
         late_digests = {digest for component in components for digest in component.get(LATE_STEPS, ())}
-        return not late_digests.isdisjoint(list_stored_forms(step.digest))
+        return not late_digests.isdisjoint(list_stored_forms(self._find_digest(step)))
 
-    def load_source(self, digest: str, number: int) -> tuple[FrozenSource, Component]:
+    def load_source(self, step: FirstStep, number: int) -> tuple[FrozenSource, Component]:
         """Return what has the state of a continued step, in a partition with a horizon.
 
         Raises:
             ChangeError: it cannot be read.
         """
-        source = self._find_sources(digest)[number]
+        source = self._find_sources(self._find_digest(step))[number]
         if (component := self._load_intact(source, number)) is None:
             raise ChangeError(
                 f"cannot read what {source.name} keeps of the expired events of {self.table_name}",
@@ -130,8 +135,8 @@ class ExpiredEvents:
         """Return whether the same events count, and no partial results of several partitions would have to be merged."""
         former = self._former
         step = self._recipe.step
-        has_same_rules = all(one["fingerprint"] == step.digest for one in former.own_components)
-        has_same_key = former.description.get("record key") in (None, step.describe()["record key"])
+        has_same_rules = not self._recipe.converts or former.edit.keeps_events
+        has_same_key = former.record_key in ("", step.describe()["record key"])
         return has_same_rules and has_same_key and not self.describe_missing_partitions()
 
     def describe_missing_partitions(self) -> str:
@@ -159,7 +164,8 @@ class ExpiredEvents:
     def _can_reach_horizon(self, component: Component, number: int) -> bool:
         """A view that is behind has a fork of the table. With the log, that gives the events which have expired since."""
         missed_ms: int = self._horizons.get(number, 0) - component[FROZEN_AT]
-        if missed_ms > 0 and SOURCE_HISTORY in component and self._inputs.has_former_log:
+        can_read_on = self._inputs.has_former_log and not self._recipe.converts
+        if missed_ms > 0 and SOURCE_HISTORY in component and can_read_on:
             return bool(self._inputs.available_offsets[number] <= component["next_offset"])
         return missed_ms == 0
 
@@ -217,15 +223,19 @@ class ExpiredInput:
             effects.append(f"lack the expired events of {self._events}")
         return effects
 
-    def list_losses(self, table: TableChange) -> dict[str, str]:
-        """Return each loss of a rebuilt view, and what it needs unless it is accepted. Without that, a confirmation suffices."""
+    def list_losses(self, table: TableChange, describe_count: Callable[[], str] | None = None) -> dict[str, str]:
+        """Return each loss of a rebuilt view, and what it needs unless it is accepted. Without that, a confirmation suffices.
+
+        ``describe_count`` says how many frozen rows its table has.
+        """
         losses = {}
         frozen = self.frozen_rows
         settled = self._settled_rows
         if self.lacks_events:
             losses[f"{_LOST_SHARE} {self._events} in the rows that it computes"] = self._need
         if frozen is not None and not self.keeps_frozen_rows(table):
-            losses[f"{_describe_rows(frozen)}, whose events have expired"] = self._need
+            count = f": {describe_count()}" if describe_count else ""
+            losses[f"{_describe_rows(frozen)}, whose events have expired{count}"] = self._need
         elif frozen is not None and (settled is None or settled.before_ms < frozen.before_ms):
             losses[f"further changes of {_describe_rows(frozen)}, by late events or joined rows"] = ""
         return losses

@@ -9,6 +9,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from fluvial.formats.avro.registry import Registry
+from fluvial.operations.provision.table_subjects import read_table_schemas
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
@@ -25,8 +26,10 @@ from fluvial.stream_apps.checkpoints.reading import (
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
 from fluvial.stream_apps.shared_state import SHARES
+from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.rebuild.edits.declarations import TableEdit, find_edit, rename_words
 from fluvial.stream_apps.views.tables.batches import open_table
 from fluvial.stream_apps.views.tables.first_state import TableSources, begin_table
 from fluvial.stream_apps.views.tables.history import TableHistory
@@ -162,6 +165,17 @@ class FormerTable:
         return next(filter(None, descriptions), {})
 
     @cached_property
+    def edit(self) -> TableEdit:
+        """How its declaration has changed, if at all."""
+        schemas = read_table_schemas(self._registry, f"{self._plan.topic}-value")
+        return find_edit(self.step.table, schemas, self.own_components, self.description)
+
+    @property
+    def record_key(self) -> str:
+        """The one in `description`, with the present names of its columns; empty if it is not known."""
+        return rename_words(self.description.get("record key", ""), self.step.table.new_names)
+
+    @cached_property
     def partitions(self) -> list[FormerPartition]:
         """All partitions. This converts the copies of 0.3, if no worker has. One without any state is empty, at offset 0."""
         count = max(self.partition_count, 0 if self.has_other_topic else len(self.log.end_offsets))
@@ -216,11 +230,16 @@ class FormerTable:
         return max((component["next_offset"] for component in next(states, {}).values()), default=0)
 
     def open(self, partition: FormerPartition) -> StoredTable:
-        """Return the rows of a partition, under the rules with which they were stored."""
-        declared = self.step.table
-        if partition.component["fingerprint"] != self.step.digest and (description := self.description):
-            primary_key = tuple(filter(None, description.get("primary key", "").split(", ")))
-            declared = replace(declared, primary_key=primary_key, deleted=description.get("deleted"))
+        """Return the rows of a partition that need no conversion, under the present declaration."""
+        return self._open(partition, self.step.table)
+
+    def open_unedited(self, partition: FormerPartition) -> StoredTable:
+        """Return the rows of a partition, under the former declaration."""
+        # The copies of 0.3 have been merged under the present one.
+        is_merged = partition.number not in self.snapshots and partition.history.periods
+        return self._open(partition, self.step.table if is_merged else self.edit.former)
+
+    def _open(self, partition: FormerPartition, declared: SqlTable) -> StoredTable:
         table = open_table(declared, self.workspace, partition.number)
         table.restore(partition.component["arrays"])
         return table

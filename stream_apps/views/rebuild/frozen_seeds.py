@@ -46,7 +46,7 @@ class FrozenSeeds:
         state = FrozenState(step, self._workspace, table)
         if not former.history.horizon_ms:
             return state
-        source, component = self._expired.load_source(step.digest, former.number)
+        source, component = self._expired.load_source(step, former.number)
         state.restore(select_frozen_state(component["arrays"], source.stored_digest))
         if source.horizon_ms < former.history.horizon_ms:
             table.restore(part_of(SOURCE, component["arrays"]))

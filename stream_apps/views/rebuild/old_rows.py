@@ -13,6 +13,7 @@ from fluvial.storage.log.versions import last_version
 from fluvial.stream_apps.views.expiry.frozen_rows import find_frozen
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.read.versions import VERSION
+from fluvial.stream_apps.views.results.layout import EXACT
 from fluvial.stream_apps.views.results.records import cells_to_records, publish_deletions
 from fluvial.stream_apps.views.results.rows import find_expired, restore_rows
 from fluvial.transport.deployment import DeploymentRecord
@@ -40,9 +41,8 @@ async def delete_old_view_rows(
         for rows in stored.scan_view(view.name, layout.cql_types if frozen else ()):
             is_old = numbers(rows, VERSION) <= last_version(generation - 1)
             if frozen is not None:
-                is_kept = (
-                    is_old & find_frozen(restore_rows(layout, rows), frozen) & ~find_expired(layout, rows, now_ms())
-                )
+                times = restore_rows(layout, rows.select([frozen.column, EXACT]))
+                is_kept = is_old & find_frozen(times, frozen) & ~find_expired(layout, rows, now_ms())
                 await _publish_again(publisher, encoder, view, rows.filter(is_kept), generation)
                 is_old &= ~is_kept
             if count := int(is_old.sum()):

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fluvial.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE
 from fluvial.operations.provision.alterations import compare_table
 from fluvial.operations.provision.retention import find_short_retentions
+from fluvial.operations.provision.table_subjects import is_latest
 from fluvial.operations.provision.topics import required_retentions
 from fluvial.operations.rebuild.changes import Change, PlanOptions, table_effects
 from fluvial.operations.rebuild.compare import describe_changes, has_state, view_changes
@@ -21,12 +22,12 @@ from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views, read_copier_gaps
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
-from fluvial.stream_apps.views.rebuild.expiring_rows import describe_expiring_rows
 from fluvial.stream_apps.views.rebuild.removals import list_components
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import AcceptedLoss, Rebuild
 
 if TYPE_CHECKING:
+    from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput
     from fluvial.stream_apps.views.rebuild.tables import TablePlanner
 
 _LOST_RECORDS = (
@@ -35,10 +36,11 @@ _LOST_RECORDS = (
 )
 ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --incomplete` computes it without them"
 _KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the rows of each key together"
+_FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
 _NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
 _READABLE_RECORDS = (
     "columns with which its existing records can be read: new ones must allow null, and types can only be widened. "
-    "For other changes, publish the records again into a new table"
+    "A renamed column needs the option renamed_from. For other changes, publish the records again into a new table"
 )
 
 
@@ -56,6 +58,8 @@ class ViewPlanner:
     """Compares one view with what is deployed. Blocking; raises a `FluvialError` if a server does not answer."""
 
     def __init__(self, view: PlannedView, sources: PlanSources, rebuilds: RebuildPlanner, options: PlanOptions) -> None:
+        from fluvial.stream_apps.views.rebuild.edits.view_columns import ViewEdit  # loads DuckDB
+
         self.view = view
         self._sources = sources
         self._deployed = sources.deployed
@@ -64,6 +68,8 @@ class ViewPlanner:
         self._generation = sources.deployed.deployment.generation(view.name)
         spec = sources.catalog.results[view.name].spec
         self._table = compare_table(sources.rows.session, sources.settings.cassandra.keyspace, spec, self._generation)
+        self._edit = ViewEdit.find(view, sources.rows)
+        self._change_of_frozen_rows = self._edit.adjust_change(self._table) if self._edit else self._table
         self._has_state = has_state(view, sources.deployed)
         # Of rows that no checkpoint accounts for.
         self._generation_of_rows = None if self._has_state else sources.rows.highest_generation(view.name)
@@ -89,7 +95,8 @@ class ViewPlanner:
         if last is not None and last.archive and last.status in ("paused", "archive"):  # version 0.3 has begun it
             reasons.append("its last rebuild was interrupted")
         if self._has_state:
-            if self._table.is_missing:
+            is_being_replaced = last is not None and last.is_held and self._may_have_unwritten_frozen_rows()
+            if self._table.is_missing and not is_being_replaced:
                 reasons.append("its table is missing")
             if self._deployed.is_generation_raised:
                 reasons.append(f"worker.generation is raised to {self._sources.settings.worker.generation}")
@@ -109,7 +116,7 @@ class ViewPlanner:
             return self.view
 
         def count_losses(version: PlannedView) -> tuple[int, int]:
-            needs = ExpiredInput(version, expired).list_losses(self._table).values()
+            needs = ExpiredInput(version, expired).list_losses(self._change_of_frozen_rows).values()
             return sum(map(bool, needs)), len(needs)
 
         earlier = [one for one in self.view.versions[:-1] if any(table.list_continued_steps(one) for table in expired)]
@@ -125,6 +132,8 @@ class ViewPlanner:
         rebuild = self._rebuilds.plan_view(self.view, raised_by, [table.plan_input() for table in tables])
         inputs = " and ".join(f"table {table}" for table in self.view.tables) or "its constants"
         effects = [*table_effects(self._table), f"compute all rows, from {inputs}"]
+        if self._edit is not None and self._edit.converts_rows:
+            effects += [f"keep the values of {old} as {new}" for old, new in self._edit.new_names.items()]
         input_losses = list(self._find_gaps(damage, tables))
         ended_losses = {("split", table.step.table.topic) for table in tables if table.redistributes}
         earlier_losses = [
@@ -145,20 +154,18 @@ class ViewPlanner:
             effects += [f"lack {gap}" for gap in gaps]
         else:
             losses += [f"what follows from {gap}" for gap in gaps]
-            losses += [f"the values of column {column}" for column in self._table.dropped]
-            losses += describe_expiring_rows(self.view.layout, self._sources.rows)
         expired = ExpiredInput(self.view, [table.find_expired_events() for table in tables])
-        effects += expired.list_effects(None if self._is_new else self._table)
+        effects += expired.list_effects(None if self._is_new else self._change_of_frozen_rows)
         if self.view not in self._sources.catalog.newest.views:
             effects.append(
                 "keep its earlier plan, because the newest would lose results of expired events; "
                 f"`fluvial apply --rebuild {name} --incomplete` accepts that"
             )
-        expiry_losses = {} if self._is_new else expired.list_losses(self._table)
-        losses += expiry_losses
+        row_losses = {} if self._is_new else self._list_row_losses(expired)
+        losses += row_losses
         if expired.frozen_rows and self._has_stopped():
             losses.append("any changes of its frozen rows that it has missed while it did not run")
-        needs |= dict.fromkeys(filter(None, expiry_losses.values()))
+        needs |= dict.fromkeys(filter(None, row_losses.values()))
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
         if keeps_table:
             effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
@@ -179,6 +186,27 @@ class ViewPlanner:
             input_losses = self._find_former_losses()
         is_held = self._options.waits and not (self._is_new or self._table.is_missing)
         return replace(rebuild, is_held=is_held, losses=tuple(input_losses), frozen_rows=expired.frozen_rows), change
+
+    def _list_row_losses(self, expired: "ExpiredInput") -> dict[str, str]:
+        """Return what the rows of its table lose, and what each loss needs; see `ExpiredInput.list_losses`."""
+        from fluvial.stream_apps.views.rebuild.edits.view_losses import ViewLosses  # loads DuckDB
+
+        table = self._change_of_frozen_rows
+        losses = {}
+        if self._may_have_unwritten_frozen_rows():
+            losses["any renamed values of frozen rows that its unfinished rebuild has yet to write"] = _FINISHED_REBUILD
+        if self._edit is None:
+            losses |= {f"the values of column {column}": "" for column in table.dropped}
+            return losses | expired.list_losses(table)
+        view_losses = ViewLosses(self._edit, expired.frozen_rows, self._sources.rows)
+        return losses | dict(view_losses.list_losses()) | expired.list_losses(table, view_losses.describe_frozen_rows)
+
+    def _may_have_unwritten_frozen_rows(self) -> bool:
+        """Return whether only its result topic may have them, with new names. Sinks would skip them after another rebuild."""
+        last = self._deployed.deployment.rebuilds.get(self.view.name)
+        if last is None or not (last.is_unfinished and last.frozen_rows and self.view.declared.renames):
+            return False
+        return self._edit is None or not (last.is_held and self._edit.new_names)
 
     def _has_stopped(self) -> bool:
         """Return whether it is paused, left out or removed."""
@@ -234,11 +262,11 @@ class ViewPlanner:
 
 
 def find_altered_tables(sources: PlanSources) -> Iterator[Change]:
-    """Yield a change for each table whose schema is not the registered one. `CopyPlanner` compares the external ones."""
+    """Yield a change for each table whose schema is not the latest one. `CopyPlanner` compares the external ones."""
     for table in sources.catalog.tables.values():
         schema = sources.catalog.schema_of(table.topic)
         subject = f"{table.topic}-value"
-        if table.source or SQL_TABLE not in schema or sources.registry.registered_id(subject, schema) is not None:
+        if table.source or SQL_TABLE not in schema or is_latest(sources.registry, subject, schema):
             continue
         if (comparison := sources.registry.compare_with_latest(subject, schema)) is None:
             yield Change(table.name, "add", 0, effects=(f"create the topic {table.topic}",))
@@ -246,11 +274,13 @@ def find_altered_tables(sources: PlanSources) -> Iterator[Change]:
         registered, is_compatible = comparison
         before = _describe_table(registered)
         after = _describe_table(schema)
-        reasons = (
-            ["its options, or the order of its columns, have changed"]
-            if before == after
-            else describe_changes(before, after)
-        )
+        renames = {old: new for old, new in table.new_names.items() if f"column {old}" in before}
+        for old, new in renames.items():
+            before[f"column {new}"] = before.pop(f"column {old}")
+        reasons = [f"column {old} is renamed to {new}" for old, new in renames.items()]
+        if before != after:
+            reasons += describe_changes(before, after)
+        reasons = reasons or ["its options, constraints or defaults, or the order of its columns, have changed"]
         needs = [] if is_compatible else [_READABLE_RECORDS]
         effect = "register its new schema; gateways follow the workers, and other producers use it after a restart"
         yield Change(table.name, "alter", 0, tuple(reasons), (effect,), needs=tuple(needs))

@@ -56,6 +56,11 @@ def list_components(name: str, deployed: Deployed) -> list[Mapping[str, Any]]:
     return [manifest.values["components"][name] for manifest in manifests if name in manifest.values["components"]]
 
 
+def count_stored_rows(name: str, deployed: Deployed) -> int:
+    """Return how many rows the checkpoints of a table's step have."""
+    return sum(component.get("rows", 0) for component in list_components(name, deployed))
+
+
 def list_frozen_losses(name: str, deployed: Deployed) -> list[str]:
     """Return what the removal of a view loses because events have expired."""
     if any(component.get(FROZEN_STEPS) for component in list_components(name, deployed)):
@@ -64,9 +69,11 @@ def list_frozen_losses(name: str, deployed: Deployed) -> list[str]:
 
 
 def list_undeclared_tables(catalog: Catalog, deployed: Deployed) -> list[str]:
-    """Return the names of the steps whose tables have a state, and are no longer declared."""
+    """Return the names of the steps whose tables were deployed, and are no longer declared."""
     recorded = [name for name, rebuild in deployed.deployment.rebuilds.items() if rebuild.status != "removed"]
-    names = {name for name in (*deployed.states_by_owner, *recorded) if name.startswith(TABLE_PREFIX)}
+    # Each `fluvial apply` records the retentions of all tables, also of those that no worker has stored yet.
+    applied = {TABLE_PREFIX + name for name in deployed.deployment.retentions} - deployed.deployment.rebuilds.keys()
+    names = {name for name in (*deployed.states_by_owner, *recorded, *applied) if name.startswith(TABLE_PREFIX)}
     return sorted(name for name in names if name.removeprefix(TABLE_PREFIX) not in catalog.tables)
 
 

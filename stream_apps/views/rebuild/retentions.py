@@ -7,12 +7,13 @@ from fluvial.operations.rebuild.reach import now_ms
 from fluvial.stream_apps.views.expiry.marks import compute_horizon
 from fluvial.stream_apps.views.plan.nodes import POSITION
 from fluvial.stream_apps.views.rebuild.former_tables import FormerTable
+from fluvial.stream_apps.views.rebuild.table_rows import TableRows
 from fluvial.stream_apps.views.storage.changes import numbers_of
 from fluvial.stream_apps.views.tables.history import find_accepted_retention
 from fluvial.transport.deployment import DeploymentRecord
 
 
-def plan_retention(former: FormerTable, deployment: DeploymentRecord) -> Change | None:
+def plan_retention(former: FormerTable, rows: TableRows, deployment: DeploymentRecord) -> Change | None:
     """Return the change, if there is one. Blocking."""
     table = former.step.table
     histories = [partition.history for partition in former.partitions]
@@ -28,14 +29,14 @@ def plan_retention(former: FormerTable, deployment: DeploymentRecord) -> Change 
         return Change(table.name, "alter", 0, reasons, tuple(effects))
     horizon_ms = compute_horizon(now_ms(), table.retention_ms)
     effect = f"drop events {after} after their {table.time}, and make older arrivals dead letters; no view changes"
-    loss = f"its events before {iso_from_ms(horizon_ms)}: {_count_rows_before(former, horizon_ms):,} stored rows"
+    loss = f"its events before {iso_from_ms(horizon_ms)}: {_count_rows_before(rows, horizon_ms):,} stored rows"
     return Change(table.name, "alter", 0, reasons, (effect,), losses=(loss,))
 
 
-def _count_rows_before(former: FormerTable, horizon_ms: int) -> int:
+def _count_rows_before(rows: TableRows, horizon_ms: int) -> int:
     """It only reads the files that the horizon divides."""
     horizon = 1000 * horizon_ms
-    runs = (run for partition in former.partitions for run in former.open(partition).store.runs)
+    runs = (run for table in rows.unedited for run in table.store.runs)
     count = 0
     for page in (page for run in runs for page in run.pages):
         if page.greatest_position < horizon:

@@ -10,11 +10,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.avro.sql_types import IS_TRUNCATION, TOMBSTONE
-from fluvial.formats.avro.table_checks import evaluate_checks
+from fluvial.formats.avro.sql_types import IS_TRUNCATION
 from fluvial.formats.avro.tables import TableRules
 from fluvial.formats.columnar.keys import record_keys
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.formats.columnar.records import I64
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.event_topics import event_fields
@@ -22,6 +21,7 @@ from fluvial.producers.files.rejections import InvalidRows
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.nodes import ID, Access
 from fluvial.stream_apps.views.plan.table_schemas import find_event_time
+from fluvial.stream_apps.views.rebuild.edits.conversion import RowConversion
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import positions_of
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -48,21 +48,8 @@ class TableWriter:
         if offsets is None:
             offsets = self._next_offset + np.arange(len(rows))
             self._next_offset += len(rows)
-        rows = match_names(rows, self._schema)
-        if len(rows) and self.table.declared.checks:
-            is_valid = ~self._find_violations(rows)
-            rows = take_rows(rows, is_valid)
-            offsets = offsets[is_valid]
         if len(rows):
-            self.table.apply(rows, offsets)
-
-    def _find_violations(self, rows: pa.Table) -> Mask:
-        """Return which rows fail a check that is newer than they are. Their records would now be refused too."""
-        declared = self.table.declared
-        is_violated: Mask = np.any(evaluate_checks(declared.checks, rows, self.table.history.types), axis=0)
-        for name in {TOMBSTONE, IS_TRUNCATION, declared.deleted} & set(rows.schema.names):
-            is_violated &= ~rows[name].fill_null(False).to_numpy()
-        return is_violated
+            self.table.apply(match_names(rows, self._schema), offsets)
 
 
 def copy_events_before(parts: Iterable[pa.Table], target: StoredTable, first: int, end: int) -> int:
@@ -86,11 +73,16 @@ def copy_events_before(parts: Iterable[pa.Table], target: StoredTable, first: in
 
 
 def copy_versions(source: StoredTable, target: StoredTable) -> None:
-    """Copy a partition of a changing table."""
+    """Copy a partition of a changing table, and convert its rows to the declaration of the target."""
     writer = TableWriter(target)
+    conversion = RowConversion.between(source, target)
+    declared = target.declared
     copy_truncation(source, writer)
-    for rows in read_versions(source, target.declared):
-        writer.add(rows)
+    for rows in read_versions(source, declared):
+        if declared.version or declared.has_change_data:  # an older version may still arrive, and must not count
+            writer.add(conversion.convert(rows).delete_invalid())
+        else:
+            writer.add(conversion.select_valid(rows))
 
 
 def drop_events_after(table: StoredTable, time_ms: int) -> None:
@@ -101,7 +93,8 @@ def drop_events_after(table: StoredTable, time_ms: int) -> None:
 
 def read_versions(source: StoredTable, target: SqlTable) -> Iterator[pa.Table]:
     """Yield rows in the order in which to apply them. With the same primary key, deleted ones still reject older records."""
-    if not target.primary_key or target.primary_key != source.declared.primary_key:
+    former_key = tuple(target.new_names.get(name, name) for name in source.declared.primary_key)
+    if not target.primary_key or target.primary_key != former_key:
         yield from source.scan()
         return
     for rows in source.store.scan():

@@ -22,6 +22,8 @@ class TableRecipe:
         redistributes: whether rows move to the partitions of their record keys.
         kept_until_ms: later events are dropped, because a new copy has them.
         accepts_losses: the user has given ``--incomplete``.
+        converts: whether its rows are converted from an edited declaration.
+        alters_rows: whether the plan has shown that this removes or alters some of them.
     """
 
     step: TableStep
@@ -33,3 +35,5 @@ class TableRecipe:
     redistributes: bool = False
     kept_until_ms: int | None = None
     accepts_losses: bool = False
+    converts: bool = False
+    alters_rows: bool = False

@@ -57,7 +57,7 @@ class TableInputs:
     def partitions(self) -> list[PartitionInput]:
         """The input of each former partition."""
         if not self.has_former_log:
-            return [PartitionInput(one, one.next_offset, one.history) for one in self.former.partitions]
+            return [PartitionInput(one, one.next_offset, self._convert_history(one)) for one in self.former.partitions]
         return list(map(self._choose_input, self.former.partitions))
 
     @property
@@ -82,7 +82,12 @@ class TableInputs:
             return len(self._find_lacks([history]).describe(fields)), history.missing_records
 
         of_table = [count_lacks(one.history) for one in self.partitions]
-        if self.recipe.log != "same" or self.recipe.redistributes or not any(map(any, of_table)):
+        if (
+            self.recipe.log != "same"
+            or self.recipe.redistributes
+            or self.recipe.converts
+            or not any(map(any, of_table))
+        ):
             return {}
         if any(one.history.horizon_ms for one in self.former.partitions):  # frozen states complement the table's rows
             return {}
@@ -105,9 +110,14 @@ class TableInputs:
     def _find_lacks(self, histories: Iterable[TableHistory]) -> TableLacks:
         return find_lacks(self.recipe.step.table, self.schema, histories, self.registry)
 
+    def _convert_history(self, former: FormerPartition) -> TableHistory:
+        return (
+            self.former.edit.convert_history(former.history, self.registry) if self.recipe.converts else former.history
+        )
+
     def _choose_input(self, former: FormerPartition) -> PartitionInput:
         available = self.available_offsets[former.number]
-        history = former.history
+        history = self._convert_history(former)
         first = max(available, self._find_least_offset(former))
         if first >= former.next_offset:
             return PartitionInput(former, first, history.with_missing(first - former.next_offset))

@@ -1,8 +1,10 @@
 """Plans what happens to a stored table. Its rows may be the only ones left, so each change begins with them."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 
+from fluvial.errors import LostFileError
 from fluvial.formats.avro.sql_types import SQL_TABLE
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.rebuild.changes import Change, PlanOptions
@@ -11,14 +13,17 @@ from fluvial.operations.rebuild.copies import NewCopy, PlanSources
 from fluvial.operations.rebuild.rebuilds import EARLIER_DIGESTS
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.rebuild.edits.counts import EditCounts, describe_replaced_defaults
+from fluvial.stream_apps.views.rebuild.edits.declarations import rename_words
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerTable
 from fluvial.stream_apps.views.rebuild.plan import ALL_RECORDS, Damage
 from fluvial.stream_apps.views.rebuild.retentions import plan_retention
 from fluvial.stream_apps.views.rebuild.table_changes import LogFate, TableRecipe
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
-from fluvial.stream_apps.views.tables.history import TableHistory
-from fluvial.stream_apps.views.tables.widening import TYPE_REMEDY, find_type_conflicts
+from fluvial.stream_apps.views.rebuild.table_rows import TableRows
+from fluvial.stream_apps.views.tables.history import Period, TableHistory
+from fluvial.stream_apps.views.tables.widening import find_type_conflicts
 from fluvial.transport.deployment import AcceptedLoss, Rebuild, RebuildInput
 
 _IDENTITY = (
@@ -53,13 +58,15 @@ class TablePlanner:
         self._last = self._deployment.rebuilds.get(step.name, Rebuild("", 0, "done"))
         self._new_copy: NewCopy | None = damage.new_copies.get(self._topic)
         self._former = FormerTable(checkpoints, sources.catalog.plans()[self._topic], step, sources.registry)
-        self._has_other_rules = any(one["fingerprint"] != step.digest for one in self._former.own_components)
-        self._type_conflicts = self._find_type_conflicts(
-            TableHistory.from_json(one["history"]) for one in self._former.own_components
-        )
+        self._edit = self._former.edit
         self._is_named = not {step.name, step.table.name}.isdisjoint(options.rebuild)
         self._fate = self._find_fate()
         self._moves = list(self._find_moves())
+        unchanged = TableRecipe(step, is_rebuilt=True, log=self._fate)
+        self._former_rows = self._open_rows(self._open_inputs(unchanged))
+        self._has_lost_files = False
+        self._conversion_counts = self._count_conversion()
+        self._edit_reasons = list(self._find_edit_reasons())
         self.reasons = list(dict.fromkeys([*self._moves, *self._find_reasons()]))
         self._inputs = self._choose_inputs(TableRecipe(step, is_rebuilt=bool(self.reasons)))
 
@@ -100,7 +107,16 @@ class TablePlanner:
 
     def plan_retention(self) -> Change | None:
         """Return the change of its retention, if there is one."""
-        return plan_retention(self._former, self._deployment)
+        return plan_retention(self._former, self._former_rows, self._deployment)
+
+    def list_edit_losses(self) -> list[str]:
+        """Return the stored rows and values that its new declaration removes or alters."""
+        losses = list(self._counts.describe_losses(self._edit))
+        if self._has_lost_files:
+            losses.append("any rows and values that do not fit its declaration. A lost file prevents counting them")
+        elif self._new_copy is not None and self._edit.changes_defaults:
+            losses += describe_replaced_defaults(self._edit, self._former_rows.unedited)
+        return losses
 
     def describe_lacks(self) -> list[str]:
         """Return what it lacks after the change; see `TableLacks.describe`."""
@@ -122,9 +138,11 @@ class TablePlanner:
         is_recorded = self._is_recorded()
         if not (views or is_recorded) or not self._keeps_rows:
             return None
-        if not (self.has_rows or self.redistributes or any(self._former.log.first_offsets)):
+        has_edited_records = bool(self._edit_reasons or self._last.edits) and self._has_input
+        if not (self.has_rows or self.redistributes or has_edited_records or any(self._former.log.first_offsets)):
             return None
-        return replace(self._inputs.recipe, views=tuple(views), is_recorded=is_recorded)
+        alters_rows = self._counts.changes_rows or self._has_lost_files
+        return replace(self._inputs.recipe, views=tuple(views), is_recorded=is_recorded, alters_rows=alters_rows)
 
     def plan_input(self) -> RebuildInput:
         """Return what a rebuild reads of the topic if it has no seed. The offsets of a new copy are not known yet."""
@@ -159,14 +177,13 @@ class TablePlanner:
             rebuild,
             status="paused",
             raised_by=generation - self._deployment.worker_generation,
+            edits=last.edits if self._fate == "same" else (),
             keeps_below=generation if has_lost_log else 0,
             combines_partitions=self._fate in ("same", "truncated")
             and (self.redistributes or last.combines_partitions),
         )
         losses = dict(self._list_losses())
         needs = () if self._options.incomplete else tuple(filter(None, losses.values()))
-        if self._keeps_rows and self._find_type_conflicts(one.history for one in self._inputs.partitions):
-            needs = (f"an archive of all its records (--archive), or {TYPE_REMEDY}", *needs)
         effects = tuple(self._list_effects())
         return rebuild, Change(
             self.step.name, "rebuild", generation, tuple(self.reasons), effects, None, tuple(losses), needs
@@ -174,8 +191,27 @@ class TablePlanner:
 
     # --- reasons
 
-    def _find_type_conflicts(self, histories: Iterable[TableHistory]) -> list[str]:
-        return [conflict for history in histories for conflict in find_type_conflicts(self._table, history)]
+    @property
+    def _has_input(self) -> bool:
+        return any(self._former.log.end_offsets) or self.has_rows
+
+    def _find_edit_reasons(self) -> Iterator[str]:
+        """Yield why its rows must be converted. That includes the records that no worker has stored yet."""
+        former = self._former
+        unedited = TableStep(self._edit.former)
+        has_other_rules = any(component["fingerprint"] != self.step.digest for component in former.own_components)
+        if has_other_rules:
+            yield from describe_changes(former.description, self.step.describe())
+        elif self._has_input and (unedited.digest != self.step.digest or self._edit.changes_keys):
+            yield from describe_changes(unedited.describe(), self.step.describe())
+        histories = [TableHistory.from_json(component["history"]) for component in former.own_components]
+        if self._has_input:  # workers may store these columns at any moment
+            types = {column.name: column.type for column in self._edit.former.columns}
+            histories.append(TableHistory(types, (Period(tuple(types)),)))
+        conflicts = [conflict for history in histories for conflict in find_type_conflicts(self._table, history)]
+        yield from conflicts
+        if self._conversion_counts.changes_rows and not (has_other_rules or conflicts):
+            yield "some of its rows do not fit the new declaration"
 
     def _find_fate(self) -> LogFate:
         former = self._former
@@ -195,7 +231,7 @@ class TablePlanner:
         if count and (former.partition_count != count or self._topic in self._damage.widened):
             yield f"topic {self._topic} has {count} partitions now"
         record_key = self.step.describe()["record key"]
-        former_key = former.description.get("record key") or self._read_registered_key() or record_key
+        former_key = former.record_key or self._read_registered_key() or record_key
         if former_key != record_key:
             yield f"record key changes from {former_key} to {record_key}"
         losses = [loss for rebuild in self._deployment.rebuilds.values() for loss in rebuild.losses]
@@ -208,7 +244,7 @@ class TablePlanner:
         schema = self._sources.catalog.schema_of(self._topic)
         comparison = self._sources.registry.compare_with_latest(f"{self._topic}-value", schema)
         rules = comparison[0].get(SQL_TABLE) if comparison else None
-        return f"({', '.join(rules['record_key'])})" if rules else None
+        return rename_words(f"({', '.join(rules['record_key'])})", self._table.new_names) if rules else None
 
     def _find_reasons(self) -> Iterator[str]:
         former = self._former
@@ -222,9 +258,9 @@ class TablePlanner:
             yield f"{self._topic} {events[self._fate]}"
         if last.status == "removed":
             yield "it is declared again"
-        elif self._has_other_rules or last.digest not in ("", self.step.digest):
+        elif not self._edit_reasons and last.digest not in ("", self.step.digest):
             yield from describe_changes(former.description, self.step.describe())
-        yield from self._type_conflicts
+        yield from self._edit_reasons
         if self._is_named:
             yield "--rebuild names it"
         if any(one["generation"] > self._deployment.generation(self.step.name) for one in former.own_components):
@@ -255,21 +291,51 @@ class TablePlanner:
         return self._new_copy is not None and bool(self._new_copy.cut or self._last.keeps_below) and self.has_rows
 
     def _choose_inputs(self, recipe: TableRecipe) -> TableInputs:
-        sources = self._sources
         last = self._last
-        has_changed = self._has_other_rules or bool(self._type_conflicts)
-        rereads = self._fate == "same" and (recipe.rereads or has_changed or self._is_named)
+        converts = bool(self._edit_reasons)
+        needs_log = recipe.rereads or self._is_named or (converts and self._edit.may_admit_records)
+        rereads = self._fate == "same" and needs_log
         cut = self._new_copy.cut if self._new_copy else None
         recipe = replace(
             recipe,
             log=self._fate,
             rereads=rereads,
+            converts=converts,
             redistributes=bool(self._moves) or (recipe.is_rebuilt and last.combines_partitions),
             kept_until_ms=cut.deleted_until if cut and not last.keeps_below else None,
             accepts_losses=self._options.incomplete,
         )
+        inputs = self._open_inputs(recipe)
+        if converts and self._fate == "same" and inputs.find_lacks().complete_after:
+            return self._open_inputs(replace(recipe, rereads=True))  # records had a column before it was declared
+        return inputs
+
+    def _open_inputs(self, recipe: TableRecipe) -> TableInputs:
+        sources = self._sources
         schema = sources.catalog.schema_of(self._topic)
-        return TableInputs(sources.settings, sources.registry, schema, self._former, last, recipe)
+        return TableInputs(sources.settings, sources.registry, schema, self._former, self._last, recipe)
+
+    def _open_rows(self, inputs: TableInputs) -> TableRows:
+        plan = self._sources.catalog.plans()[self._topic]
+        return TableRows(inputs, plan, self._deployment.generation(self.step.name) + 1)
+
+    def _count_conversion(self) -> EditCounts:
+        try:
+            return self._former_rows.count_conversion()
+        except LostFileError:
+            self._has_lost_files = True
+            return EditCounts()
+
+    @cached_property
+    def _counts(self) -> EditCounts:
+        """Only valid after `provide_for`, which may decide to read the log again."""
+        rows = self._open_rows(self._inputs)
+        if self._has_input and rows.may_displace_rows:
+            try:
+                return self._former_rows.add_differences(self._conversion_counts, rows.preview())
+            except LostFileError:
+                self._has_lost_files = True
+        return self._conversion_counts
 
     # --- descriptions
 
@@ -280,7 +346,11 @@ class TablePlanner:
         inputs = self._inputs
         log = self._former.log
         if any(one.history.periods for one in inputs.partitions):
-            yield "keep its stored rows"
+            yield "convert its stored rows" if self._counts.changes_rows else "keep its stored rows"
+            if self._edit_reasons and self._edit.may_admit_records:
+                yield "still lack the records that its former declaration has dropped, where only stored rows are left"
+        if self._counts.new_rows:
+            yield f"get rows or versions that it does not have now: {self._counts.new_rows:,}"
         if inputs.has_former_log:
             offsets = [one.first_offset for one in inputs.partitions]
             is_archived = any(offset < first for offset, first in zip(offsets, log.first_offsets, strict=False))
@@ -294,6 +364,7 @@ class TablePlanner:
 
     def _list_losses(self) -> Iterator[tuple[str, str]]:
         """Yield each loss, and what it needs unless it is accepted. With an empty text, a confirmation suffices."""
+        yield from ((loss, "") for loss in self.list_edit_losses())
         if not self._keeps_rows:
             if self._has_more_than_copy:
                 yield "the stored rows that the new copy lacks", _IDENTITY
@@ -303,11 +374,3 @@ class TablePlanner:
         if self._fate in ("recreated", "truncated") and self.has_rows:
             newest_ms = max(period.newest_ms or 0 for one in self._former.partitions for period in one.history.periods)
             yield f"any lost records that it had not stored yet; its newest row is of {iso_from_ms(newest_ms)}", ""
-        if self._has_other_rules and any(one.history.periods for one in self._inputs.partitions):
-            yield (
-                (
-                    "where only stored rows are left: the repetitions and versions that its former declaration has dropped, "
-                    "and those that the new one drops"
-                ),
-                "",
-            )

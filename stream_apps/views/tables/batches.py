@@ -28,6 +28,9 @@ EXPIRED = "Expired"
 # A value begins with a zero and the id of its schema.
 _SCHEMA_ID_BYTES = 4
 
+# Takes rows of `Flow.batch`, and returns the arguments of `StoredTable.apply`.
+ReadEvents = Callable[[StoredTable, Flow, I64], tuple[pa.Table, I64]]
+
 
 @dataclass(frozen=True, slots=True)
 class TableUpdate:
@@ -58,12 +61,19 @@ def open_table(table: SqlTable, workspace: Workspace, partition: int) -> StoredT
     return ChangingTable(table, workspace, partition) if table.primary_key else EventTable(table, workspace, partition)
 
 
-def apply_parts(table: StoredTable, flow: Flow, parts: Iterable[BatchPart]) -> Iterator[TableUpdate]:
+def read_as_declared(table: StoredTable, flow: Flow, rows: I64) -> tuple[pa.Table, I64]:
+    """Return events that were decoded with the table's own schema, and their offsets."""
+    return events_to_arrow(table.declared, flow.batch.events, rows, table.schema), flow.batch.offset[rows]
+
+
+def apply_parts(
+    table: StoredTable, flow: Flow, parts: Iterable[BatchPart], read_events: ReadEvents = read_as_declared
+) -> Iterator[TableUpdate]:
     """Apply the parts of ``flow.batch``, and yield the outcome of each."""
     fork = None
-    for part in parts:
+    for part in (_rename_erased_column(table, one) for one in parts):
         rows, refused_rows = _divide_at_horizon(table, flow, part.event_rows)
-        changes = _apply_events(table, flow, rows) if len(rows) else None
+        changes = _apply_events(table, flow, rows, read_events) if len(rows) else None
         before_erasure = None if part.erasure is None or part.erasure.is_for_all_views else table.fork()
         erased = None if part.erasure is None else erase_rows(table, part.erasure)
         before_expiry = None
@@ -90,6 +100,13 @@ def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:
     return table.erase(lambda rows: mark.matches(rows[mark.column].combine_chunks()))
 
 
+def _rename_erased_column(table: StoredTable, part: BatchPart) -> BatchPart:
+    """A mark has the name that its column had when it was written."""
+    if part.erasure is None or part.erasure.column not in table.declared.new_names:
+        return part
+    return replace(part, erasure=replace(part.erasure, column=table.declared.new_names[part.erasure.column]))
+
+
 def _divide_at_horizon(table: StoredTable, flow: Flow, rows: I64) -> tuple[I64, I64]:
     """Return the events that a table accepts, and the others."""
     if not table.history.horizon_ms or not isinstance(table, EventTable) or table.declared.time is None:
@@ -98,7 +115,10 @@ def _divide_at_horizon(table: StoredTable, flow: Flow, rows: I64) -> tuple[I64, 
     return rows[~is_expired], rows[is_expired]
 
 
-def _apply_events(table: StoredTable, flow: Flow, rows: I64) -> pa.Table:
+def _apply_events(table: StoredTable, flow: Flow, rows: I64, read_events: ReadEvents) -> pa.Table | None:
+    records, accepted_offsets = read_events(table, flow, rows)
+    if not len(records):
+        return None
     offsets = flow.batch.offset[rows]
     record_rows = rows if len(flow.batch) == len(flow.records) else flow.records.offset.searchsorted(offsets)
     declared = table.declared
@@ -115,7 +135,7 @@ def _apply_events(table: StoredTable, flow: Flow, rows: I64) -> pa.Table:
     if declared.retention_ms and not table.history.horizon_ms:
         imported_ms = timestamps[timestamps - times > declared.retention_ms].max(initial=table.history.imported_ms)
         table.history = replace(table.history, imported_ms=int(imported_ms))
-    changes = table.apply(events_to_arrow(table.declared, flow.batch.events, rows, table.schema), offsets)
+    changes = table.apply(records, accepted_offsets)
     if declared.primary_key or len(changes) < len(rows):
         timestamps = timestamps[offsets.searchsorted(numbers_of(changes, RECORD_OFFSET))]
     return with_columns(changes, {RECORD_TIME: timestamps})

@@ -69,10 +69,16 @@ def _find_end(periods: Sequence[Period]) -> int | None:
 
 def _was_null(reader_field: Mapping[str, Any], period: Period, schemas: SchemaSource) -> bool:
     """Return whether decoding the records of a period again would give null in a field."""
-    if period.schema_ids is None or reader_field.get("default") is not None or SQL_DEFAULT in reader_field:
+    has_default = reader_field.get("default") is not None or SQL_DEFAULT in reader_field
+    return not has_default and was_absent([reader_field["name"], *reader_field.get("aliases", ())], period, schemas)
+
+
+def was_absent(names: Iterable[str], period: Period, schemas: SchemaSource) -> bool:
+    """Return whether it is known that no record of a period has a field with one of some names."""
+    if period.schema_ids is None:
         return False
     try:
         written_names = {one["name"] for schema_id in period.schema_ids for one in schemas.by_id(schema_id)["fields"]}
     except SchemaError:  # it was deleted from the registry
         return False
-    return written_names.isdisjoint([reader_field["name"], *reader_field.get("aliases", ())])
+    return written_names.isdisjoint(names)

@@ -19,7 +19,14 @@ from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.schedule import cut_batch
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
-from fluvial.stream_apps.views.tables.batches import TableUpdate, apply_parts, open_table, reject_expired
+from fluvial.stream_apps.views.tables.batches import (
+    ReadEvents,
+    TableUpdate,
+    apply_parts,
+    open_table,
+    read_as_declared,
+    reject_expired,
+)
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME
 from fluvial.stream_apps.views.workspace import open_workspace
 
@@ -49,6 +56,7 @@ class TableOperator(Operator):
         self.table = open_table(step.table, workspace, context.partition)
         self.readers: dict[str, list[ViewPart]] = {}
         self._logged_doubts: set[str] = set()
+        self.read_events: ReadEvents = read_as_declared
         self.observe: ObserveUpdate | None = None
         #: The frozen states of its list, after a loss of the checkpoints. It passes them on until it has views again.
         self.rescued_states: Arrays = {}
@@ -63,7 +71,7 @@ class TableOperator(Operator):
         updates = flow.shared[self.name] = []
         try:
             with naming_lost_files(self.name, self.table.declared.topic, self.table.partition):
-                for update in apply_parts(self.table, flow, cut_batch(flow, schedules)):
+                for update in apply_parts(self.table, flow, cut_batch(flow, schedules), self.read_events):
                     updates.append(self._share_changes(update))
                     reject_expired(flow, update, self.name)
                     if self.observe is not None:

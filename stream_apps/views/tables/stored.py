@@ -22,8 +22,9 @@ from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, take_rows,
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.key_placement import ANY_KEY, FIRST_DIVISOR, include_keys
-from fluvial.stream_apps.views.tables.widening import TYPE_REMEDY, find_type_conflicts
+from fluvial.stream_apps.views.tables.widening import find_type_conflicts
 from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.transport.deployment import APPLY_HINT
 
 KEY_TYPES = {SCOPE: "BIGINT", POSITION: "BIGINT", ID: "BIGINT", SIGN: "TINYINT"}
 # Columns of changes: the offset of the record that has caused one, and its broker time in epoch ms.
@@ -139,7 +140,7 @@ class StoredTable(ABC):
             CheckpointError: their values cannot have the declared types.
         """
         for conflict in find_type_conflicts(self.declared, history):
-            raise CheckpointError(conflict, hint=f"use the current declarations, or declare {TYPE_REMEDY}")
+            raise CheckpointError(conflict, hint=f"use the current declarations, or {APPLY_HINT}")
         declared_types = {column.name: column.type for column in self.declared.columns}
         self.history = replace(history, types={**history.types, **declared_types})
         self.doubts = {}

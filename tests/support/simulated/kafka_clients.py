@@ -323,6 +323,13 @@ class SimulatedRegistry:
             self._versions.append((subject, dict(schema)))
         return self.schema_id(subject, schema)
 
+    def compare_with_latest(self, subject, schema):
+        return next(((latest, True) for _, latest in self.read_versions(subject)), None)
+
+    def read_versions(self, subject):
+        schemas = [schema for name, schema in self._versions if name == subject]
+        return reversed(list(enumerate(schemas, 1)))
+
     def list_schema_ids(self, topic):
         return tuple(number for number, (subject, _) in enumerate(self._versions, 1) if subject == f"{topic}-value")
 

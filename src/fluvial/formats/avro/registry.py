@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from threading import Lock
 from typing import Any
 from uuid import UUID
@@ -234,6 +234,20 @@ class Registry:
                 return None
             raise self._unavailable(what, e) from e
         return self.by_id(latest.schema_id), bool(is_compatible)
+
+    def read_versions(self, subject: str) -> Iterator[tuple[int, Any]]:
+        """Yield the number and the schema of each version of a subject, the newest first. The subject may be missing.
+
+        Raises:
+            RegistryUnavailableError: see `by_id`.
+        """
+        what = f"subject {subject}"
+        try:
+            for version in sorted(self._request(what, self._client.get_versions, subject), reverse=True):
+                yield version, self.by_id(self._request(what, self._client.get_version, subject, version).schema_id)
+        except SchemaRegistryError as e:
+            if e.error_code != _SUBJECT_NOT_FOUND:
+                raise self._unavailable(what, e) from e
 
     def list_schema_ids(self, topic: str) -> tuple[int, ...] | None:
         """Return the sorted ids of all versions of a topic's values; None if the registry does not tell."""

@@ -104,18 +104,19 @@ class SqlType:
         """The type of the values of a list or a map."""
         return self.members[0][1]
 
-    def as_avro(self, name: str) -> Any:
-        """Return the Avro type of values that are not null. ``name`` is the full name that a record gets."""
+    def as_avro(self, name: str, *aliases: str) -> Any:
+        """Return the Avro type of values that are not null. A record gets this full name, and these former ones."""
         if self.carrier == "record":
-            fields = [
-                {"name": member, "type": ["null", member_type.as_avro(f"{name}.{member}_type")], "default": None}
-                for member, member_type in self.members
-            ]
-            return {"type": "record", "name": name, "fields": fields}
+            fields = []
+            for member, member_type in self.members:
+                avro_type = member_type.as_avro(*(f"{prefix}.{member}_type" for prefix in (name, *aliases)))
+                fields.append({"name": member, "type": ["null", avro_type], "default": None})
+            record = {"type": "record", "name": name, "fields": fields}
+            return record | {"aliases": list(aliases)} if aliases else record
         if self.members:
             return {
                 "type": self.carrier,
-                "items" if self.carrier == "array" else "values": ["null", self.item.as_avro(name)],
+                "items" if self.carrier == "array" else "values": ["null", self.item.as_avro(name, *aliases)],
             }
         if self.is_decimal:
             return {"type": "bytes", "logicalType": "decimal", "precision": self.precision, "scale": self.scale}

@@ -29,21 +29,22 @@ class TableBatch:
 
     def adapt_writer(self, writer: AvroType, is_written: Mask) -> None:
         """Convert the rows of one writer schema, where it has other units, scales or nested types."""
-        fields = writer.without_null().fields
-        for name in self._rules.defaults.keys() - {field.name for field in fields}:
+        shapes: dict[str, AvroType] = {}
+        for field in writer.without_null().fields:
+            shapes.setdefault(self._rules.new_names.get(field.name, field.name), field.shape.without_null())
+        for name in self._rules.defaults.keys() - shapes.keys():
             if self._rules.types[name].members:  # the kernel has filled in the defaults of single values
                 rows = np.flatnonzero(is_written)
                 default = column_of([self._rules.defaults[name]], self._rules.types[name])
                 self._replace_rows({name: take(default, np.zeros_like(rows))}, rows)
-        for field in fields:
-            sql_type = self._rules.types.get(field.name)
-            shape = field.shape.without_null()
+        for name, shape in shapes.items():
+            sql_type = self._rules.types.get(name)
             if sql_type is None:
                 continue
             if unit_ns(sql_type.logical):
-                self._convert_unit(field.name, shape, is_written)
+                self._convert_unit(name, shape, is_written)
             elif (sql_type.members or sql_type.is_decimal) and not is_stored_alike(shape, sql_type):
-                self._convert_values(field.name, shape, sql_type, is_written)
+                self._convert_values(name, shape, sql_type, is_written)
 
     def finish(self) -> EventColumns:
         """Return the events, with the further column `RECORD_TIME`. Those that break a rule have an error."""

@@ -35,6 +35,7 @@ class TableRules:
         time: the column that is stored as milliseconds and `MICROS`.
         time_digits: the digits after the second to which times are rounded, by column.
         defaults: the values for absent fields, by column, as JSON has them.
+        new_names: the names of renamed columns, by their former names.
     """
 
     types: Mapping[str, SqlType]
@@ -47,6 +48,7 @@ class TableRules:
     checks: Sequence[TableCheck] = ()
     time_digits: Mapping[str, int] = field(default_factory=dict)
     defaults: Mapping[str, Any] = field(default_factory=dict)
+    new_names: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
     def of(cls, schema: Mapping[str, Any]) -> Self | None:
@@ -55,9 +57,10 @@ class TableRules:
             return None
         types = {one["name"]: parse_sql_type(one[SQL_TYPE]) for one in schema["fields"] if SQL_TYPE in one}
         defaults = {one["name"]: one[SQL_DEFAULT] for one in schema["fields"] if SQL_DEFAULT in one}
+        new_names = {alias: one["name"] for one in schema["fields"] for alias in one.get("aliases", ())}
         rules = dict(schema[SQL_TABLE])
         checks = [TableCheck(check["condition"], tuple(check["columns"])) for check in rules.pop("checks", ())]
-        return cls(types, checks=checks, defaults=defaults, **rules)
+        return cls(types, checks=checks, defaults=defaults, new_names=new_names, **rules)
 
     def split_time(self, columns: Mapping[str, Column]) -> dict[str, Column]:
         """Return columns as the fields of the schema, with rounded times. Unless it is split, the time is in microseconds."""
@@ -68,7 +71,7 @@ class TableRules:
             if name == self.time and is_split:
                 times = times * 1_000 + values_of(fields, MICROS)
                 is_split = False
-            fields[name] = Longs(_round_times(times, self.types[name], self.time_digits[name]), ~is_null(fields[name]))
+            fields[name] = Longs(round_times(times, self.types[name], self.time_digits[name]), ~is_null(fields[name]))
         if self.time is None or is_split:
             return fields
         millis, micros = np.divmod(values_of(fields, self.time), 1_000)
@@ -153,7 +156,7 @@ class TableRules:
         return [_parse_key_value(part, sql_type) for part, sql_type in zip(parts, types, strict=True)]
 
 
-def _round_times(micros: I64, sql_type: SqlType, digits: int) -> I64:
+def round_times(micros: I64, sql_type: SqlType, digits: int) -> I64:
     """Round halves away from zero, as DuckDB does, but not beyond the greatest value."""
     assert sql_type.bounds is not None
     unit = 10 ** (6 - digits)

@@ -76,9 +76,8 @@ def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -
             found += _check_server(area, check)
     if not missing:
         found += _check_server("stores", lambda: list(check_stores(settings, catalog)))
-    if catalog.views and "kafka" not in {m.server for m in missing}:
-        found += _check_server("views", lambda: list(check_views(settings, catalog)))
     if (catalog.tables or catalog.views) and "kafka" not in {m.server for m in missing}:
+        found += _check_server("views", lambda: list(check_views(settings, catalog)))
         found += _check_server("storage", lambda: list(check_storage(settings)))
     return found
 
@@ -179,14 +178,20 @@ def check_stores(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
 
 def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
-    """Return the views that are incomplete or paused. Blocking."""
+    """Return the views that are incomplete or paused, and the tables that are left out. Blocking."""
     from fluvial.operations.monitoring.paused_views import read_paused_views
+    from fluvial.operations.monitoring.stored_tables import read_left_out_tables
     from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views  # loads numba
 
     for view in find_incomplete_views(settings, read_deployed_catalog(settings, catalog).views):
         yield Advice("warning", "views", view.problem, "its rows differ from its SELECT over all records", view.hint)
     for paused in read_paused_views(settings) if catalog.views else ():
         yield Advice("warning", "views", paused.problem, "it gets no new rows until a retry succeeds", paused.reason)
+    for table in read_left_out_tables(settings, catalog) if catalog.tables else ():
+        remedy = "declare it again, or drop it with `fluvial apply --drop-removed`"
+        yield Advice(
+            "warning", "views", f"table {table} is no longer declared", "its new records are not stored", remedy
+        )
 
 
 def check_storage(settings: Settings) -> Iterator[Advice]:

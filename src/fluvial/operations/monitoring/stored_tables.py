@@ -9,9 +9,10 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
-from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
-from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower, read_all_checkpoints
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.transport.admin import KafkaAdmin, partition_counts, partitions_of
+from fluvial.transport.deployment import read_deployment
 from fluvial.transport.offsets import PartitionId
 
 
@@ -70,3 +71,12 @@ def summarize_table(
         doubts.update(component.get("doubts", {}))
     warnings = tuple(describe_doubt(step.table.name, doubt, count) for doubt, count in sorted(doubts.items()))
     return StoredTableStatus(step.table.name, topic, rows, sum(lags), warnings)
+
+
+def read_left_out_tables(settings: Settings, catalog: Catalog) -> list[str]:
+    """Return the tables that have a checkpoint, but are neither declared nor dropped. Blocking."""
+    manifests = (newest.manifest for stored in read_all_checkpoints(settings) for newest in stored.complete()[:1])
+    steps = {name for manifest in manifests for name in manifest.values.get("components", ())}
+    steps -= {name for name, rebuild in read_deployment(settings).rebuilds.items() if rebuild.status == "removed"}
+    tables = {name.removeprefix(TABLE_PREFIX) for name in steps if name.startswith(TABLE_PREFIX)}
+    return sorted(tables - catalog.tables.keys())

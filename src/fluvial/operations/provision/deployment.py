@@ -8,6 +8,7 @@ from fluvial.formats.avro.registry import COMPATIBILITY, Registry
 from fluvial.formats.avro.schema import SCHEMA_DIR
 from fluvial.operations.provision import Finding, ProvisioningReport, SettingDifference, compared_finding
 from fluvial.operations.provision.retention import raise_retentions
+from fluvial.operations.provision.table_subjects import list_endangered_columns
 from fluvial.operations.provision.tables import (
     CqlSession,
     Migration,
@@ -23,7 +24,7 @@ from fluvial.plan.graph import Catalog, KafkaTopic
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.deployment import APPLY_HINT
 
 SHIPPED_SCOPE = "fluvial"
@@ -57,7 +58,7 @@ def provision(
     ]
     findings += sources
     with Registry(registry) as client:
-        findings += [_subject(client, topic) for topic in catalog.topics]
+        findings += [_subject(client, admin, topic) for topic in catalog.topics]
     with cassandra_errors(), connected(cassandra, "write") as session:
         findings += _tables(session, cassandra, catalog)
     return ProvisioningReport(tuple(findings))
@@ -78,11 +79,22 @@ def _source(admin: KafkaAdmin, topic: Topic, catalog: Catalog) -> Finding:
     return Finding("topic", name, "verified", notes=notes)
 
 
-def _subject(registry: Registry, topic: KafkaTopic) -> Finding:
+def _has_had_records(admin: KafkaAdmin, topic: str) -> bool:
+    partition_count = admin.partition_counts().get(topic, 0)
+    return partition_count > 0 and any(admin.end_offsets(partitions_of({topic: partition_count})).values())
+
+
+def _subject(registry: Registry, admin: KafkaAdmin, topic: KafkaTopic) -> Finding:
     subject, schema = topic.subject, dict(topic.schema)
     before = registry.compatibility(subject)
     known = registry.registered_id(subject, schema)
     if known is None:
+        # Once it is registered, `fluvial apply` would take the edit for accepted, and not ask.
+        columns = list_endangered_columns(registry, subject, schema)
+        if columns and _has_had_records(admin, topic.name):
+            edit = f"with an edit of {', '.join(columns)}"
+            difference = SettingDifference("schema", found="of an earlier declaration", declared=edit, hint=APPLY_HINT)
+            return compared_finding("subject", subject, [difference])
         try:
             registry.register(subject, schema)
         except SchemaError:

@@ -80,6 +80,7 @@ class ChangePlan:
         recipes: how to make the seeds of stored tables and their views. Until then, ``deployment`` lacks their offsets.
         incomplete_tables: what each stored table lacks afterwards, if anything.
         dropped_topics: those of the views among ``dropped_tables``.
+        left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
     """
 
     changes: tuple[Change, ...] = ()
@@ -92,6 +93,7 @@ class ChangePlan:
     recipes: tuple[TableRecipe, ...] = ()
     incomplete_tables: Mapping[str, list[str]] = field(default_factory=dict)
     dropped_topics: tuple[str, ...] = ()
+    left_out_tables: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def has_losses(self) -> bool:

@@ -40,6 +40,7 @@ from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.plan import Damage, ViewPlanner, find_altered_tables, plan_retentions
 from fluvial.stream_apps.views.rebuild.plan_versions import list_fault_notes
 from fluvial.stream_apps.views.rebuild.removals import (
+    count_stored_rows,
     find_abandoned_topics,
     find_irreplaceable_states,
     list_frozen_losses,
@@ -142,6 +143,8 @@ class _ChangePlanner:
                 changes.append(change)
             elif name in rebuilds and rebuilds[name].is_unfinished:
                 changes.append(self._describe_unfinished(name, rebuilds[name]))
+            if not table.reasons:
+                _add_losses(changes, table.step.table.name, table.list_edit_losses())
         for name, planner in self._views.items():
             if name in reasons or name in self._added_views:
                 rebuild, change = planner.plan(
@@ -162,11 +165,11 @@ class _ChangePlanner:
         abandoned_topics = find_abandoned_topics(self._catalog, self._deployed, changed)
         if not self._options.drop_removed:
             abandoned_topics.difference_update(*find_irreplaceable_states(self._settings, self._deployed, ()).values())
-        table_notes = [
-            f"Table {name.removeprefix(TABLE_PREFIX)} is no longer declared. Its rows stay; --drop-removed drops them."
+        left_out_tables = {
+            name.removeprefix(TABLE_PREFIX): count_stored_rows(name, self._deployed)
             for name in list_undeclared_tables(self._catalog, self._deployed)
-            if removed and name not in discarded
-        ]
+            if name not in discarded
+        }
         unchanged_views = [view for view in self._catalog.newest.views if view.name not in changed]
         view_notes = list_fault_notes(unchanged_views, self._deployed)
         return ChangePlan(
@@ -178,13 +181,14 @@ class _ChangePlanner:
                 retentions={**self._deployment.retentions, **retentions},
             ),
             tuple(name for name in (*self._tables, *self._views) if name not in changed),
-            (*rule_notes(self._plans, self._catalog.alerts, self._deployed), *table_notes, *view_notes),
+            (*rule_notes(self._plans, self._catalog.alerts, self._deployed), *view_notes),
             (*self._lost_topics, *sorted(abandoned_topics)),
             tuple(dropped),
             tuple(self._copies),
             tuple(filter(None, (table.plan_recipe(self._list_beginning_views(table)) for table in tables.values()))),
             {name: lacks for name, table in tables.items() if (lacks := table.describe_lacks())},
             tuple(topic for name in dropped for topic in self._list_view_topics(name)),
+            left_out_tables,
         )
 
     # --- reasons
@@ -613,13 +617,25 @@ class _ChangePlanner:
     def _describe_removal(self, name: str, dropped: Sequence[str]) -> Change:
         change = Change(name, "remove", self._deployment.generation(name), ("it is no longer declared",))
         if name.startswith(TABLE_PREFIX):
-            return replace(change, effects=("remove its files; its topic stays",), losses=("all its stored rows",))
+            loss = f"all its stored rows ({count_stored_rows(name, self._deployed):,})"
+            return replace(change, effects=("remove its files; its topic stays",), losses=(loss,))
         if name in dropped:
             deletions = ["delete its topics"] if self._rows.is_view(name) else []
+            count = f" ({sum(map(len, self._rows.scan_view(name))):,})" if self._rows.is_view(name) else ""
             return replace(
-                change, effects=("stop computing it", "drop its table", *deletions), losses=("all its rows",)
+                change, effects=("stop computing it", "drop its table", *deletions), losses=(f"all its rows{count}",)
             )
         return replace(change, effects=("stop computing it", "keep its table; --drop-removed drops it"))
+
+
+def _add_losses(changes: list[Change], table: str, losses: Sequence[str]) -> None:
+    """Show the losses of a table that is not rebuilt with the change of its columns."""
+    for number, change in enumerate(changes):
+        if (change.name, change.action) == (table, "alter"):
+            changes[number] = replace(change, losses=(*change.losses, *losses))
+            return
+    if losses:
+        changes.append(Change(table, "alter", 0, ("its columns have changed",), losses=tuple(losses)))
 
 
 def _copy_reason(topic: str) -> str:

@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.records import EARLIEST_MS, I64
 from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.operations.provision.tables import stored_table
 from fluvial.serving.query import describe_tables
 from fluvial.serving.query.key_ranges import KeyRange
 from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
@@ -68,6 +69,11 @@ class StoredRows:
     def layout_of(self, name: str) -> ViewLayout | None:
         """Return the layout of a table, if it is that of a view."""
         return self._layouts.get(name)
+
+    def has_columns(self, name: str, columns: Iterable[str]) -> bool:
+        """Return whether a table has all of some columns. Its layout is the last thing that an alteration changes."""
+        table = stored_table(self.session, self._keyspace, name)
+        return table is not None and all(column in table.columns for column in columns)
 
     def scan_view(self, name: str, columns: Iterable[str] = ()) -> Iterator[pa.Table]:
         """Yield the primary keys, versions and some columns of a view's rows; see `scan_versions`."""

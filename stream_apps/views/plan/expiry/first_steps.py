@@ -4,6 +4,7 @@ Totals may also read a union of them, such as both sides of each transfer.
 Each has a *frozen state*: the one that it would have after only the expired events. With the table, that gives its present state.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -40,7 +41,12 @@ class FirstStep:
     @cached_property
     def digest(self) -> str:
         """Equal for steps that can continue each other's states, in any view and with any version of planner or DuckDB."""
-        nodes = [*self.plan.nodes[:-1], replace(self.node, columns=(), merges_rarely=False, batches_backlogs=False)]
+        return self.compute_former_digest({})
+
+    def compute_former_digest(self, former_names: Mapping[str, str]) -> str:
+        """Return the `digest` that it had while some columns of its table had other names."""
+        nodes = [_rename_fields(node, former_names) for node in self.plan.nodes[:-1]]
+        nodes.append(replace(self.node, columns=(), merges_rarely=False, batches_backlogs=False))
         return digest_plan(nodes, self.part.types)
 
     @property
@@ -71,6 +77,12 @@ def list_first_steps(part: PlannedView) -> list[FirstStep]:
         if isinstance(node, Accumulate) or isinstance(skip_maps(node.inputs[0]), Scan)
         if (scan := _find_scan(node.inputs[0])) is not None and not scan.traits.is_changing
     ]
+
+
+def _rename_fields(node: Node, names: Mapping[str, str]) -> Node:
+    if not isinstance(node, Scan):
+        return node
+    return replace(node, fields={column: names.get(field, field) for column, field in node.fields.items()})
 
 
 def _find_scan(node: Node) -> Scan | None:

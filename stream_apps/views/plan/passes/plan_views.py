@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.views.declare.definitions import View
+from fluvial.stream_apps.views.declare.renames import resolve_renames
 from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_SCHEMA, SHUFFLE_SCHEMA, PlannedView
 from fluvial.stream_apps.views.plan.rereads import describe_rereads, describe_unkeyed_steps
@@ -78,6 +79,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
 
     def add_view(view: View) -> None:
         planned = plan(view.name)
+        resolve_renames(view.renames, [column.name for column in planned.columns])  # reports their mistakes
         if any(table.retention_ms for table in planned.tables.values()):
             Lifetimes(planned).check()
         graph.notices += [

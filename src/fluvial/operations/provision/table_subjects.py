@@ -1,0 +1,59 @@
+"""The subjects of SQL tables. The latest version tells producers what to write, and `fluvial plan` what is deployed.
+
+All functions block, and raise a `RegistryUnavailableError` if the registry does not answer.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE
+from fluvial.formats.avro.tables import TableRules
+from fluvial.stream_apps.views.tables.widening import keeps_all_values
+
+# An attribute that only makes a schema differ from its earlier version. Some registries ignore a different ``doc``.
+_REPEATED_AFTER = "repeatedAfterVersion"
+
+
+def read_table_schemas(registry: Registry, subject: str) -> Iterator[Mapping[str, Any]]:
+    """Yield the versions that follow from declarations, the newest first. Producers may have registered others."""
+    return (schema for _, schema in registry.read_versions(subject) if isinstance(schema, dict) and SQL_TABLE in schema)
+
+
+def is_latest(registry: Registry, subject: str, schema: Mapping[str, Any]) -> bool:
+    """Return whether the schema of a table is registered, and no other declaration has been since."""
+    schema_id = registry.registered_id(subject, schema)
+    if schema_id is None:
+        return False
+    registered = registry.by_id(schema_id)  # a registry may return a schema in another form
+    latest = next(read_table_schemas(registry, subject), registered)
+    has_same_option = latest.get(IGNORES_UNKNOWN_FIELDS) == registered.get(IGNORES_UNKNOWN_FIELDS)
+    return has_same_option and TableRules.of(latest) == TableRules.of(registered)
+
+
+def register_as_latest(registry: Registry, subject: str, schema: Mapping[str, Any]) -> None:
+    """Register the schema of a table, also if an edit is undone. Raises a `SchemaError` if it is incompatible."""
+    if registry.registered_id(subject, schema) is None:
+        registry.register(subject, schema)
+    elif not is_latest(registry, subject, schema):
+        # A registry makes no new version of a schema that it knows, and old records still need the old version.
+        version, _ = next(registry.read_versions(subject))
+        registry.register(subject, {**schema, _REPEATED_AFTER: version})
+
+
+def list_endangered_columns(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[str]:
+    """Return the columns of a table that a new schema drops, renames, converts, or no longer lets be null."""
+    rules = TableRules.of(schema)
+    if rules is None:
+        return []
+    former = TableRules.of(next(read_table_schemas(registry, subject), {}))
+    if former is None:
+        return []
+    newly_required = set(rules.not_null) - set(former.not_null)
+    return [
+        name
+        for name, sql_type in former.types.items()
+        if name not in rules.types
+        or name in newly_required
+        or not keeps_all_values(sql_type.name, rules.types[name].name)
+    ]

@@ -1,0 +1,132 @@
+"""Reads the records that are older than an edit, so that they give the rows that the edit has left.
+
+Under the present declaration alone, an old record would get today's default. And if a new check refused the newest version of a
+row, the version before it would count again.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.avro.sql_types import TableCheck
+from fluvial.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.stream_apps.validation import Rejection
+from fluvial.stream_apps.views.declare.definitions import ColumnDefault, SqlColumn, SqlTable
+from fluvial.stream_apps.views.plan.nodes import ID
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.views.rebuild.edits.conversion import RowConversion, find_violations, unite_masks
+from fluvial.stream_apps.views.rebuild.edits.declarations import TableEdit
+from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
+from fluvial.stream_apps.views.tables.batches import open_table, read_as_declared
+from fluvial.stream_apps.views.tables.events import offset_of_event
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.views.tables.widening import keeps_all_values
+from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.transport.deployment import RecordedEdit
+
+
+def record_edit(edit: TableEdit, end_offsets: Sequence[int]) -> RecordedEdit:
+    """Return what it takes to get the former declaration from the new one."""
+    columns = {new.name: _pack_column(old) for old, new in edit.column_pairs if old != new}
+    return RecordedEdit(list(end_offsets), columns, {one.condition: list(one.columns) for one in edit.former.checks})
+
+
+def _pack_column(column: SqlColumn) -> dict[str, Any]:
+    default = column.default
+    return {
+        "names": list(column.names),
+        "type": column.type,
+        "is_nullable": column.is_nullable,
+        "default": default and {"text": default.text, "avro_value": default.avro_value},
+        "time_digits": column.time_digits,
+    }
+
+
+def _undo_edit(table: SqlTable, edit: RecordedEdit) -> SqlTable:
+    """Return a table with its present columns and keys, but with the types, defaults and constraints before an edit."""
+    columns = tuple(_undo_column_edit(column, edit) for column in table.columns)
+    names = {name for column in columns for name in column.names}
+    checks = [TableCheck(condition, tuple(read_names)) for condition, read_names in edit.checks.items()]
+    return replace(table, columns=columns, checks=tuple(check for check in checks if names.issuperset(check.columns)))
+
+
+def _undo_column_edit(column: SqlColumn, edit: RecordedEdit) -> SqlColumn:
+    former = next((edit.columns[name] for name in column.names if name in edit.columns), None)
+    if former is None:
+        return column
+    names = tuple(dict.fromkeys([*column.names, *former["names"]]))
+    # Producers may have sent wider values already. But a default only fits its own type.
+    keeps_type = not former["default"] and keeps_all_values(former["type"], column.type)
+    return replace(
+        column,
+        type=column.type if keeps_type else former["type"],
+        is_nullable=former["is_nullable"],
+        default=former["default"] and ColumnDefault(**former["default"]),
+        time_digits=former["time_digits"],
+        former_names=names[1:],
+    )
+
+
+class EditReplay:
+    """Reads the records of one partition that precede some edits. Edits are numbered from the oldest."""
+
+    def __init__(self, declared: SqlTable, edits: Sequence[RecordedEdit], workspace: Workspace) -> None:
+        self._workspace = workspace
+        # The declaration before each edit, and the offsets of the events that each removes.
+        self._former_tables: list[SqlTable] = []
+        self._removed_offsets = [np.zeros(0, np.int64) for _ in edits]
+        table = declared
+        for edit in reversed(edits):
+            table = _undo_edit(table, edit)
+            self._former_tables.insert(0, table)
+
+    def declare_for_decoding(self, edit_number: int) -> SqlTable:
+        """Return the declaration with which to decode the records just before an edit. It has no constraints."""
+        table = self._former_tables[edit_number]
+        return replace(table, columns=tuple(replace(column, is_nullable=True) for column in table.columns), checks=())
+
+    def read_events(self, edit_number: int, table: StoredTable, flow: Flow, rows: I64) -> tuple[pa.Table, I64]:
+        """See `ReadEvents`. A record that an edit has made invalid still replaces earlier versions, and has repetitions."""
+        decoded = open_table(self.declare_for_decoding(edit_number), self._workspace, table.partition)
+        records, offsets = read_as_declared(decoded, flow, rows)
+        converted = RowConversion(decoded.history.types, table).convert(records)
+        is_invalid = converted.is_invalid
+        if not is_invalid.any():
+            return converted.rows, offsets
+        # The edit that has removed a row is the last one before which it was valid. Without one, it has never counted.
+        is_refused = is_invalid
+        for number in reversed(range(edit_number, len(self._former_tables))):
+            is_removed = is_refused & self._find_valid(records, decoded.history.types, self._former_tables[number])
+            self._removed_offsets[number] = np.append(self._removed_offsets[number], offsets[is_removed])
+            is_refused = is_refused & ~is_removed
+        _reject(table, flow, offsets, {rule: mask & is_refused for rule, mask in converted.violations.items()})
+        new_rows = converted.delete_invalid() if table.declared.primary_key else converted.rows
+        return take_rows(new_rows, ~is_refused), offsets[~is_refused]
+
+    def remove_invalid_events(self, edit_number: int, table: StoredTable) -> None:
+        """Must follow the last record before an edit."""
+        offsets = self._removed_offsets[edit_number]
+        if len(offsets) and not table.declared.primary_key:
+            table.erase(lambda events: np.isin(offset_of_event(numbers_of(events, ID)), offsets))
+
+    def _find_valid(self, records: pa.Table, record_types: Mapping[str, str], former: SqlTable) -> Mask:
+        unchecked = open_table(replace(former, checks=()), self._workspace, 0)
+        converted = RowConversion(record_types, unchecked).convert(records)
+        # Former checks use former names.
+        rows = with_columns(converted.rows, {old: converted.rows[new] for old, new in former.new_names.items()})
+        types = {name: column.type for column in former.columns for name in column.names}
+        return ~unite_masks([converted.is_invalid, *find_violations(former, rows, types).values()], len(rows))
+
+
+def _reject(table: StoredTable, flow: Flow, offsets: I64, violations: dict[str, Mask]) -> None:
+    """Give each record one dead letter."""
+    is_rejected = np.zeros(len(offsets), np.bool_)
+    for rule, is_violated in violations.items():
+        if len(own_offsets := offsets[is_violated & ~is_rejected]):
+            step_name = TABLE_PREFIX + table.declared.name
+            flow.rejections.append(Rejection(step_name, own_offsets, "FailedCheck", f"the row fails {rule}"))
+        is_rejected |= is_violated

@@ -1,0 +1,232 @@
+"""`fluvial apply` counts what an edit removes or alters, asks, and then leaves the rows that ALTER TABLE would."""
+
+import asyncio
+import io
+import json
+import re
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from fluvial import Fluvial
+from fluvial.declare.durations import DAY_MS
+from fluvial.diagnostics import failpoints
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.monitoring.doctor import check_views
+from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.plan import plan_changes
+from fluvial.run.applying import Application
+from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER
+from fluvial.stream_apps.views.marks import mark_record
+from fluvial.stream_apps.views.tables.reader import TableReader
+from fluvial.transport.publisher import Publisher
+from support.commands import Commands, environment
+from support.other_systems import source_topic
+from support.table_edits import EditedTable
+from support.view_deployments import ViewDeployment, deployed_views
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(autouse=True)
+def without_answers(monkeypatch):
+    monkeypatch.setattr("sys.stdin", io.StringIO())
+
+
+class Editor:
+    """Always uses the declarations that the file has now."""
+
+    def __init__(self, views: ViewDeployment) -> None:
+        self.settings = views.settings
+        self.run = views.commands.run
+        self.path = views.commands.folder / "views.sql"
+
+    def replace(self, old: str, new: str) -> None:
+        assert old in self.path.read_text()
+        self.path.write_text(self.path.read_text().replace(old, new))
+
+    def publish(self, **records: list[dict]) -> None:
+        async def publish() -> None:
+            async with Fluvial(settings=self.settings) as app:
+                for table, rows in records.items():
+                    await app.publish(self.settings.kafka.topic(table), rows)
+
+        asyncio.run(publish())
+
+    def list_losses(self) -> dict[str, list[str]]:
+        changes = json.loads(self.run("plan", "--format", "json").out)["changes"]
+        return {change["name"].removeprefix("table:"): change["losses"] for change in changes if change["losses"]}
+
+    def read(self, table: str) -> list[dict]:
+        catalog = load_catalog(self.settings)
+        names = [column.name for column in catalog.tables[table].columns]
+        with TableReader(self.settings, catalog, table) as reader:
+            parts = [rows for partition in reader.read().values() for rows in partition.table.scan()]
+        return sorted((row for rows in parts for row in rows.select(names).to_pylist()), key=lambda row: row["id"])
+
+
+ACCOUNTS = """
+CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER, cents BIGINT);
+CREATE TABLE rooms (id INTEGER NOT NULL, degrees DOUBLE, place STRUCT(floor INTEGER)) WITH (key = 'id');
+CREATE MATERIALIZED VIEW means AS SELECT id, avg(degrees) AS mean FROM rooms GROUP BY id;
+"""
+
+
+def test_losses_are_counted_and_need_consent_while_other_edits_keep_all_values(cluster_settings, tmp_path):
+    with deployed_views(cluster_settings, tmp_path, ACCOUNTS) as views:
+        editor = Editor(views)
+        accounts = [{"id": 1, "balance": 10, "cents": 2**24 + 1}, {"id": 2, "balance": 20, "cents": 5}]
+        editor.publish(accounts=accounts, rooms=[{"id": 1, "degrees": 20, "place": {"floor": 3}}])
+        views.catch_up()
+        views.expire([views.catalog.tables["rooms"].topic])
+        editor.publish(accounts=[{"id": 2, "balance": -20}], rooms=[{"id": 1, "degrees": 22, "place": {"floor": 3}}])
+
+        editor.replace("INTEGER, cents BIGINT", "INTEGER CHECK (balance >= 0), cents FLOAT, vat INTEGER DEFAULT 19")
+        editor.replace("degrees", "celsius")
+        assert "with an edit of degrees" in editor.run("init", code=1).out
+        refusal = editor.run("apply", code=1)
+        assert "1 of its 2 stored rows, for breaking CHECK (balance >= 0)" in refusal.out
+        assert "the exact value of cents in 1 of its 2 stored rows" in refusal.out
+        assert "the values of column degrees in 2 of its 2 stored rows" in refusal.out
+        assert "renamed_from = {'celsius': 'degrees'}" in refusal.out
+        assert "--yes" in refusal.err
+
+        editor.replace("place", "site")
+        editor.replace("key = 'id'", "key = 'id', renamed_from = {'celsius': 'degrees', 'site': 'place'}")
+        assert editor.run("apply", "--yes").out.count("LOSES") == 1
+        assert views.read("means").to_pylist() == [{"id": 1, "mean": 21}]
+        assert [row["site"] for row in editor.read("rooms")] == [{"floor": 3}] * 2
+
+        editor.replace("DEFAULT 19", "DEFAULT 21")
+        editor.run("apply", "--rebuild", "accounts")
+        assert editor.read("accounts") == [{"id": 1, "balance": 10, "cents": 2**24, "vat": 19}]
+        assert "No changes" in editor.run("plan").out
+
+        editor.path.write_text(re.sub("CREATE TABLE accounts.*", "", editor.path.read_text()))
+        assert "Table accounts is no longer declared" in editor.run("plan").out
+        [advice] = check_views(views.settings, load_catalog(views.settings))
+        assert advice.what == "table accounts is no longer declared"
+
+
+@pytest.mark.extended
+def test_edits_can_be_undone_and_overtaken_and_interrupted(cluster_settings, tmp_path):
+    with deployed_views(cluster_settings, tmp_path, "CREATE TABLE t (id INT PRIMARY KEY, cents INT);") as views:
+        editor = Editor(views)
+        for old, new in [("cents", "amount"), ("amount", "cents")] * 2:
+            editor.replace(old, new)
+            editor.run("apply")
+            with Registry(views.settings.registry) as registry:
+                _, latest = next(registry.read_versions(f"{views.catalog.tables['t'].topic}-value"))
+            assert latest["fields"][1]["name"] == new
+        assert "No changes" in editor.run("plan").out
+
+        check = " CHECK (cents > 0)"
+        editor.publish(t=[{"id": 1, "cents": 5}])
+        editor.replace("cents INT", f"cents INT{check}")
+        catalog = load_catalog(views.settings)
+        plan = plan_changes(views.settings, catalog)
+        assert not plan.has_losses
+        editor.replace(check, "")
+        editor.publish(t=[{"id": 1, "cents": -5}])
+        with pytest.raises(ChangeError, match="since the plan was made"):
+            Application(views.settings, catalog, plan).start()
+
+        editor.replace("cents INT", f"cents INT{check}")
+        failing = environment(views.settings, **{failpoints.VARIABLE: "apply.after-alterations=raise"})
+        Commands(failing, tmp_path).run("apply", "--yes", code=1)
+        editor.run("apply")
+        assert editor.read("t") == []
+        editor.replace(check, "")
+        editor.run("apply")
+        assert editor.read("t") == [{"id": 1, "cents": -5}]
+
+
+@pytest.mark.parametrize(
+    ("seed", "steps"), [pytest.param(0, 4, marks=pytest.mark.extended), pytest.param(10, 12, marks=pytest.mark.soak)]
+)
+def test_random_edits_equal_alter_table(cluster_settings, tmp_path, seed, steps):
+    kinds = ["changing", "events"] * 2
+    tables = [EditedTable(f"t{number}", kind, seed + number) for number, kind in enumerate(kinds)]
+    with deployed_views(cluster_settings, tmp_path, "".join(table.sql for table in tables)) as views:
+        editor = Editor(views)
+        for _ in range(steps):
+            editor.publish(**{table.name: table.insert() for table in tables})
+            losses = {table.name: table.edit() for table in tables}
+            expected = {name: loss.rows + loss.values for name, loss in losses.items() if loss.rows or loss.values}
+            editor.path.write_text("".join(table.sql for table in tables))
+            counts = {name: re.findall(r"(\d+) of its", str(lines)) for name, lines in editor.list_losses().items()}
+            assert {name: sum(map(int, numbers)) for name, numbers in counts.items()} == expected
+            output = editor.run("apply", *["--yes"] * bool(expected)).out
+            for table in tables:
+                assert editor.read(table.name) == table.read_rows(), table.sql
+            stored_tables = [table for table in tables[:2] if f"rebuild table:{table.name}" in output]
+            if stored_tables:
+                views.expire([views.catalog.tables[table.name].topic for table in stored_tables])
+
+
+ORDERS = """
+CREATE TABLE orders (shop VARCHAR NOT NULL, placed TIMESTAMPTZ NOT NULL, price DECIMAL(8, 2))
+WITH (key = 'shop', time = 'placed', retention = '1000 days');
+CREATE MATERIALIZED VIEW totals AS SELECT shop AS seller, sum(price) AS total FROM orders GROUP BY ALL;
+CREATE MATERIALIZED VIEW daily WITH (retention = '900 days') AS
+SELECT shop AS store, date_trunc('day', placed) AS day, sum(price)::DECIMAL(9, 2) AS amount FROM orders GROUP BY ALL;
+"""
+
+
+@pytest.mark.extended
+def test_frozen_rows_and_totals_follow_renames_and_their_losses_are_counted(cluster_settings, tmp_path):
+    with deployed_views(cluster_settings, tmp_path, ORDERS) as views:
+        editor = Editor(views)
+        times = [datetime.now(UTC) - timedelta(days=age) for age in (90, 70, 10)]
+        editor.publish(orders=[{"shop": shop, "placed": time, "price": "1.25"} for shop in "abcd" for time in times])
+        plan = views.catalog.plans()[views.catalog.tables["orders"].topic]
+        marks = [mark_record(plan, partition, RETENTION_HEADER, b"%d" % (40 * DAY_MS)) for partition in range(2)]
+
+        async def move_horizon():
+            async with Publisher(views.settings.kafka) as publisher:
+                await (await publisher.publish_records(plan.topic, marks))
+
+        asyncio.run(move_horizon())
+        views.catch_up()
+        views.expire([plan.topic])
+
+        editor.replace("AS amount", "AS revenue")
+        refusal = editor.run("apply", "--yes", code=1)
+        assert "the values of column amount in 12 rows, including 8 frozen rows" in refusal.out
+        assert "renamed_from = {'revenue': 'amount'}" in refusal.err
+
+        editor.replace("'900 days'", "'900 days', renamed_from = {'revenue': 'amount'}")
+        editor.replace("price", "cost")
+        editor.replace("shop", "vendor")
+        editor.replace("'1000 days'", "'1000 days', renamed_from = {'cost': 'price', 'vendor': 'shop'}")
+        editor.run("apply")
+        assert views.read("daily")["revenue"].to_pylist() == [1.25] * 12
+        assert views.read("totals")["total"].to_pylist() == [3.75] * 4
+
+        editor.replace("DECIMAL(9, 2)", "DECIMAL(9, 1)")
+        editor.replace("AS store", "AS branch")
+        editor.replace("'900 days', renamed_from = {", "'80 days', renamed_from = {'branch': 'store', ")
+        output = editor.run("apply", "--yes").out
+        assert "the exact value of revenue in 8 frozen rows" in output
+        assert "(4 now, including 4 frozen rows" in output
+        rows = sorted((row["branch"], str(row["revenue"])) for row in views.read("daily").to_pylist())
+        assert rows == [(shop, "1.3") for shop in "aabbccdd"]
+
+
+@pytest.mark.extended
+def test_new_copy_finds_a_renamed_column_and_asks_about_defaults(cluster_settings, tmp_path):
+    with source_topic(cluster_settings.kafka, 1) as source:
+        producer = source.producer()
+        for record in ({"id": 1, "net": 100}, {"id": 2, "net": 200, "vat": 7}):
+            producer.produce(source.name, json.dumps(record), str(record["id"]))
+        assert producer.flush(60) == 0
+        options = f"external = '{source.name}', format = 'json'"
+        sql = f"CREATE TABLE t (id INT PRIMARY KEY, net INT, vat INT DEFAULT 19) WITH ({options});"
+        with deployed_views(cluster_settings, tmp_path, sql) as views:
+            editor = Editor(views)
+            views.catch_up()
+            editor.replace("net INT, vat INT DEFAULT 19", "price INT, vat INT DEFAULT 21")
+            editor.replace("WITH (", "WITH (renamed_from = {'price': 'net'}, ")
+            assert "the former default of vat in up to 1 stored row," in editor.run("apply", "--yes").out
+            assert [row["price"] for row in editor.read("t")] == [100, 200]

@@ -1,0 +1,50 @@
+"""`fluvial up FILE` asks before it loses anything, and on a terminal also before it removes views."""
+
+import io
+from unittest import mock
+
+import pytest
+
+from fluvial.operations.rebuild.changes import Change, ChangePlan
+from fluvial.run.applying import Applied
+from fluvial.settings import DECLARATIONS_FILE, Settings
+from support.commands import Commands, environment
+
+REMOVAL = Change("totals", "remove", 0)
+LOSS = Change("t", "alter", 0, losses=("some values",))
+
+
+@pytest.mark.parametrize(
+    ("change", "answer", "options", "is_applied"),
+    [
+        (REMOVAL, None, (), True),
+        (REMOVAL, "n", (), False),
+        (REMOVAL, "y", (), True),
+        (REMOVAL, "n", ("--yes",), True),
+        (LOSS, None, (), False),
+        (LOSS, None, ("--yes",), True),
+        (Change("t", "alter", 0), "n", (), True),
+    ],
+)
+def test_up_asks_when_it_must(tmp_path, change, answer, options, is_applied):
+    (tmp_path / "new.sql").write_text("CREATE TABLE t (id INT PRIMARY KEY);")
+    stored = tmp_path / ".fluvial" / DECLARATIONS_FILE
+    stored.parent.mkdir()
+    stored.write_text("former.sql")
+    stdin = io.StringIO(answer or "")
+    stdin.isatty = lambda: answer is not None
+    with (
+        mock.patch("sys.stdin", stdin),
+        mock.patch("fluvial.operations.cluster.LocalCluster.start"),
+        mock.patch("fluvial.cli.cluster._print_addresses"),
+        mock.patch("fluvial.cli.local_declarations.require"),
+        mock.patch("fluvial.cli.local_declarations.settings_and_catalog") as settings_and_catalog,
+        mock.patch("fluvial.cli.change._plan", return_value=(None, None, ChangePlan((change,)))),
+        mock.patch("fluvial.run.applying.Application") as application,
+    ):
+        settings_and_catalog.return_value = Settings(), mock.Mock(external_topics=lambda names: ())
+        application.return_value.finish.return_value = Applied()
+        output = Commands(environment(Settings()), tmp_path).run("up", "new.sql", *options, code=None)
+    assert application.called == is_applied, output
+    is_declined = answer == "n" and not is_applied
+    assert ("former.sql" if is_declined else "new.sql") in stored.read_text()

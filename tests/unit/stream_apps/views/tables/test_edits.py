@@ -1,0 +1,230 @@
+"""An edit leaves the rows that ALTER TABLE would, whether they come from files, from the log, or from both."""
+
+import random
+from dataclasses import replace
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from fluvial import Declaration
+from fluvial.errors import PipelineError
+from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.library.events import encode_table_rows
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.storage.log.bounds import Log
+from fluvial.stream_apps.views.declare.renames import guess_renames
+from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.rebuild.edits.declarations import find_edit
+from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
+from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
+from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
+from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows
+from fluvial.stream_apps.views.tables.batches import open_table
+from fluvial.stream_apps.views.tables.reader import TablePartition
+from fluvial.transport.deployment import DeploymentRecord, Rebuild, pack_deployment, unpack_deployment
+from support.table_edits import EditedTable, Loss
+from support.table_rows import records_of, workspace
+
+NOW_MS = 1_800_000_000_000
+
+
+class Deployment:
+    """One partition of the table t, with its log and its registry."""
+
+    def __init__(self, sql):
+        self.schemas = {}
+        self.values = []
+        self.log_start = 0
+        self.rebuild = Rebuild("", 0)
+        self._declare(sql)
+        self.partition = TablePartition(open_table(self.step.table, workspace(), 0), 0)
+
+    def _declare(self, sql):
+        self.catalog = Catalog([Declaration.from_sql(sql)])
+        self.step = TableStep(self.catalog.tables["t"])
+        self.schema = self.schemas[len(self.schemas) + 1] = self.catalog.schema_of("t")
+
+    def publish(self, rows):
+        self.values += encode_table_rows(rows, self.schema, len(self.schemas)).values.tolist()
+
+    def store(self):
+        rows, _ = self._open_rows(TableRecipe(self.step))
+        self.partition = rows.read_log(self.partition, len(self.values), LogListener())
+
+    def edit(self, sql, source="files"):
+        self._declare(sql)
+        rows, inputs = self._open_rows(TableRecipe(self.step, is_rebuilt=True, converts=True, rereads=source == "log"))
+        self.partition = rows.fill(inputs.partitions[0], LogListener())
+        record = pack_deployment(DeploymentRecord(rebuilds={"t": replace(self.rebuild, edits=rows.edits)}))
+        self.rebuild = unpack_deployment(record, 0).rebuilds["t"]
+        assert inputs.find_lacks().describe() == []
+        return rows.add_differences(rows.count_conversion(), [self.partition.table])
+
+    def read(self):
+        names = [column.name for column in self.step.table.columns]
+        rows = [row for part in self.partition.table.scan() for row in part.select(names).to_pylist()]
+        return sorted(rows, key=lambda row: row["id"])
+
+    def _open_rows(self, recipe):
+        table = self.partition.table
+        stored_step = TableStep(table.declared)
+        component = {
+            "fingerprint": stored_step.digest,
+            "next_offset": self.partition.next_offset,
+            "history": table.history.to_json(),
+        }
+        edit = find_edit(self.step.table, list(self.schemas.values())[-2::-1], [component], stored_step.describe())
+
+        def open_unedited(_):
+            unedited = open_table(edit.former, workspace(), 0)
+            unedited.restore(table.state())
+            return unedited
+
+        former = SimpleNamespace(
+            edit=edit,
+            partitions=[FormerPartition(0, component)],
+            partition_count=1,
+            description=stored_step.describe(),
+            log=Log(first_offsets=(self.log_start,), end_offsets=(len(self.values),)),
+            has_other_topic=False,
+            workspace=workspace(),
+            open_unedited=open_unedited,
+        )
+        values = self.values
+
+        class Inputs(TableInputs):
+            async def read(self, number, first, end):
+                yield replace(records_of(values[:end]), timestamp=NOW_MS + np.arange(end))
+
+        inputs = Inputs(Settings(), StaticSchemas(self.schemas), self.schema, former, self.rebuild, recipe)
+        rows = TableRows(inputs, self.catalog.plans()["t"], 0)
+        rows.erased_offsets = {}
+        return rows, inputs
+
+
+@pytest.mark.parametrize("kind", ["changing", "events"])
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 30))])
+def test_random_edits_equal_alter_table(kind, seed):
+    chance = random.Random(seed)
+    model = EditedTable("t", kind, seed)
+    deployment = Deployment(model.sql)
+    removed_rows = 0
+    for _ in range(8):
+        deployment.publish(model.insert())
+        if chance.random() < 0.6:
+            deployment.store()
+        if chance.random() < 0.2:
+            deployment.log_start = chance.randint(deployment.log_start, deployment.partition.next_offset)
+        deployment.publish(model.insert(3))
+        loss = model.edit()
+        # Without its row and its record, nothing shows that a later record has repeated an event.
+        has_forgotten_events = kind == "events" and removed_rows and deployment.log_start
+        log_has_more = has_forgotten_events or "DOUBLE" in model.sql  # see the next test
+        counts = deployment.edit(model.sql, "files" if log_has_more else chance.choice(["files", "log"]))
+        removed_rows += loss.rows
+        assert deployment.read() == model.read_rows(), model.sql
+        assert Loss(counts.invalid_rows.total(), (counts.altered_values + counts.dropped_values).total()) == loss
+        assert (counts.displaced_rows, counts.new_rows) == (0, 0)
+
+
+def test_log_restores_the_digits_that_an_earlier_type_has_lost():
+    deployment = Deployment("CREATE TABLE t (id BIGINT)")
+    deployment.publish([{"id": 2**24 + 1}])
+    deployment.edit("CREATE TABLE t (id FLOAT)")
+    assert deployment.edit("CREATE TABLE t (id DOUBLE)", "log").displaced_rows == 1
+    assert deployment.read() == [{"id": 2**24 + 1}]
+
+
+@pytest.mark.parametrize("source", ["files", "log"])
+@pytest.mark.parametrize(
+    ("before", "after", "value", "texts", "altered"),
+    [
+        ("BIGINT[]", "DOUBLE[]", [2**53 + 1], ["[9007199254740992.0]"], 1),
+        ("INT[]", "TINYINT[]", [1, 300], [], 0),
+        ("STRUCT(p INT, q INT)", "STRUCT(p INT)", {"p": 1, "q": 2}, ["{'p': 1}"], 1),
+        ("STRUCT(p INT)", "STRUCT(q INT)", {"p": 1}, [], 0),
+        ("TIMESTAMP", "TIMESTAMP(0)", "2026-01-01 10:00:00.6", ["2026-01-01 10:00:01"], 1),
+        ("TIMESTAMP", "TIMESTAMPTZ", "2026-01-01 10:00:00", ["2026-01-01 10:00:00+00:00"], 0),
+        ("DECIMAL(4, 1)", "DECIMAL(6, 2)", "1.5", ["1.50"], 0),
+        ("BLOB", "VARCHAR", "ü".encode(), ["ü"], 0),
+        ("VARCHAR", "UUID", "none", [], 0),
+        ("VARCHAR", "JSON", "[1, 2]", ["[1, 2]"], 0),
+        ("INT", "DATE", 7, [], 0),
+        ("MAP(VARCHAR, INT)", "MAP(VARCHAR, SMALLINT)", {"k": 1}, ["[('k', 1)]"], 0),
+    ],
+)
+def test_renamed_column_gets_another_type(source, before, after, value, texts, altered):
+    deployment = Deployment(f"CREATE TABLE t (id INT, a {before})")
+    deployment.publish([{"id": 1, "a": value}])
+    deployment.store()
+    counts = deployment.edit(f"CREATE TABLE t (id INT, b {after}) WITH (renamed_from = {{'b': 'a'}})", source)
+    assert [str(row["b"]) for row in deployment.read()] == texts
+    assert (counts.invalid_rows.total(), counts.altered_values["b"]) == (1 - len(texts), altered)
+
+
+def test_stored_rows_get_the_same_defaults_as_records():
+    deployment = Deployment("CREATE TABLE t (id INT)")
+    deployment.publish([{"id": 1}])
+    deployment.store()
+    deployment.edit(
+        """CREATE TABLE t (id INT, a TEXT[] NOT NULL DEFAULT ['ü'], b BLOB DEFAULT '\\xff', c INTERVAL DEFAULT '1 day',
+        d TIMESTAMPTZ DEFAULT '2026-01-01', e BOOL DEFAULT false, f STRUCT(p INT) DEFAULT {'p': 1}, g FLOAT DEFAULT 0.1)"""
+    )
+    deployment.publish([{"id": 1}])
+    deployment.store()
+    old_row, new_row = deployment.read()
+    assert old_row == new_row
+
+
+def test_late_older_version_does_not_replace_a_removed_row():
+    sql = "CREATE TABLE t (id INT PRIMARY KEY, v INT, a INT {}) WITH (version = 'v')"
+    deployment = Deployment(sql.format(""))
+    deployment.publish([{"id": 1, "v": 2, "a": -20}])
+    deployment.store()
+    deployment.edit(sql.format("CHECK (a >= 0)"))
+    deployment.publish([{"id": 1, "v": 1, "a": 20}])
+    deployment.store()
+    assert deployment.read() == []
+
+
+@pytest.mark.parametrize("source", ["files", "log"])
+def test_rows_that_become_repetitions_are_counted(source):
+    deployment = Deployment("CREATE TABLE t (id INT)")
+    deployment.publish([{"id": number % 2} for number in range(5)])
+    deployment.store()
+    assert deployment.edit("CREATE TABLE t (id INT) WITH (identity = 'id')", source).displaced_rows == 3
+
+
+def test_values_of_a_column_that_was_renamed_without_the_option_can_still_follow():
+    deployment = Deployment("CREATE TABLE t (id INT, a INT)")
+    deployment.publish([{"id": 1, "a": 1}])
+    deployment.store()
+    deployment.edit("CREATE TABLE t (id INT, b INT)")
+    deployment.publish([{"id": 2, "b": 2}])
+    deployment.edit("CREATE TABLE t (id INT, b INT) WITH (renamed_from = {'b': 'a'})")
+    assert [row["b"] for row in deployment.read()] == [1, 2]
+
+
+@pytest.mark.parametrize(
+    "sql", ["CREATE TABLE t (a INT, b INT) WITH ({})", "CREATE MATERIALIZED VIEW v WITH ({}) AS SELECT 1 AS a, 2 AS b"]
+)
+@pytest.mark.parametrize(
+    ("value", "problem"),
+    [
+        ("'x'", "renamed_from is 'x'"),
+        ("{'c': 'x'}", "there is no column c"),
+        ("{'x': 'a'}", "a is both a column and a former name"),
+        ("{'a': 'x', 'b': 'x'}", "x is given twice"),
+        ("{'a': 1}", "the former name of a is 1"),
+    ],
+)
+def test_mistaken_renames_are_refused(sql, value, problem):
+    with pytest.raises(PipelineError, match=problem):
+        Catalog([Declaration.from_sql(sql.format(f"renamed_from = {value}"))])
+
+
+def test_renames_are_guessed_by_type_and_name():
+    dropped = {"low": "INT", "high": "INT", "note": "VARCHAR"}
+    assert guess_renames(dropped, {"highest": "INT", "lowest": "INT"}) == {"low": "lowest", "high": "highest"}
