@@ -36,6 +36,7 @@ def test_rows_are_collected_only_while_the_worker_is_behind(unread, is_behind, c
 
 async def test_a_bounded_run_waits_for_copies_that_are_still_being_published(monkeypatch):
     monkeypatch.setattr(together, "OWN_POLL_SECONDS", 0)
+    monkeypatch.setattr(together, "REPORT_SECONDS", 0)
     copies = TP("copies", 0)
     ends, processed, polls = {copies: 0}, {copies: 0}, []
 
