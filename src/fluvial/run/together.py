@@ -290,6 +290,5 @@ def _count_own_lag(positions: Sequence[GroupPosition], own_offsets: Mapping[TP, 
 
 
 def _count_lag(positions: Sequence[GroupPosition], own_offsets: Mapping[TP, int]) -> int:
-    return sum(
-        max(at.end - max(own_offsets.get(TP(at.topic, at.partition), at.committed), at.begin), 0) for at in positions
-    )
+    """Deleted records count too, so that the run lasts until its consumer has reported the gap or skipped it."""
+    return sum(max(at.end - own_offsets.get(TP(at.topic, at.partition), at.next_offset), 0) for at in positions)

@@ -50,9 +50,14 @@ class GroupPosition:
     revision: int = 0
 
     @property
+    def next_offset(self) -> int:
+        """Where the group continues. If that is before ``begin``, it has a gap, and has not caught up."""
+        return self.begin if self.committed < 0 else self.committed
+
+    @property
     def lag(self) -> int:
-        """The number of uncommitted records; all records of the log if nothing is committed yet."""
-        return max(self.end - max(self.committed, self.begin), 0)
+        """The number of uncommitted records, also deleted ones; all records of the log if nothing is committed yet."""
+        return max(self.end - self.next_offset, 0)
 
 
 @dataclass(frozen=True, slots=True)

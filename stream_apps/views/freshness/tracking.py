@@ -140,7 +140,8 @@ class FreshnessTracker:
         if absent := next((at for at, position in partitions if position is _NO_POSITION), None):
             return f"a worker that runs it in {_name(absent)}"
         unread = [at for at in behind if at.lag] or [at for at, _ in partitions if at.lag]
-        return f"the worker of {_name(max(unread or behind, key=lambda at: at.lag))}"
+        slowest = max(unread or behind, key=lambda at: at.lag)
+        return f"the worker of {_name(slowest)}{_describe_gap(slowest)}"
 
     def _find_published_epoch(self) -> int:
         """Return a time for which workers have published all. A view that stays behind ends no other probe for long."""
@@ -161,8 +162,12 @@ class FreshnessTracker:
 
 def _await_commits(service: str, list_partitions: Callable[[], Sequence[GroupPosition]]) -> Iterator[str]:
     ends = {_name(at): at.end for at in list_partitions()}
-    while behind := [at for at in list_partitions() if max(at.committed, at.begin) < ends.get(_name(at), 0)]:
-        yield f"{service} of {_name(behind[0])}"
+    while behind := [at for at in list_partitions() if at.next_offset < ends.get(_name(at), 0)]:
+        yield f"{service} of {_name(behind[0])}{_describe_gap(behind[0])}"
+
+
+def _describe_gap(at: GroupPosition) -> str:
+    return ", whose next records Kafka has deleted" if at.next_offset < at.begin else ""
 
 
 def _name(at: GroupPosition) -> str:

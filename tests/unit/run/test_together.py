@@ -9,7 +9,7 @@ from fluvial import Declaration
 from fluvial.diagnostics.progress import no_report
 from fluvial.plan.graph import Catalog
 from fluvial.run import together
-from fluvial.run.together import BACKFILL_RECORDS, _is_correcting_alerts, _should_collect, _wait_for_no_lag
+from fluvial.run.together import BACKFILL_RECORDS, _count_lag, _is_correcting_alerts, _should_collect, _wait_for_no_lag
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
 from fluvial.transport.groups import GroupPosition
 from support.repairs import SteppedWorker
@@ -76,3 +76,10 @@ def test_pending_repairs_do_not_keep_the_sink_from_collecting_rows():
 
     assert worker.ledger("sensor_minute")["repair_pending"] == 1
     assert not _is_correcting_alerts(worker)
+
+
+@pytest.mark.parametrize(("committed", "own_offset", "lag"), [(7, None, 3), (10, 7, 3), (7, 10, 0), (-1, None, 0)])
+def test_records_that_were_deleted_unread_are_lag(committed, own_offset, lag):
+    events = TP("events", 0)
+    own_offsets = {} if own_offset is None else {events: own_offset}
+    assert _count_lag([GroupPosition(*events, committed, begin=10, end=10)], own_offsets) == lag
