@@ -46,7 +46,7 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def install(source: str, repository: Path, venv: Path) -> None:
     uv = find_uv_bin()
     lock = ROOT / "requirements.lock"
-    requirement: str | Path = f"fluvial @ git+{repository.as_uri()}"
+    requirement: str | Path = f"git+{repository.as_uri()}"
     if source == "wheel":
         run(uv, "build", "--wheel", f"--python={sys.executable}", "--no-build-isolation", repository)
         [requirement] = repository.glob("dist/*.whl")
