@@ -62,10 +62,13 @@ class ScriptRunner:
 
     def _write(self, statement: Insert | Delete) -> None:
         session = self._session
-        rows = count_of(self._writer.write(statement, session.options), "row")
+        result = self._writer.write(statement, session.options)
+        rows = count_of(result.rows, "row")
         action = "inserted into" if isinstance(statement, Insert) else "deleted from"
         # Programs read the other formats.
         typer.echo(f"{rows} {action} {statement.table.name}", err=session.format != "table")
+        for warning in result.warnings:
+            typer.echo(f"Warning: {warning}", err=True)
 
     def _wait_for_views(self, statements: Sequence[Statement]) -> None:
         """With --wait, return only when the views of the written tables have the changes."""

@@ -31,9 +31,11 @@ from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.ticks import BrokerClock, broker_clock, clock_from, completion_ticks, read_newest_timestamp
+from fluvial.run.horizon_check import HorizonCheck, may_have_horizon
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.import_check import ImportCheck
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.views.expiry.current_horizons import read_current_horizons
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.connection import bootstrap_servers
 from fluvial.transport.publisher import Publisher
@@ -49,7 +51,7 @@ class ImportSummary:
     """The result of an import, in which every event and tick is acknowledged, or of a dry run.
 
     ``pseudonyms`` are the fields that are replaced. ``series`` is only known after a dry run. ``notes`` are about lines that
-    share an identity, and about damaged texts.
+    share an identity, damaged texts and expired events.
     """
 
     files: Sequence[FileSummary]
@@ -131,8 +133,9 @@ async def import_files(
         if into.declared:
             clock = await broker_clock(publisher, into.topic)
             worker_check = build_worker_check(settings, catalog, into.topic, clock)
+        horizon_check = await asyncio.to_thread(_build_horizon_check, settings, catalog, into.topic, worker_check)
         started = time.monotonic()
-        preparation = EventEncoder(plan, encoder, privacy=privacy, check=worker_check)
+        preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
         in_order = await asyncio.to_thread(_check_if_ordered, into, plan, sources, completing)
         with _sorting(into, in_order) as order:
             check = DataCheck(sources, plan) if in_order is None else None
@@ -156,6 +159,7 @@ async def import_files(
             keys, latest = importer.latest.result()
             ticks = await importer.complete(completion_ticks(keys, latest, into.topic, completing, partitions, clock()))
     notes = [*(shared.notes if shared else ()), *event_notes.finish()]
+    notes += await asyncio.to_thread(horizon_check.list_notes) if horizon_check else []
     return ImportSummary(files, ticks, time.monotonic() - started, privacy.pseudonyms, notes=notes)
 
 
@@ -180,9 +184,10 @@ async def dry_run(
     if into.declared:
         clock = await asyncio.to_thread(_dry_run_clock, settings.kafka, into.topic)
         worker_check = build_worker_check(settings, catalog, into.topic, clock)
+    horizon_check = await asyncio.to_thread(_build_horizon_check, settings, catalog, into.topic, worker_check)
     started = time.monotonic()
     encoder = Encoder(into.schema, NO_SCHEMA_ID)
-    preparation = EventEncoder(plan, encoder, privacy=privacy, check=worker_check)
+    preparation = EventEncoder(plan, encoder, privacy=privacy, check=horizon_check or worker_check)
     check_beginnings(sources, plan)
     event_notes = EventNotes(plan, into.identities)
     in_order = _check_if_ordered(into, plan, sources, completing)
@@ -195,6 +200,7 @@ async def dry_run(
     ]
     shared = check.finish() if check else in_order
     notes = [*(shared.notes if shared else ()), *event_notes.finish()]
+    notes += await asyncio.to_thread(horizon_check.list_notes) if horizon_check else []
     return ImportSummary(files, 0, time.monotonic() - started, privacy.pseudonyms, series.result(), notes)
 
 
@@ -225,6 +231,16 @@ def _accepts_connections(kafka: KafkaSettings) -> bool:
         with suppress(OSError, ValueError), socket.create_connection((host.strip("[]"), int(port)), CONNECT_SECONDS):
             return True
     return False
+
+
+def _build_horizon_check(
+    settings: Settings, catalog: Catalog, topic: str, worker_check: ImportCheck | None
+) -> HorizonCheck | None:
+    """Return None if no events of the topic expire, or for a dry run without Kafka. Blocking."""
+    table = next((table for table in catalog.tables.values() if table.topic == topic), None)
+    if table is None or not _accepts_connections(settings.kafka) or not may_have_horizon(settings, table):
+        return None
+    return HorizonCheck(catalog, table, worker_check, lambda: read_current_horizons(settings, table))
 
 
 def build_worker_check(

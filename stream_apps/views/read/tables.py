@@ -67,16 +67,20 @@ class StoredTableSource(Source):
         """Bring the table up to date, and choose the files."""
         from fluvial.stream_apps.views.read.table_scans import StoredTableScan
 
-        while not self._lock.acquire(timeout=POLL_SECONDS):
-            advance(0)
-        try:
-            partitions, lacks = self._read(partial(advance, 0))
-        finally:
-            self._close_when_idle()
-            self._lock.release()
+        partitions, lacks = self.read_partitions(partial(advance, 0))
         scan = StoredTableScan(partitions, self.schema, demand, permissions.prefix)
         scan.warnings = tuple(f"the result may lack {text}" for text in lacks.describe(demand.columns))
         return scan
+
+    def read_partitions(self, check: Callable[[], None]) -> "tuple[list[StoredTable], TableLacks]":
+        """Return the current partitions in their order, and what they lack. ``check`` can end that with an exception."""
+        while not self._lock.acquire(timeout=POLL_SECONDS):
+            check()
+        try:
+            return self._read(check)
+        finally:
+            self._close_when_idle()
+            self._lock.release()
 
     def close(self) -> None:
         """Drop the reader, unless a statement is using it. The next scan opens another."""

@@ -3,32 +3,39 @@
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC
 from typing import Self
 
 import numpy as np
 import pyarrow as pa
 
-from fluvial.errors import PublishError
+from fluvial.diagnostics.counts import count_of
+from fluvial.errors import FluvialError, PublishError
+from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.formats.avro.tables import TableRules
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.event_topics import EventTopic, event_fields, event_topic
-from fluvial.producers.files.events import EncodedEvents, EventEncoder
+from fluvial.producers.files.events import EncodedEvents, EventEncoder, WorkerCheck
 from fluvial.producers.files.import_plan import ImportPlan
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.source_files import Chunk
 from fluvial.producers.ticks import event_clock
+from fluvial.run.horizon_check import HorizonCheck, may_have_horizon
 from fluvial.run.importing import build_worker_check
+from fluvial.run.writing.ignored_rows import explain_ignored_rows, find_ignored_rows, may_ignore_rows
 from fluvial.run.writing.rows import compute_inserted_rows, find_deletions
 from fluvial.run.writing.scripts import Delete, Insert
 from fluvial.serving.sql import Database, Options, StatementError
 from fluvial.settings import Settings
-from fluvial.stream_apps.import_check import ImportCheck
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.read.tables import StoredTableSource
+from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.publisher import Publisher
 
@@ -43,7 +50,24 @@ class _Destination:
     topic: EventTopic
     encoder: Encoder
     privacy: PrivacyRules
-    check: ImportCheck | None
+    check: WorkerCheck | None
+    decoder: Decoder
+    source: StoredTableSource
+
+    def read_partitions(self) -> list[StoredTable]:
+        partitions, _ = self.source.read_partitions(lambda: None)
+        return partitions
+
+    def read_horizons(self) -> list[int]:
+        return [partition.history.horizon_ms for partition in self.read_partitions()]
+
+
+@dataclass(frozen=True, slots=True)
+class WriteResult:
+    """How many rows of a statement change the table, and what happens to the others."""
+
+    rows: int
+    warnings: tuple[str, ...] = ()
 
 
 class TableWriter:
@@ -62,11 +86,13 @@ class TableWriter:
         return self
 
     def __exit__(self, *_: object) -> None:
+        for destination in self._destinations.values():
+            destination.source.close()
         with self._runner:
             self._runner.run(self._connections.aclose())
 
-    def write(self, statement: Insert | Delete, options: Options) -> int:
-        """Run a statement, and return its number of rows when Kafka has acknowledged all of them.
+    def write(self, statement: Insert | Delete, options: Options) -> WriteResult:
+        """Run a statement, and return when Kafka has acknowledged all of its rows.
 
         Raises:
             StatementError: it is invalid, or one of its rows is. Nothing has been written.
@@ -75,30 +101,50 @@ class TableWriter:
         """
         topic = statement.table.topic
         if topic not in self._destinations:
-            self._destinations[topic] = self._describe(topic)
+            self._destinations[topic] = self._describe(statement.table)
         destination = self._destinations[topic]
+        horizon_check = None
         if isinstance(statement, Insert):
             fields = {field.name: field for field in event_fields(destination.topic.schema)}
             rows = compute_inserted_rows(statement, fields, self._database, options)
+            if may_have_horizon(self._settings, statement.table):
+                horizon_check = HorizonCheck(
+                    self._catalog, statement.table, destination.check, destination.read_horizons
+                )
+                destination = replace(destination, check=horizon_check)
             batches = _encode(rows, destination, destination.privacy)
         else:
             rows = find_deletions(statement, self._database, options)
             # A stored key is a pseudonym already.
             batches = _encode(rows, destination, NO_PRIVACY_RULES)
         _refuse_invalid([line for batch in batches for line in batch.rejected], len(rows))
-        if batches:
-            self._runner.run(self._publish(topic, batches))
-        return len(rows)
+        if not batches:
+            return WriteResult(0)
+        result = _predict_result(statement, destination, batches)
+        self._runner.run(self._publish(topic, batches))
+        if horizon_check is None:
+            return result
+        return WriteResult(
+            max(result.rows - horizon_check.published_expired, 0), (*result.warnings, *horizon_check.list_notes())
+        )
 
-    def _describe(self, name: str) -> _Destination:
+    def _describe(self, table: SqlTable) -> _Destination:
+        name = table.topic
         settings = self._settings
         topic = event_topic(self._catalog, name)
         check_private_fields(settings.gateway, self._catalog)
         privacy = topic_privacy_rules(settings.gateway, name, topic.schema, settings.gateway.pseudonyms)
         clock_ms = event_clock(settings.kafka, partition_counts(settings.kafka, {name}))
         with Registry(settings.registry) as registry:
-            encoder = Encoder(topic.schema, topic.schema_id(registry))
-        return _Destination(topic, encoder, privacy, build_worker_check(settings, self._catalog, name, clock_ms))
+            schema_id = topic.schema_id(registry)
+        return _Destination(
+            topic,
+            Encoder(topic.schema, schema_id),
+            privacy,
+            build_worker_check(settings, self._catalog, name, clock_ms),
+            Decoder(topic.schema, StaticSchemas({schema_id: topic.schema})),
+            StoredTableSource(settings, self._catalog, table.name),
+        )
 
     async def _publish(self, topic: str, batches: Sequence[EncodedEvents]) -> None:
         if self._publisher is None or self._publisher.fatal is not None:
@@ -112,6 +158,27 @@ class TableWriter:
         except PublishError as error:
             hint = "some rows may have been written; repeat the statement if the table has a primary key or an identity"
             raise PublishError(error.message, hint=hint) from None
+
+
+def _predict_result(
+    statement: Insert | Delete, destination: _Destination, batches: Sequence[EncodedEvents]
+) -> WriteResult:
+    """Writing must work without access to the stored table, so then there is only a warning."""
+    total = sum(map(len, batches))
+    name = statement.table.name
+    if not may_ignore_rows(statement):
+        return WriteResult(total)
+    try:
+        ignored_rows = find_ignored_rows(destination.read_partitions(), batches, destination.decoder)
+    except FluvialError as error:
+        return WriteResult(total, (f"cannot check whether {name} ignores any of the rows: {error.message}",))
+    if not ignored_rows:
+        return WriteResult(total)
+    examples = ", ".join(f"row {number}" for number in ignored_rows[:SHOWN_REASONS])
+    if len(ignored_rows) > SHOWN_REASONS:
+        examples += ", …"
+    warning = f"{count_of(len(ignored_rows), 'row')} ignored by {name} ({examples}): {explain_ignored_rows(statement)}"
+    return WriteResult(total - len(ignored_rows), (warning,))
 
 
 def _encode(rows: pa.Table, destination: _Destination, privacy: PrivacyRules) -> list[EncodedEvents]:

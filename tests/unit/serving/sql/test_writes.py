@@ -12,7 +12,7 @@ import pyarrow as pa
 import pymysql
 import pytest
 
-from fluvial.errors import PublishError
+from fluvial.errors import CheckpointError, PublishError
 from fluvial.run.writing import table_writer
 from fluvial.serving.api.app import api_app
 from fluvial.serving.sql import Database
@@ -106,6 +106,7 @@ def kafka(catalog, monkeypatch):
     registry = mock.Mock(**{"schema_id.return_value": 1})
     monkeypatch.setattr(table_writer, "Publisher", lambda *_, **__: publisher)
     monkeypatch.setattr(table_writer, "Registry", lambda _: nullcontext(registry))
+    monkeypatch.setattr(table_writer, "may_have_horizon", lambda _, table: table.name == "readings")
     monkeypatch.setattr(table_writer, "partition_counts", lambda *_: {})
     monkeypatch.setattr(table_writer, "event_clock", lambda *_: lambda: 1_800_000_000_000)
     monkeypatch.setattr(
@@ -187,11 +188,37 @@ def test_defaults_apply_as_in_duckdb_and_checks_spare_deletions(commands, select
 
 def test_events_count_once_and_have_the_zone_of_the_statement(commands, select):
     insert = "INSERT INTO readings VALUES ('m1', '2026-03-01 13:00', 2), ('', '1970-01-01T00:00:00Z', 'nan');"
-    assert commands.run("sql", insert * 2, "--zone", "Europe/Berlin").out == "2 rows inserted into readings\n" * 2
+    printed = commands.run("sql", insert * 2, "--zone", "Europe/Berlin")
+    assert printed.out == "2 rows inserted into readings\n0 rows inserted into readings\n"
+    assert "2 rows ignored by readings (row 1, row 2): an earlier event has the same identity" in printed.err
     assert select("SELECT meter, seen::VARCHAR, power::VARCHAR FROM readings ORDER BY seen") == [
         ("", "1970-01-01 00:00:00+00", "nan"),
         ("m1", "2026-03-01 12:00:00+00", "2.0"),
     ]
+
+
+def test_count_leaves_out_the_outdated_versions_of_random_statements(commands, monkeypatch):
+    monkeypatch.setattr(table_writer, "CHUNK_ROWS", 4)
+    rng = random.Random(1)
+    newest_revisions = {}
+    for step in range(6):
+        rows = [(rng.choice("abc"), rng.randrange(step + 3), "north") for _ in range(6)]
+        effective_rows = 0
+        for meter, revision, _ in rows:
+            if revision >= newest_revisions.get(meter, 0):
+                newest_revisions[meter] = revision
+                effective_rows += 1
+        insert = f"INSERT INTO meters (meter, revision, building) VALUES {', '.join(map(str, rows))}"
+        printed = commands.run("sql", f"{insert}; DELETE FROM meters WHERE meter = '{rng.choice('abc')}'")
+        assert int(printed.out.split()[0]) == effective_rows
+        assert ("greater version (revision)" in printed.err) == (effective_rows < len(rows))
+
+
+def test_insert_warns_if_it_cannot_read_the_table(commands, kafka, monkeypatch):
+    monkeypatch.setattr(StoredTableSource, "_read", mock.Mock(side_effect=CheckpointError("no permission")))
+    printed = commands.run("sql", "INSERT INTO readings VALUES ('m1', '2026-03-01', 2)")
+    assert "cannot check whether readings ignores any of the rows: no permission" in printed.err
+    assert len(kafka.records) == 1
 
 
 def test_a_deletion_wins_over_the_current_version_and_older_ones(commands, select):
@@ -316,7 +343,7 @@ def test_the_prompt_writes_again_after_kafka_has_failed(commands, kafka, monkeyp
     monkeypatch.setattr(kafka, "flush", mock.AsyncMock(side_effect=[PublishError("no broker answers"), None]))
     printed = commands.run("sql")
     assert "some rows may have been written" in printed.err
-    assert printed.out.count("1 row inserted") == 1
+    assert printed.out.count("0 rows inserted") == 1  # the first attempt has reached the table
     assert printed.out.endswith("n\n1\nsql> ")
 
 
