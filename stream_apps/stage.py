@@ -95,6 +95,8 @@ class PartitionStage:
         self.records = 0
         self.ticks = 0
         self.skipped = 0
+        # Whether it has restored a state with the digest of an earlier release, which misses some edits.
+        self.has_outdated_digests = False
         # How many offsets followed the last batch when it was fetched, and the timestamp of its last record.
         self.unread_offsets = 0
         self.newest_record_ms: int | None = None
@@ -627,6 +629,7 @@ class PartitionStage:
                 f"{what} has changed since the last checkpoint of {self.plan.topic}[{self.partition}]",
                 hint=APPLY_HINT,
             )
+        self.has_outdated_digests |= stored["fingerprint"] != operator.fingerprint.digest
         operator.restore(stored["arrays"])
         self.report_progress()
 

@@ -59,3 +59,17 @@ def test_only_an_edit_changes_a_function_of_0_4(cluster_settings, tmp_path, monk
         assert (refusal.out + refusal.err).count("function scale changes") == 2
         run("apply", "--yes", "--incomplete")
         assert views.read("totals")["n"].to_pylist() == [30] * 5
+
+
+def test_edit_counts_even_if_no_event_has_arrived_since_the_upgrade(cluster_settings, tmp_path, monkeypatch):
+    functions = tmp_path / "functions.py"
+    functions.write_text(FUNCTIONS.format(gain=2))
+    with deployed_views(cluster_settings, tmp_path, VIEWS, str(functions)) as views:
+        with monkeypatch.context() as like_0_4:
+            like_0_4.setattr(function_digests, "describe_definitions", lambda *_: [])
+            publish(views, age_days=1, power=3)
+            views.catch_up()
+        views.catch_up()
+        functions.write_text(FUNCTIONS.format(gain=10))
+        linecache.clearcache()
+        assert "function scale changes" in views.commands.run("plan", code=None).out
