@@ -17,6 +17,8 @@ from fluvial.transport.offsets import PartitionId
 
 RECORDS_PER_POLL = 100
 POLL_SECONDS = 0.005
+# If a poll takes longer, the process could not run. That says nothing about Kafka.
+MAX_POLL_SECONDS = 1.0
 # Left to itself, a connected consumer looks up the leaders of a newly assigned topic after up to this time.
 LEADER_LOOKUP_SECONDS = 1.0
 SMALL_FETCHES = {"queued.min.messages": 1, "max.partition.fetch.bytes": 64 << 10, "log_level": 2}
@@ -97,19 +99,22 @@ class RecordReader:
         action = f"read {', '.join(topics)}"
         self._connect(topics)
         self._consumer.assign([TopicPartition(*place, offset) for place, offset in unfinished.items()])
-        advanced_at = time.monotonic()
+        silent_seconds = 0.0
         while unfinished:
-            for message in self._consumer.consume(RECORDS_PER_POLL, timeout=POLL_SECONDS):
+            polled_at = time.monotonic()
+            messages = self._consumer.consume(RECORDS_PER_POLL, timeout=POLL_SECONDS)
+            silent_seconds += min(time.monotonic() - polled_at, MAX_POLL_SECONDS)
+            for message in messages:
                 place = message.topic(), message.partition()
                 if (error := message.error()) is None:
                     if place in unfinished:
                         yield place, _as_record(message)
-                        advanced_at = time.monotonic()
+                        silent_seconds = 0.0
                 elif error.code() == KafkaError._PARTITION_EOF:
                     unfinished.pop(place, None)
                 elif error.fatal() or not error.retriable():
                     raise KafkaRequestError(action, error)
-            if unfinished and time.monotonic() - advanced_at > self._options.silence_seconds:
+            if unfinished and silent_seconds > self._options.silence_seconds:
                 raise TransportError(
                     f"cannot {action}: no answer for {self._options.silence_seconds:.0f} s",
                     hint="check Kafka with `fluvial status`",
