@@ -1,6 +1,9 @@
-"""Runs the nodes of a view in several partitions without Kafka, and compares its rows with DuckDB's."""
+"""Two tables with random records, DuckDB's rows for their views, and a driver that runs nodes one refresh at a time.
 
-import random
+That driver is for tests of what a single refresh reads, stores or leaves. Whether queries equal SQL is tested with `view_runs`.
+"""
+
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import cache
@@ -244,16 +247,28 @@ class Partitions:
         return published
 
 
-def rows_by_sql(view, records):
+@contextmanager
+def open_reference(views, records):
+    tables = {name: table for view in views for name, table in view.tables.items()}
+    declared = {one.name: one for view in views for one in (*view.upstream, view.declared)}
     with reference_database().cursor() as cursor:
-        reference = ViewReference(cursor, view.tables.values(), (*view.upstream, view.declared))
-        for name, table in view.tables.items():
+        reference = ViewReference(cursor, tables.values(), declared.values())
+        for name, table in tables.items():
             types = {column.name: column.type for column in table.columns}
             reference.add_records(
                 name, pa.Table.from_pylist(records[name], shared_workspace().schema_of(list(types), types))
             )
-        texts = [column.name for column in view.columns if carrier_type(column.type) != column.type]
-        return list_rows(reference.compute(view.name, texts))
+        yield reference
+
+
+def compute_rows(reference, view):
+    texts = [column.name for column in view.columns if carrier_type(column.type) != column.type]
+    return list_rows(reference.compute(view.name, texts))
+
+
+def rows_by_sql(view, records):
+    with open_reference([view], records) as reference:
+        return compute_rows(reference, view)
 
 
 def assert_same_rows(actual, expected):
@@ -271,11 +286,3 @@ def run_view(view, records):
         partitions.restart()
     partitions.settle()
     return partitions
-
-
-def check_view(view, seed):
-    """Compare the rows for random records with SQL."""
-    records = random_records(random.Random(seed))
-    partitions = run_view(view, records)
-    assert_same_rows(list(partitions.rows.values()), rows_by_sql(view, records))
-    assert partitions.failures == [], partitions.failures[0]

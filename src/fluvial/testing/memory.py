@@ -308,7 +308,14 @@ def append_versions(deployment: Deployment, table: LookupTable, versions: Iterab
 class MemoryWorker:
     """All partitions of every topic with their logs, processed like a backlog by ``fluvial run --until-caught-up``."""
 
-    def __init__(self, deployment: Deployment, lookups: Lookups = NO_LOOKUPS, clock_ms: int | None = None) -> None:
+    def __init__(
+        self,
+        deployment: Deployment,
+        lookups: Lookups = NO_LOOKUPS,
+        clock_ms: int | None = None,
+        partitions: int = PARTITIONS,
+    ) -> None:
+        self._partitions = partitions
         self._deployment = deployment
         clock_ms = int(1000 * time.time()) if clock_ms is None else clock_ms
         #: The broker time of the next records. Views read it as ``now()``.
@@ -320,7 +327,7 @@ class MemoryWorker:
         self._stages = {
             (topic, partition): self._new_stage(topic, partition)
             for topic in deployment.plans
-            for partition in range(PARTITIONS)
+            for partition in range(self._partitions)
         }
         self._logs: dict[tuple[str, int], list[PlainRecord]] = {place: [] for place in self._stages}
         # The given events with their numbers, by topic, partition and offset.
@@ -338,10 +345,10 @@ class MemoryWorker:
 
     def publish_records(self, topic: str, events: Sequence[EncodedEvent]) -> None:
         """Append encoded events to a topic."""
-        partitions = partition_for(spans_from_strings([event.key for event in events]), PARTITIONS).tolist()
+        partitions = partition_for(spans_from_strings([event.key for event in events]), self._partitions).tolist()
         for event, partition in zip(events, partitions, strict=True):
             number = len(self._events)
-            place = topic, number % PARTITIONS if partition == NO_KEY else partition
+            place = topic, number % self._partitions if partition == NO_KEY else partition
             self._events[*place, len(self._logs[place])] = number, event.event
             self._append(place, event.key, event.value)
 
@@ -387,9 +394,9 @@ class MemoryWorker:
             self._deployment.decoder(topic),
             limit=DeadLetterLimit(ratio=2.0, run=ANY_TIME_MS),
             max_ahead_ms=self._max_ahead_ms,
-            upstream_partitions=PARTITIONS * len(plan.upstream_topics),
+            upstream_partitions=self._partitions * len(plan.upstream_topics),
             lookups=self._lookups,
-            partitions=dict.fromkeys(self._deployment.plans, PARTITIONS),
+            partitions=dict.fromkeys(self._deployment.plans, self._partitions),
         )
 
     def _process(self, place: tuple[str, int]) -> None:
@@ -417,7 +424,7 @@ class MemoryWorker:
 
     def _mark_views(self) -> bool:
         """Write a mark into each partition in which a view has dirty rows; return whether there was any."""
-        partitions = dict.fromkeys(self._deployment.plans, PARTITIONS)
+        partitions = dict.fromkeys(self._deployment.plans, self._partitions)
         pacer = EpochPacer(self._deployment.plans, partitions)
         barriers = pacer.list_barriers(self._stages.values(), Flush(FlushReason.END_OF_RUN), self.now_ms)
         barriers += ExpiryPacer().list_marks(self._stages.values(), partitions, self.now_ms)
@@ -436,7 +443,7 @@ class MemoryWorker:
         """Publish the part of an output that workers read."""
         plain = [records for records in output.plain if records.topic in self._deployment.plans]
         copies = StageOutput(rekeyed=output.rekeyed, plain=plain, marks=output.marks)
-        counts = dict.fromkeys(self._deployment.plans, PARTITIONS)
+        counts = dict.fromkeys(self._deployment.plans, self._partitions)
         self._append_copies(encode_output(copies, stage.plan, self._deployment.writers, counts))
 
     def _repair(self) -> bool:
@@ -485,7 +492,7 @@ class MemoryWorker:
                     self._alerts[key] = alert
 
     def _new_encoder(self, stage: PartitionStage) -> CorrectionEncoder:
-        counts = dict.fromkeys(self._deployment.plans, PARTITIONS)
+        counts = dict.fromkeys(self._deployment.plans, self._partitions)
         return CorrectionEncoder(stage.plan, self._deployment.writers, counts, stage.rebuilds.deployment)
 
     def _surroundings(self, stage: PartitionStage) -> Surroundings:
@@ -499,7 +506,7 @@ class MemoryWorker:
     def _append_copies(self, output: Iterable[Encoded]) -> None:
         for records in output:
             if isinstance(records, EncodedColumns):
-                partitions = partition_for(records.keys, PARTITIONS).tolist()
+                partitions = partition_for(records.keys, self._partitions).tolist()
                 for key, value, partition in zip(
                     records.keys.tolist(), records.values.tolist(), partitions, strict=True
                 ):

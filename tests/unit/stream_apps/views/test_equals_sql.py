@@ -9,30 +9,22 @@ from zlib import crc32
 
 import pytest
 
-from fluvial.stream_apps.views.declare.definitions import View
-from fluvial.stream_apps.views.plan.expansion import ViewExpander
 from fluvial.stream_apps.views.plan.nodes import Exchange, Recompute
-from support.dataflows import check_view, plan
+from support.view_runs import check_views, naming, plan_catalog, split_groups
 
 DIGESTS = Path(__file__).parent / "cases" / "digests.txt"
-CASES = [
-    pytest.param(
-        *line.split("; --"),
-        id=f"{path.stem}:{number}",
-        marks=pytest.mark.slow if number % 8 == 2 else pytest.mark.extended,
-    )
+# The query and its comment, by file and line: joins_3.
+CASES = {
+    f"{path.stem}_{number}": line.split("; --")
     for path in sorted((Path(__file__).parent / "cases").glob("*.sql"))
     for number, line in enumerate(path.read_text().splitlines(), 1)
-]
+}
+DEFAULT_NAMES = [name for name in CASES if int(name.rpartition("_")[2]) % 8 == 2]
+EXTENDED_NAMES = [name for name in CASES if name not in DEFAULT_NAMES]
 
 
 def identify(select):
     return f"{crc32(select.encode()):08x}"
-
-
-def plan_case(select):
-    view = View("v", select)
-    return plan(ViewExpander([view], {}, {}).expand(view).select)
 
 
 def read_digests():
@@ -43,28 +35,35 @@ def list_digests(view):
     return [version.digest for version in view.versions]
 
 
-@pytest.mark.parametrize(("select", "expected_nodes"), CASES)
-def test_view_equals_sql(select, expected_nodes):
-    view = plan_case(select)
-    for version in [view.original, view] if view.has_improved_plan else [view]:
-        check_view(version, seed=len(select))
-    assert view.topics.keys() == view.original.topics.keys()
-    kinds = [getattr(node, "kind", "exchange") for node in view.nodes if isinstance(node, Exchange | Recompute)]
-    assert [kind.split()[0] for kind in kinds] == expected_nodes.split(), kinds
-    assert list_digests(view) == read_digests()[identify(select)]
+@pytest.mark.parametrize("names", split_groups(DEFAULT_NAMES, EXTENDED_NAMES, size=15))
+def test_views_equal_sql(names):
+    selects = {name: CASES[name][0] for name in names}
+    # A further view shares the work of a case with a state.
+    scanned = next((name for name in reversed(names) if CASES[name][1].strip()), names[0])
+    catalog = plan_catalog(selects | {"reader": f"SELECT count(*) AS c FROM {scanned}"})
+    *views, _ = catalog.views
+    check_views(catalog, seed=names[0], originals=[view for view in views if view.has_improved_plan])
+    digests = read_digests()
+    for view in views:
+        select, expected_nodes = CASES[view.name]
+        kinds = [getattr(node, "kind", "exchange") for node in view.nodes if isinstance(node, Exchange | Recompute)]
+        with naming(view):
+            assert view.topics.keys() == view.original.topics.keys()
+            assert [kind.split()[0] for kind in kinds] == expected_nodes.split(), kinds
+            assert list_digests(view) == digests[identify(select)]
 
 
 @pytest.mark.slow
 def test_collation_of_another_view_applies():
     names = "SELECT if(n > 3, meter, upper(meter)) COLLATE NOCASE AS name FROM readings"
-    check_view(plan("SELECT count(*) AS c FROM names GROUP BY name", names=names), seed=1)
+    check_views(plan_catalog({"names": names, "v": "SELECT count(*) AS c FROM names GROUP BY name"}), seed=1)
 
 
 if __name__ == "__main__":
     digests = read_digests()
-    for case in CASES:
-        pinned = digests.setdefault(identify(case.values[0]), [])
-        current = list_digests(plan_case(case.values[0]))
-        assert current[: len(pinned)] == pinned, case.id
+    for name, (select, _) in CASES.items():
+        pinned = digests.setdefault(identify(select), [])
+        current = list_digests(*plan_catalog({name: select}).views)
+        assert current[: len(pinned)] == pinned, name
         pinned[:] = current
     DIGESTS.write_text("".join(f"{statement} {' '.join(pinned)}\n" for statement, pinned in digests.items()))

@@ -10,7 +10,8 @@ from fluvial.stream_apps.views.nodes.running import RunningRecomputer
 from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.plan.rereads import describe_rereads
 from fluvial.stream_apps.views.storage.store import Store
-from support.dataflows import START, Partitions, assert_same_rows, check_view, plan, rows_by_sql, run_view
+from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql, run_view
+from support.view_runs import check_views, plan_catalog
 
 HOURS = "(SELECT meter, date_trunc('hour', t) AS h, count(*) AS c FROM readings GROUP BY ALL)"
 QUESTIONS = {
@@ -117,9 +118,10 @@ def test_running_total_has_no_rows_after_an_oversized_position(monkeypatch):
 def test_repeated_with_clauses_run_once():
     layers = ["l0 AS (SELECT meter, count(*) AS c FROM readings GROUP BY ALL)"]
     layers += [f"l{n + 1} AS (SELECT meter, a.c + b.c AS c FROM l{n} a JOIN l{n} b USING (meter))" for n in range(4)]
-    view = plan(f"WITH {', '.join(layers)} FROM l4")
+    catalog = plan_catalog({"v": f"WITH {', '.join(layers)} FROM l4"})
+    [view] = catalog.views
     assert sum(isinstance(node, Recompute) for node in view.nodes) == len(layers)
-    check_view(view, seed=1)
+    check_views(catalog, seed=1)
 
 
 @pytest.mark.slow

@@ -8,48 +8,57 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
-from support.dataflows import (
-    TABLES,
-    assert_same_rows,
-    check_view,
-    plan,
-    random_records,
-    rows_by_sql,
-    run_view,
-    use_tiny_thresholds,
-)
-from support.random_views import IncrementalGrammar, UnusualGrammar, draw_view
+from support.dataflows import TABLES, assert_same_rows, plan, random_records, rows_by_sql, use_tiny_thresholds
+from support.random_views import Grammar, IncrementalGrammar, UnusualGrammar, draw_view
 from support.seeds import split_seeds
+from support.view_runs import check_views, plan_catalog, run_views, split_groups
+
+GROUP_SIZE = 10
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(100), default=3, unit=0))
-def test_random_view_equals_sql(seed, monkeypatch):
-    if seed % 2:
+def split_by_parity(count, default):
+    """Odd seeds run with tiny thresholds, which apply to a whole worker."""
+    groups = []
+    for parity in (0, 1):
+        seeds = range(parity, count, 2)
+        default_count = sum(seed < default for seed in seeds)
+        groups += split_groups(seeds[:default_count], seeds[default_count:], GROUP_SIZE)
+    return groups
+
+
+def check_seeds(seeds, grammar_class, depths):
+    """Run the views of some seeds in one worker, and return them."""
+    selects = {}
+    for seed in seeds:
+        grammar = grammar_class(seed, prefix=f"input_{seed}_")
+        select = grammar.draw_query(depths[seed % len(depths)])
+        selects |= grammar.earlier | {f"seed_{seed}": select}
+    catalog = plan_catalog(selects)
+    views = [view for view in catalog.views if view.name.startswith("seed_")]
+    check_views(catalog, seeds[0], views)
+    return views
+
+
+@pytest.mark.parametrize("seeds", split_by_parity(100, default=3))
+def test_random_views_equal_sql(seeds, monkeypatch):
+    if seeds[0] % 2:
         use_tiny_thresholds(monkeypatch)
-    select, earlier = draw_view(seed, depth=(1, 1, 2, 2, 3)[seed % 5])
-    print(earlier, select)
-    view = plan(select, **earlier)
-    check_view(view, seed)
-    assert not [node.kind for node in view.nodes if getattr(node, "kind", "").startswith("whole")]
+    for view in check_seeds(seeds, Grammar, depths=(1, 1, 2, 2, 3)):
+        assert not [node.kind for node in view.nodes if getattr(node, "kind", "").startswith("whole")], view.name
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(20), default=2, unit=0))
-def test_random_incremental_view_equals_sql(seed, monkeypatch):
-    if seed % 2:
+@pytest.mark.parametrize("seeds", split_by_parity(20, default=2))
+def test_random_incremental_views_equal_sql(seeds, monkeypatch):
+    if seeds[0] % 2:
         use_tiny_thresholds(monkeypatch)
-    select, earlier = draw_view(seed, (1, 1, 2, 2, 3)[seed % 5], IncrementalGrammar)
-    print(earlier, select)
-    view = plan(select, **earlier)
-    check_view(view, seed)
-    assert view.topics.keys() == view.original.topics.keys()
+    for view in check_seeds(seeds, IncrementalGrammar, depths=(1, 1, 2, 2, 3)):
+        assert view.topics.keys() == view.original.topics.keys(), view.name
 
 
 # The last seeds draw productions that the first ones miss.
-@pytest.mark.parametrize("seed", split_seeds([*range(25), 31, 67, 25], default=2, unit=0))
-def test_random_unusual_view_equals_sql(seed):
-    select, earlier = draw_view(seed, (1, 1, 1, 2, 3)[seed % 5], UnusualGrammar)
-    print(earlier, select)
-    check_view(plan(select, **earlier), seed)
+@pytest.mark.parametrize("seeds", split_groups([0, 1], [*range(2, 26), 31, 67], GROUP_SIZE))
+def test_random_unusual_views_equal_sql(seeds):
+    assert len(check_seeds(seeds, UnusualGrammar, depths=(1, 1, 1, 2, 3))) == len(seeds)
 
 
 @pytest.mark.parametrize("seed", split_seeds(range(6), default=1, unit=0))
@@ -67,6 +76,6 @@ def test_random_view_in_macros_and_saved_queries_equals_its_plain_text(seed):
     ]
     text = "".join(f"CREATE {statement};\n" for statement in statements)
     print(text)
-    [view] = Catalog([replace(Declaration.from_sql(text), tables=tuple(TABLES.values()))]).views
+    catalog = Catalog([replace(Declaration.from_sql(text), tables=tuple(TABLES.values()))])
     records = random_records(random.Random(seed))
-    assert_same_rows(list(run_view(view, records).rows.values()), rows_by_sql(plan(select, **earlier), records))
+    assert_same_rows(run_views(catalog, records)["v"], rows_by_sql(plan(select, **earlier), records))

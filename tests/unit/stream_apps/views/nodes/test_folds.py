@@ -17,7 +17,8 @@ from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.costs import name_strategy
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.tables.batches import erase_rows, open_table
-from support.dataflows import assert_same_rows, check_view, plan, rows_by_sql, shared_workspace, use_tiny_thresholds
+from support.dataflows import assert_same_rows, plan, rows_by_sql, shared_workspace, use_tiny_thresholds
+from support.view_runs import check_views, plan_catalog
 
 COLUMNS = """meter VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, phase SMALLINT, person VARCHAR, power DOUBLE, ratio FLOAT,
     n BIGINT, price DECIMAL(18,2), due DATE, tags VARCHAR[]"""
@@ -143,9 +144,9 @@ def test_a_failing_expression_costs_only_its_event_and_is_reported_once():
 @pytest.mark.slow
 def test_other_steps_can_follow():
     hours = f"SELECT meter, {HOUR}, sum(n) AS total FROM readings GROUP BY ALL HAVING count(*) % 2 = 1"
-    view = plan(f"SELECT bucket, median(total) AS typical FROM ({hours}) GROUP BY ALL")
-    assert view.fold_of("readings")
-    check_view(view, seed=1)
+    catalog = plan_catalog({"v": f"SELECT bucket, median(total) AS typical FROM ({hours}) GROUP BY ALL"})
+    assert catalog.views[0].fold_of("readings")
+    check_views(catalog, seed=1)
 
 
 @pytest.mark.slow

@@ -19,13 +19,14 @@ from support.commands import Commands, environment
 from support.dataflows import (
     TABLES,
     assert_same_rows,
+    compute_rows,
+    open_reference,
     plan,
     random_records,
     reference_database,
-    rows_by_sql,
-    run_view,
     shared_workspace,
 )
+from support.view_runs import naming, run_views
 
 pytestmark = pytest.mark.slow
 
@@ -116,13 +117,17 @@ def plan_catalog(text):
     return Catalog([declaration])
 
 
+def plan_all_with_definitions(selects):
+    views = [f"MATERIALIZED VIEW {name} AS {select}" for name, select in selects.items()]
+    return plan_catalog("".join(f"CREATE {statement};\n" for statement in (*views, *reversed(DEFINITIONS))))
+
+
 def plan_with_definitions(select):
-    statements = [f"MATERIALIZED VIEW v AS {select}", *reversed(DEFINITIONS)]
-    [view] = plan_catalog("".join(f"CREATE {statement};\n" for statement in statements)).views
+    [view] = plan_all_with_definitions({"v": select}).views
     return view
 
 
-def run_in_duckdb(select, records):
+def run_in_duckdb(selects, records):
     with reference_database().cursor() as cursor:
         reference = ViewReference(cursor, TABLES.values())
         for name, table in TABLES.items():
@@ -131,23 +136,28 @@ def run_in_duckdb(select, records):
             reference.add_records(name, pa.Table.from_pylist(records[name], schema))
         for definition in DEFINITIONS:
             cursor.execute(f"CREATE TEMP {definition}")
-        return cursor.sql(select).to_arrow_table()
+        return {select: cursor.sql(select).to_arrow_table() for select in selects}
 
 
-@pytest.mark.parametrize(("select", "expected_select"), [*((one, one) for one in WITH_MACROS), *WITH_OPEN_ORDERS])
-def test_view_and_audit_equal_duckdb(select, expected_select):
-    view = plan_with_definitions(select)
-    if select in WITH_MACROS:
-        assert not any(getattr(node, "fallback", None) for node in view.nodes)
-    records = random_records(random.Random(len(select)))
-    expected = list_rows(run_in_duckdb(expected_select, records))
-    partitions = run_view(view, records)
-    assert expected
-    assert partitions.failures == []
-    assert_same_rows(list(partitions.rows.values()), expected)
-    assert_same_rows(rows_by_sql(view, records), expected)
-    assert [column.name for column in view.columns] == run_in_duckdb(select, records).column_names
-    assert view.declared.text == select
+@pytest.mark.parametrize(
+    "cases", [[(one, one) for one in WITH_MACROS], WITH_OPEN_ORDERS], ids=["macros", "open orders"]
+)
+def test_views_and_audit_equal_duckdb(cases):
+    catalog = plan_all_with_definitions({f"v{number}": select for number, (select, _) in enumerate(cases)})
+    records = random_records(random.Random(1))
+    results = run_in_duckdb({select for case in cases for select in case}, records)
+    rows = run_views(catalog, records)
+    with open_reference(catalog.views, records) as reference:
+        for view, (select, expected_select) in zip(catalog.views, cases, strict=True):
+            with naming(view):
+                if select in WITH_MACROS:
+                    assert not any(getattr(node, "fallback", None) for node in view.nodes)
+                expected = list_rows(results[expected_select])
+                assert expected
+                assert_same_rows(rows[view.name], expected)
+                assert_same_rows(compute_rows(reference, view), expected)
+                assert [column.name for column in view.columns] == results[select].column_names
+                assert view.declared.text == select
 
 
 def test_macros_and_saved_queries_keep_a_total_compiled():

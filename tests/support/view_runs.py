@@ -1,0 +1,156 @@
+"""Runs views together in the stages of a worker, with epochs and shared parts, and compares them with SQL.
+
+check_views(plan_catalog({"sites": "SELECT DISTINCT site FROM readings"}), seed=1)
+"""
+
+import random
+from collections import defaultdict
+from contextlib import contextmanager
+from unittest import mock
+
+import pytest
+
+from fluvial import Declaration
+from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.views import schedule
+from fluvial.stream_apps.views.declare.definitions import View
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.testing.memory import Deployment, MemoryWorker
+from fluvial.transport.messages import columns_of
+from support.dataflows import PARTITIONS, TABLES, assert_same_rows, compute_rows, open_reference, random_records
+
+BROKER_TIME_MS = 1_900_000_000_000
+# A few records.
+BACKLOG_REFRESH_BYTES = 350
+
+
+def plan_catalog(selects):
+    """Return the catalog of some queries by name."""
+    views = tuple(View(name, select) for name, select in selects.items())
+    return Catalog([Declaration((), tables=tuple(TABLES.values()), views=views)])
+
+
+@contextmanager
+def naming(view):
+    """Add the view to any error."""
+    try:
+        yield
+    except Exception as error:
+        definitions = "".join(f"\n{one.name}: {one.select}" for one in (*view.upstream, view.declared))
+        error.add_note(f"in view {view.name}, with plan {len(view.versions)}:{definitions}")
+        raise
+
+
+class ViewRun(MemoryWorker):
+    """Checks each published change. ``rows`` is by view and id, and ``failures`` has the fields of dead letters."""
+
+    def __init__(self, catalog):
+        super().__init__(Deployment(catalog), partitions=PARTITIONS)
+        self.now_ms = BROKER_TIME_MS
+        self.rows = defaultdict(dict)
+        self.failures = []
+
+    def _new_stage(self, topic, partition):
+        stage = super()._new_stage(topic, partition)
+        for operator in (branch.head for branch in stage.branches if branch.step.can_be_isolated):
+            operator.process = naming(operator.view)(operator.process)
+            operator.restore = naming(operator.view)(operator.restore)
+        return stage
+
+    def _append(self, *record):
+        self.now_ms += 1
+        super()._append(*record)
+
+    def _process(self, place):
+        stage = self._stages[place]
+        log = self._logs[place]
+        output = stage.process(columns_of(*place, log[stage.next_offset :], len(log)))
+        self.failures += [letter.fields for letter in (*output.dead, *output.failures)]
+        for changes in output.changes:
+            with naming(changes.view):
+                self._apply(changes.view, changes.rows)
+        self._append_output(stage, output)
+
+    def _apply(self, view, changes):
+        rows = self.rows[view.name]
+        assert not [column for column in view.columns if changes[column.name].null_count and not column.is_nullable]
+        for change in changes.to_pylist():
+            row_id = change.pop(ID)
+            is_added = change.pop(SIGN) > 0
+            row = tuple(change.values())
+            if is_added:
+                assert row_id not in rows
+                rows[row_id] = row
+            elif (removed := rows.pop(row_id)) != row:  # as with NaN
+                assert_same_rows([removed], [row])
+
+    def read_once(self, places):
+        """Let some partitions read their new records."""
+        for place in places:
+            if len(self._logs[place]) > self._stages[place].next_offset:
+                self._process(place)
+
+    def restart(self):
+        for place, stage in self._stages.items():
+            self._stages[place] = self._new_stage(*place)
+            self._stages[place].restore(stage.state())
+
+    def publish(self, records, begin, end):
+        for name, rows in records.items():
+            self.publish_events(name, rows[begin:end])
+
+    def feed(self, records):
+        """Publish the records in ever smaller epochs."""
+        tables = [place for place, stage in self._stages.items() if stage.plan.tables]
+        shuffles = [place for place in self._stages if place not in tables]
+        self.publish(records, 0, 45)
+        self.catch_up()
+
+        # A backlog. At the restart, nodes may have work left, and later exchanges have not got their rows.
+        self.publish(records, 45, 67)
+        with mock.patch.object(schedule, "REFRESH_BYTES", BACKLOG_REFRESH_BYTES):
+            self.read_once(tables)
+        self._mark_views()
+        self.read_once([*tables, *shuffles])
+        self.restart()
+        self.catch_up()
+
+        # At this restart, only the first partition of each table has ended the epoch.
+        self.publish(records, 67, None)
+        self.read_once(tables)
+        self._mark_views()
+        self.read_once([*tables[::PARTITIONS], *shuffles])
+        self.restart()
+        self.catch_up()
+
+
+def run_views(catalog, records, views=None):
+    """Return the rows of some views of a catalog, by name. The views that they scan run too, and so are shared."""
+    parts = {part.name for view in views or catalog.views for part in view.parts}
+    run = ViewRun(catalog._with_views(tuple(view for view in catalog.views if view.name in parts)))
+    run.feed(records)
+    assert not run.failures, run.failures[0]
+    return {name: list(run.rows[name].values()) for name in parts}
+
+
+def check_views(catalog, seed, views=None, originals=()):
+    """Compare some views, by default all, with SQL. Those among ``originals`` run with their first plans too."""
+    records = random_records(random.Random(seed))
+    views = views or catalog.views
+    with open_reference(views, records) as reference:
+        expected = {}
+        for view in views:
+            with naming(view):
+                expected[view.name] = compute_rows(reference, view)
+    for plans, checked in ((catalog, views), (catalog.original, [view.original for view in originals])):
+        rows = run_views(plans, records, checked) if checked else {}
+        for view in checked:
+            with naming(view):
+                assert_same_rows(rows[view.name], expected[view.name])
+
+
+def split_groups(default, extended, size):
+    """Return parameters with the cases that run together: one group for `make test`, and groups of a size for the rest."""
+    groups = [(default, pytest.mark.slow)] if default else []
+    groups += [(extended[first : first + size], pytest.mark.extended) for first in range(0, len(extended), size)]
+    return [pytest.param(cases, marks=mark, id=f"{cases[0]}-{cases[-1]}") for cases, mark in groups]
