@@ -145,7 +145,8 @@ def assert_newer_checkpoint_stops_both(views, run_old):
     [worker_log] = views.commands.folder.glob("fluvial-worker-*.log")
     assert "written by a newer release" in worker_log.read_text()
 
-    for command in (["apply", "--yes"], ["run", "--until-caught-up"]):
+    # 0.4 would stop even earlier at the rebuilt view with a function, whose digest it does not know.
+    for command in (["apply", "--yes"], ["run", "--until-caught-up", "--pipelines", "totals"]):
         assert "written by a newer release" in views.commands.run(*command, code=1).err
         assert "not enough values to unpack" in run_old(*command, code=1)
     last_values = {record.key: record.value for record in read_topic(kafka, topic, {0: (0, None)})}
