@@ -11,7 +11,7 @@ import hypothesis
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-pytest_plugins = ["support.servers", "support.scheduling", "support.failures", "support.durations"]
+pytest_plugins = ["support.forked", "support.servers", "support.scheduling", "support.failures", "support.durations"]
 
 # Tests do no linear algebra, but its idle threads take CPU time in every process that imports numpy.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")

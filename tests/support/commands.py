@@ -3,7 +3,6 @@
 import io
 import logging
 import os
-import subprocess
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
@@ -16,6 +15,7 @@ from pydantic import SecretStr
 
 from fluvial.cli import main
 from fluvial.settings import Settings
+from support.forked import Process, start_process
 from support.programs import FLUVIAL
 
 
@@ -68,14 +68,12 @@ class Commands:
         return output
 
     @contextmanager
-    def started(self, *arguments: str, program: Path = FLUVIAL, **more: str) -> Iterator["subprocess.Popen[bytes]"]:
+    def started(self, *arguments: str, program: Path = FLUVIAL, **more: str) -> Iterator[Process]:
         """Run a command in its own process and kill it when the block ends. Its output goes to a log file."""
         self._started += 1
         log = self.folder / f"{program.name}-{arguments[0].strip('-')}-{self._started}.log"
         with log.open("wb") as file:
-            process = subprocess.Popen(
-                [program, *arguments], env={**self.environment, **more}, cwd=self.folder, stdout=file, stderr=file
-            )
+            process = start_process([program, *arguments], {**self.environment, **more}, self.folder, file)
         try:
             yield process
         finally:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from support.forked import ForkedProcess
 from support.servers import measure_shared_servers
 
 PRINTED_FILES = 10
@@ -29,7 +30,7 @@ class Cost:
 def measure_cpu_seconds() -> float:
     """Return the CPU time of this process, and of the child processes that have ended."""
     times = os.times()
-    return time.process_time() + times.children_user + times.children_system
+    return time.process_time() + times.children_user + times.children_system + ForkedProcess.total_cpu_seconds
 
 
 class CpuMeter:

@@ -1,7 +1,6 @@
 """`fluvial gateway` in its own process, on free ports."""
 
 import signal
-import subprocess
 from pathlib import Path
 
 import httpx
@@ -9,6 +8,7 @@ import httpx
 from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import Settings
 from support.commands import environment
+from support.forked import Process, start_process
 from support.ports import PORTS
 from support.programs import FLUVIAL
 from support.waiting import until
@@ -26,14 +26,12 @@ class GatewayProcess:
         self.environment = environment(
             settings.model_copy(update={"gateway": settings.gateway.model_copy(update=gateway)}), **more
         )
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: Process | None = None
 
     def start(self) -> None:
         """Start the process and wait until the gateway is ready."""
         with (self.folder / "gateway.log").open("ab") as log:
-            self.process = subprocess.Popen(
-                [FLUVIAL, "gateway"], env=self.environment, cwd=self.folder, stdout=log, stderr=log
-            )
+            self.process = start_process([FLUVIAL, "gateway"], self.environment, self.folder, log)
 
         def ready() -> bool:
             assert self.process is not None

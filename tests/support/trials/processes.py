@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from fluvial.diagnostics.failpoints import VARIABLE
+from support.forked import Process, start_process
 
 STOP_SECONDS = 120.0
 STARTED = "---- started"
@@ -27,7 +28,7 @@ class ManagedProcess:
     name: str
     command: Sequence[str | Path]
     environment: Mapping[str, str]
-    process: subprocess.Popen[bytes] | None = None
+    process: Process | None = None
     kill_expected: bool = False
     exited_at: float | None = None
     stopped: bool = False
@@ -60,7 +61,7 @@ class Processes:
             with (self.folder / f"{name}.log").open("ab") as log:
                 log.write(f"{STARTED}, {failpoints or 'no failpoints'}\n".encode())
                 log.flush()
-                m.process = subprocess.Popen(m.command, env=environment, cwd=self.folder, stdout=log, stderr=log)
+                m.process = start_process(m.command, environment, self.folder, log)
             m.kill_expected = bool(failpoints) and "=kill" in failpoints
             m.stopped, m.may_exit, m.exited_at = False, False, None
 
