@@ -12,6 +12,7 @@ import pytest
 
 import fluvial
 from fluvial._released import find_current_name
+from support.sources import list_import_statements
 
 # From the top. What all may use is last; its parts may import one another, without cycles.
 LAYERS = (
@@ -109,10 +110,10 @@ def imports(path: Path, *, when_imported: bool = False, with_types: bool = True)
     """Return the modules and names that a file imports, on request only those that it needs to be imported itself."""
     found: set[str] = set()
     package = "fluvial" if path.parent.name == "fluvial" else f"fluvial.{path.parent.name}"  # for relative imports
-    tree = ast.parse(path.read_text())
-    if not with_types:
-        tree.body = [node for node in tree.body if getattr(getattr(node, "test", None), "id", "") != "TYPE_CHECKING"]
-    for node in tree.body if when_imported else ast.walk(tree):
+    for statement in list_import_statements(path):
+        if (when_imported and not statement.is_top_level) or (statement.is_for_types and not with_types):
+            continue
+        node = statement.node
         if isinstance(node, ast.Import):
             found |= {a.name for a in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module:

@@ -15,6 +15,7 @@ from zipfile import ZipFile
 import pytest
 
 from fluvial.operations.packages import JAVA, PLOT
+from support.sources import list_import_statements
 
 ROOT = Path(__file__).parents[3]
 BUILD = "import sys; from setuptools import build_meta; getattr(build_meta, sys.argv[1])(sys.argv[2])"
@@ -62,7 +63,8 @@ def imported_packages() -> set[str]:
     """Return the top-level names of the packages that fluvial imports, besides the standard library."""
     modules = set()
     for name in package_files():
-        for node in ast.walk(ast.parse((ROOT / "src" / name).read_text())) if name.endswith(".py") else ():
+        for statement in list_import_statements(ROOT / "src" / name) if name.endswith(".py") else ():
+            node = statement.node
             if isinstance(node, ast.Import):
                 modules |= {alias.name for alias in node.names}
             elif isinstance(node, ast.ImportFrom) and not node.level:
