@@ -7,8 +7,11 @@ unexport PYTHONDONTWRITEBYTECODE
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
 LOCKED := install --require-hashes --no-deps -r
 INSTALL_EDITABLE := $(BIN)/uv pip install --quiet --python $(BIN)/python --no-deps --no-build-isolation --editable .
-# Number of parallel test processes, which share one cluster. Most tests on servers wait, so there are more than processors.
-PROCESSES ?= 5
+# Number of parallel test processes, which share one cluster. Tests on servers also wait, so there is one more than the
+# two processors. Further ones cost CPU time: services poll and end epochs for as long as their test is delayed.
+PROCESSES ?= 3
+# default, extended, or all: both in one run, as in CI.
+SUITE ?= default
 # These tests compile the kernels that workers do not need.
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows serving/query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.sql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
@@ -83,15 +86,13 @@ $(VENV)/.compiled: $(VENV)/.wheel
 	$(BIN)/fluvial compile & $(BIN)/pytest -qq --collect-only >/dev/null; $(BIN)/pytest -qq $(OTHER_KERNELS) >/dev/null; wait
 	@touch $@
 
-test: ## every feature, on real servers that the tests start themselves. PROCESSES=1: one by one
-	@echo "The tests take 11 to 21 minutes on two cores, and a first run some minutes more to install and compile."
+test: ## every feature, on real servers that the tests start themselves. PROCESSES=1: one by one; SUITE=all: as in CI
+	@echo "The default suite takes about 10 minutes on two cores, and a first run some minutes more to install and compile."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
-	$(BIN)/pytest -n $(PROCESSES) --suite default --durations-folder=build/durations/$@
+	$(BIN)/pytest -n $(PROCESSES) --suite $(SUITE) $(if $(filter default,$(SUITE)),,--hypothesis-profile extended) --durations-folder=build/durations/$(SUITE)
 
 test-extended: ## what CI runs besides `make test`: further clusters, fault trials, examples and random cases
-	@echo "The extended tests take up to an hour on two cores."
-	@$(MAKE) --no-print-directory $(VENV)/.compiled
-	$(BIN)/pytest -n $(PROCESSES) --suite extended --hypothesis-profile extended --durations-folder=build/durations/$@
+	@$(MAKE) --no-print-directory test SUITE=extended
 
 unit: $(VENV)/.wheel ## for the edit loop: no servers, few random examples, under two minutes
 	$(BIN)/pytest -q -n 3 --suite unit --hypothesis-profile quick --durations-folder=build/durations/$@ tests/unit tests/contract

@@ -11,7 +11,8 @@ from xdist.scheduler import LoadFileScheduling
 _SHARED_RESOURCES = {
     # These stop the same broker.
     "own_broker": ("integration/test_gateway_broker_killed.py", "faults/test_transport_broker_outage.py"),
-}  # fmt: skip
+    "parsed_imports": ("unit/project/test_imports_run_one_way.py", "unit/project/test_packaging.py"),
+}
 _GROUPS = {f"tests/{file}": group for group, files in _SHARED_RESOURCES.items() for file in files}
 # Their tests share nothing, and would keep one process busy after all others have ended.
 _SPREAD_FILES = {
@@ -39,7 +40,9 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--suite", choices=("unit", "default", "extended"), help="select the tests of a target of make")
+    parser.addoption(
+        "--suite", choices=("unit", "default", "extended", "all"), help="select the tests of a target of make"
+    )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -47,7 +50,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     suite = config.getoption("--suite")
     if suite is None and (config.option.markexpr or any(a.partition("::")[0].endswith(".py") for a in config.args)):
         return
-    deselected = {item for item in items if (suite or "default") not in find_suites(item)}
+    selected_suites = {"default", "extended"} if suite == "all" else {suite or "default"}
+    deselected = {item for item in items if not selected_suites & find_suites(item)}
     config.hook.pytest_deselected(items=list(deselected))
     items[:] = [item for item in items if item not in deselected]
 

@@ -1,7 +1,8 @@
 """CI runs every test that is not marked for the soak, and each run records what its files cost."""
 
 import csv
-import re
+import shutil
+import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -53,9 +54,24 @@ def test_markers_decide_the_suites(markers, function, suites):
 
 
 def test_ci_runs_both_suites():
-    targets = " ".join(re.findall(r"^make (.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)).split()
+    assert "make test SUITE=all" in (ROOT / ".ci" / "run").read_text().splitlines()
 
-    assert {"test", "test-extended"} <= set(targets)
+
+@pytest.mark.parametrize("function", ["install_from_debian", "install_from_conda_forge"])
+@pytest.mark.parametrize("installer_status", [0, 1])
+def test_ci_fails_if_a_program_is_missing_after_its_installation(function, installer_status, tmp_path):
+    for installer in (tmp_path / "apt-get", tmp_path / "micromamba"):
+        installer.write_text(f"#!/bin/sh\nexit {installer_status}\n")
+        installer.chmod(0o755)
+    script = f"set -eu; source .ci/install.sh; {function} broker broker-package; echo tests"
+    environment = {"PATH": str(tmp_path), "HOME": str(tmp_path)}
+
+    done = subprocess.run(
+        [shutil.which("bash"), "-c", script], cwd=ROOT, env=environment, capture_output=True, text=True
+    )
+
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "CI needs broker, but could not install broker-package" in done.stderr
 
 
 def test_costs_are_added_up_by_file(tmp_path, monkeypatch):
