@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from fluvial import Fluvial
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -40,7 +40,9 @@ def test_views_and_pipelines_catch_up(cluster_settings, tmp_path):
                 await asyncio.sleep(0.005)
 
     with (
-        deployed_views(cluster_settings, tmp_path, SQL, str(tmp_path / "sites.py")) as views,
+        deployed_views(
+            cluster_settings, tmp_path, SQL, str(tmp_path / "sites.py"), partitions=DEFAULT_PARTITIONS
+        ) as views,
         ThreadPoolExecutor(1) as pool,
     ):
         publishing = pool.submit(asyncio.run, keep_publishing(views.settings))

@@ -10,7 +10,7 @@ from fluvial.stream_apps.loading import load_catalog
 from support.deployment import configured
 from support.gateway_process import GatewayProcess
 from support.ports import PORTS
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -22,7 +22,10 @@ REFUNDS = "CREATE TABLE refunds (id BIGINT PRIMARY KEY);"
 
 def test_api_follows_a_view_and_a_column(cluster_settings, tmp_path):
     settings = configured(cluster_settings, api={"url": f"http://127.0.0.1:{PORTS.pick()}"})
-    with deployed_views(settings, tmp_path, PAYMENTS) as views, views.serving_api() as api:
+    with (
+        deployed_views(settings, tmp_path, PAYMENTS, partitions=DEFAULT_PARTITIONS) as views,
+        views.serving_api() as api,
+    ):
         views.publish("payments", [{"id": 1}])
         views.catch_up()
         (tmp_path / "views.sql").write_text(WITH_NOTE + "CREATE MATERIALIZED VIEW paid AS FROM payments")
@@ -46,7 +49,9 @@ def test_gateway_accepts_a_column_only_when_the_workers_store_it(cluster_setting
         until(lambda: text in (tmp_path / "gateway.log").read_text(), 120, text)
 
     with (
-        deployed_views(configured(cluster_settings, gateway={"auth": "none"}), tmp_path, PAYMENTS) as views,
+        deployed_views(
+            configured(cluster_settings, gateway={"auth": "none"}), tmp_path, PAYMENTS, partitions=DEFAULT_PARTITIONS
+        ) as views,
         closing(GatewayProcess(views.settings, tmp_path)) as gateway,
     ):
         gateway.start()

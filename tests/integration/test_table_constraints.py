@@ -6,7 +6,7 @@ from confluent_kafka import Producer
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import DatumWriter
 from fluvial.transport.connection import librdkafka_config
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
@@ -27,7 +27,7 @@ VISITS = 30_000
 
 
 def test_constraints_hold_for_every_producer_and_after_a_change(cluster_settings, tmp_path):
-    with deployed_views(cluster_settings, tmp_path, SQL) as views:
+    with deployed_views(cluster_settings, tmp_path, SQL, partitions=DEFAULT_PARTITIONS) as views:
 
         def ask(select):
             return views.commands.run("sql", "--format", "csv", select).out.replace('"', "").splitlines()[1:]

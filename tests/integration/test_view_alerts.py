@@ -8,7 +8,7 @@ import pytest
 
 from support.browsing import served_api
 from support.http_server import Handler, http_server
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -40,7 +40,10 @@ def test_receivers_learn_each_change_once(cluster_settings, tmp_path):
 
     now = datetime.now(UTC)
     steady = [(tank.replace(",", "%2C"), "firing") for tank in STEADY]
-    with deployed_views(cluster_settings, tmp_path, SQL) as views, http_server(Webhook) as url:
+    with (
+        deployed_views(cluster_settings, tmp_path, SQL, partitions=DEFAULT_PARTITIONS) as views,
+        http_server(Webhook) as url,
+    ):
         levels = {"dropped": 1, "erased": 2, "filled": 2, "added": 3} | dict.fromkeys(STEADY, 2)
         views.publish("tanks", [{"tank": tank, "level": level} for tank, level in levels.items()])
         views.publish("leaks", [{"tank": "rusty", "t": now - timedelta(hours=hours)} for hours in (2, 3)])

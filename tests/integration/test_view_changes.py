@@ -19,7 +19,7 @@ from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deploye
 from fluvial.stream_apps.views.deployed import record_digests
 from fluvial.transport.admin import KafkaAdmin, existing_topics
 from support.commands import Commands, environment
-from support.view_deployments import ViewDeployment, deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, ViewDeployment, deployed_views
 from support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -80,8 +80,17 @@ class Shop:
 
 
 @pytest.fixture
-def shop(request, cluster_settings, tmp_path) -> Iterator[Shop]:
-    with deployed_views(cluster_settings, tmp_path, getattr(request, "param", sql_of(items=ITEMS))) as views:
+def partitions():
+    return DEFAULT_PARTITIONS
+
+
+with_two_partitions = pytest.mark.parametrize("partitions", [2])
+
+
+@pytest.fixture
+def shop(request, partitions, cluster_settings, tmp_path) -> Iterator[Shop]:
+    sql = getattr(request, "param", sql_of(items=ITEMS))
+    with deployed_views(cluster_settings, tmp_path, sql, partitions=partitions) as views:
         shop = Shop(views)
         shop.sell(SALES)
         views.catch_up()
@@ -105,7 +114,7 @@ def test_a_changed_view_is_rebuilt_erased_and_audited(shop):
 
 @pytest.mark.extended
 def test_a_view_with_an_unknown_plan_is_rebuilt(cluster_settings, tmp_path, monkeypatch):
-    with deployed_views(cluster_settings, tmp_path, sql_of(items=ITEMS)) as views:
+    with deployed_views(cluster_settings, tmp_path, sql_of(items=ITEMS), partitions=DEFAULT_PARTITIONS) as views:
         shop = Shop(views)
         shop.sell(SALES)
         with monkeypatch.context() as earlier_version:
@@ -122,7 +131,10 @@ def test_a_view_with_an_unknown_plan_is_rebuilt(cluster_settings, tmp_path, monk
 def test_views_with_a_faulty_plan_are_named_and_corrected_one_by_one(cluster_settings, tmp_path):
     means = "SELECT item, round(avg(pieces * 0.01), 2) AS mean FROM sales GROUP BY ALL"
     with deployed_views(
-        cluster_settings, tmp_path, sql_of(means=means, peak="SELECT max(mean) AS mean FROM means")
+        cluster_settings,
+        tmp_path,
+        sql_of(means=means, peak="SELECT max(mean) AS mean FROM means"),
+        partitions=DEFAULT_PARTITIONS,
     ) as views:
         record_digests(views.settings, [view.versions[2] for view in views.catalog.views])
         shop = Shop(views)
@@ -180,6 +192,7 @@ def test_a_view_keeps_its_earlier_plan_and_its_own_topic_until_it_is_rebuilt(clu
 
 @pytest.mark.extended
 @pytest.mark.parametrize("shop", [sql_of(items=ITEMS, latest=LATEST)], indirect=True, ids=["two views"])
+@with_two_partitions
 def test_the_shuffle_topic_outlasts_a_view_and_its_views_outlast_the_topic(shop):
     views = shop.views
     topic = shop.topic("fluvial.all-views.shuffle")
@@ -206,7 +219,9 @@ def test_the_shuffle_topic_outlasts_a_view_and_its_views_outlast_the_topic(shop)
 
 @pytest.mark.extended
 def test_a_second_worker_group_begins_in_a_shortened_shuffle_topic(cluster_settings, tmp_path):
-    with deployed_views(cluster_settings, tmp_path, sql_of(items=ITEMS, latest=LATEST)) as views:
+    with deployed_views(
+        cluster_settings, tmp_path, sql_of(items=ITEMS, latest=LATEST), partitions=DEFAULT_PARTITIONS
+    ) as views:
         shop = Shop(views)
         second_group = {
             "FLUVIAL_WORKER__GROUP": f"{views.settings.worker.group}-2",
@@ -251,6 +266,7 @@ def test_apply_rebuilds_views_for_another_duckdb(shop, monkeypatch):
 
 
 @pytest.mark.extended
+@with_two_partitions
 def test_views_are_added_changed_upstream_and_removed_while_services_run(shop):
     best = "SELECT item FROM items ORDER BY total DESC LIMIT 1"
     with shop.views.commands.started("run"):
@@ -280,6 +296,7 @@ def test_views_are_added_changed_upstream_and_removed_while_services_run(shop):
 
 
 @pytest.mark.extended
+@with_two_partitions
 def test_views_are_added_and_changed_after_their_events_are_deleted(shop):
     shop.expire("sales")
     shop.sell([("b", "tea", 16)])
@@ -318,6 +335,7 @@ def test_columns_of_a_table_change_unless_its_records_become_unreadable(shop):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("shop", [sql_of(items=ITEMS, days=DAYS)], indirect=True, ids=["two views"])
+@with_two_partitions
 def test_a_lost_table_and_another_record_key_are_noticed(shop):
     shop.expire("sales")
     shop.views.session.execute("TRUNCATE days")
@@ -335,6 +353,7 @@ CITIES = "SELECT city, sum(pieces) AS total FROM buyers LEFT JOIN sales USING (b
 
 @pytest.mark.extended
 @pytest.mark.parametrize("shop", [sql_of(TABLES + BUYERS, days=DAYS, cities=CITIES)], indirect=True, ids=["join"])
+@with_two_partitions
 def test_erased_rows_never_come_back(shop):
     shop.views.publish("buyers", [{"buyer": "adelheid", "city": "Ulm"}, {"buyer": "b", "city": "Rom"}])
     shop.views.catch_up()
@@ -411,7 +430,9 @@ def test_the_audit_of_a_pipeline_ignores_the_marks_of_views(cluster_settings, tm
         'aggregates={"n": Count()}, table="hours")\n'
         "DECLARATION = Declaration((HOURS,))"
     )
-    with deployed_views(cluster_settings, tmp_path, sql_of(items=ITEMS), str(tmp_path / "hours.py")) as views:
+    with deployed_views(
+        cluster_settings, tmp_path, sql_of(items=ITEMS), str(tmp_path / "hours.py"), partitions=DEFAULT_PARTITIONS
+    ) as views:
         shop = Shop(views)
         shop.sell(SALES)
         shop.run("erase", "--key", "buyer=adelheid", "--yes")
@@ -444,6 +465,7 @@ def test_views_are_rebuilt_erased_and_audited_while_events_arrive(shop):
 
 
 @pytest.mark.extended
+@with_two_partitions
 def test_running_services_wait_for_apply_when_partitions_are_added(shop):
     views = shop.views
 

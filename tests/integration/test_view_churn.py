@@ -17,7 +17,7 @@ from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.views.results.records import cells_to_records
 from fluvial.stream_apps.views.results.rows import store_rows
 from support.bulk_loads import stream_row_deletions
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.soak]
@@ -60,7 +60,7 @@ def test_views_are_read_after_a_million_departures(cluster_settings, tmp_path):
     def count_rows(source):
         return int(views.commands.run("sql", f"SELECT count(device) FROM {source}", "--format", "csv").out.split()[1])
 
-    with deployed_views(cluster_settings, tmp_path, DECLARATIONS) as views:
+    with deployed_views(cluster_settings, tmp_path, DECLARATIONS, partitions=DEFAULT_PARTITIONS) as views:
         seen = datetime.now(UTC) - timedelta(minutes=5)
         views.publish("beats", [{"site": "north", "device": number, "t": seen} for number in range(10)])
         views.catch_up()

@@ -8,7 +8,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import NewTopic
 
 from fluvial.transport.admin import admin_client
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -41,7 +41,9 @@ def test_devices_go_offline_once_all_their_events_are_copied(cluster_settings, t
     producer.produce(source, json.dumps({"device": "a", "t": soon.isoformat()}))
     assert producer.flush(60) == 0
     with (
-        deployed_views(cluster_settings, tmp_path, DECLARATIONS.format(source=source)) as views,
+        deployed_views(
+            cluster_settings, tmp_path, DECLARATIONS.format(source=source), partitions=DEFAULT_PARTITIONS
+        ) as views,
         views.commands.started("worker"),
         views.commands.started("sink"),
     ):
@@ -53,5 +55,6 @@ def test_devices_go_offline_once_all_their_events_are_copied(cluster_settings, t
 
         with views.commands.started("copier"):
             until(lambda: list_devices("missed") == ["b"], 120)
+        until(lambda: "has no checkpoint" not in views.commands.run("audit", code=None).err, 120)
         audit = views.commands.run("audit", "--recompute")
         assert "3 rows of views are equal" in audit.out

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -47,7 +47,9 @@ def test_function_in_a_running_deployment(cluster_settings, tmp_path):
 
     (tmp_path / "factor").write_text("1")
     (tmp_path / "functions.py").write_text(FUNCTIONS)
-    with deployed_views(cluster_settings, tmp_path, VIEWS, str(tmp_path / "functions.py")) as views:
+    with deployed_views(
+        cluster_settings, tmp_path, VIEWS, str(tmp_path / "functions.py"), partitions=DEFAULT_PARTITIONS
+    ) as views:
         views.publish("posts", [post(1, "ada", "2"), post(2, "ada", "3"), post(3, "bob", "no number")])
         views.catch_up()
         preview = views.commands.run("sql", "SELECT score(body) AS n FROM posts WHERE id = 2", "--format", "json")

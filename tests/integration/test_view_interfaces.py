@@ -15,7 +15,7 @@ from support import mysql
 from support.chromium import chromium
 from support.deployment import configured
 from support.ports import PORTS
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 
 __all__ = ["chromium"]
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -57,7 +57,7 @@ def views(cluster_settings, tmp_path_factory):
         sql={"events_archive": archive},
         api={"url": f"http://127.0.0.1:{PORTS.pick()}", "mysql_url": f"mysql://127.0.0.1:{PORTS.pick()}"},
     )
-    with deployed_views(settings, folder, DECLARATIONS) as views:
+    with deployed_views(settings, folder, DECLARATIONS, partitions=DEFAULT_PARTITIONS) as views:
         views.publish("sales", [sale("a", 0, "tea"), sale("a", 1, None), sale("b", 2, "<b>jam")])
         views.catch_up()
         views.publish("sales", [sale("a", 2, "tea"), sale("a", 3, "tea"), sale("b", 4, None)])

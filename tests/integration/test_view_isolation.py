@@ -13,7 +13,7 @@ from fluvial import Fluvial
 from fluvial.operations.monitoring.paused_views import read_paused_views
 from fluvial.stream_apps.isolation import frozen
 from fluvial.stream_apps.views.workspace import Workspace
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -90,7 +90,7 @@ def test_slow_and_failing_views_hold_back_only_their_readers(cluster_settings, t
 
     monkeypatch.setattr(Workspace, "_run_within_memory", run_with_faults)
     monkeypatch.setattr(frozen, "MAX_RETRY_SECONDS", 4.0)
-    with deployed_views(cluster_settings, tmp_path, DECLARATIONS) as views:
+    with deployed_views(cluster_settings, tmp_path, DECLARATIONS, partitions=DEFAULT_PARTITIONS) as views:
         asyncio.run(run_with_faults_under_traffic(views))
         until(lambda: not any(thread.name.startswith("fluvial-lane") for thread in threading.enumerate()), 60)
         faults.clear()

@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 
 from support.dataflows import reference_database
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -62,7 +62,10 @@ def test_plain_cql_reads_the_latest_rows_a_day_and_a_top_ten(cluster_settings, t
 
     database = reference_database()
     former = DECLARATIONS.format(timeline="", top_tags="")
-    with deployed_views(cluster_settings, tmp_path, former) as views, views.commands.started("run"):
+    with (
+        deployed_views(cluster_settings, tmp_path, former, partitions=DEFAULT_PARTITIONS) as views,
+        views.commands.started("run"),
+    ):
         views.publish("posts", [make_post(number) for number in range(60)])
         until(lambda: views.differences() == {}, 120)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from support.commands import Commands
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 SQL = """
@@ -30,7 +30,7 @@ def read_totals(views):
 
 
 def test_oversized_rows_are_dead_letters_until_they_are_corrected_or_erased(cluster_settings, tmp_path):
-    with deployed_views(cluster_settings, tmp_path, SQL) as views:
+    with deployed_views(cluster_settings, tmp_path, SQL, partitions=DEFAULT_PARTITIONS) as views:
         book(views, 1024, {"ada": 3, "typo": 20_260_301, "giant": 600_000_000})
         assert read_totals(views) == [3, 3, 3]
         assert "RowTooLarge" in views.commands.run("dead-letters", "list").out
@@ -46,7 +46,7 @@ def test_oversized_rows_are_dead_letters_until_they_are_corrected_or_erased(clus
 
 
 def test_oversized_group_comes_back_with_more_memory(cluster_settings, tmp_path):
-    with deployed_views(cluster_settings, tmp_path, MEDIAN) as views:
+    with deployed_views(cluster_settings, tmp_path, MEDIAN, partitions=DEFAULT_PARTITIONS) as views:
         book(views, 256, {"ada": 3, "giant": 900_000})
         assert views.read("typical")["guest"].to_pylist() == ["ada"]
 

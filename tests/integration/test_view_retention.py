@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fluvial.operations.monitoring.stored_tables import summarize_tables
-from support.view_deployments import deployed_views
+from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -37,7 +37,9 @@ def test_rows_expire_and_follow_a_changed_retention(cluster_settings, tmp_path):
     old_order = make_order(1, timedelta(days=3))
     timeless_order = {"id": 3, "placed": None, "amount": 1}
     with (
-        deployed_views(cluster_settings, tmp_path, DECLARATIONS.format(option="")) as views,
+        deployed_views(
+            cluster_settings, tmp_path, DECLARATIONS.format(option=""), partitions=DEFAULT_PARTITIONS
+        ) as views,
         views.commands.started("run"),
     ):
         far_order = make_order(4, timedelta(days=-30_000))

@@ -34,6 +34,9 @@ from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.waiting import until
 
+# Leaves the setting alone, as most users do. Tables then have one partition, which workers decode ahead.
+DEFAULT_PARTITIONS = None
+
 
 class ViewDeployment:
     """A provisioned deployment. ``commands`` runs with its settings, and ``reference`` has all that was published."""
@@ -108,12 +111,15 @@ class ViewDeployment:
 
 
 @contextmanager
-def deployed_views(cluster: Settings, folder: Path, sql: str, *declarations: str) -> Iterator[ViewDeployment]:
-    """Provide a deployment with two partitions of just ``folder / "views.sql"``, and perhaps further declarations."""
+def deployed_views(
+    cluster: Settings, folder: Path, sql: str, *declarations: str, partitions: int | None = 2
+) -> Iterator[ViewDeployment]:
+    """Provide a deployment of just ``folder / "views.sql"``, and perhaps further declarations."""
     path = folder / "views.sql"
     path.write_text(sql)
     worker = {"declarations": ",".join([*declarations, str(path)]), "shipped": False}
-    with separate_deployment(configured(cluster, kafka={"partitions": 2}, worker=worker), "views") as settings:
+    kafka = {} if partitions is DEFAULT_PARTITIONS else {"partitions": partitions}
+    with separate_deployment(configured(cluster, kafka=kafka, worker=worker), "views") as settings:
         commands = Commands(environment(settings), folder)
         commands.run("init")
         with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
