@@ -263,5 +263,5 @@ def test_the_record_keeps_all_values_and_adds_the_workers_generation() -> None:
     deployment = unpack_deployment(stored, 4)
     assert deployment == DeploymentRecord(4, {"fine": rebuild}, 2, 8)
     assert (deployment.generation("fine"), deployment.generation("other")) == (5, 4)
-    with pytest.raises(TransportError, match="format 3"):
-        unpack_deployment(stored.replace(b'"format":1', b'"format":3'), 0)
+    with pytest.raises(TransportError, match="format 99"):
+        unpack_deployment(stored.replace(b'"format":1', b'"format":99'), 0)
