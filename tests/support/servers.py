@@ -36,6 +36,11 @@ _SHARED_TIMEOUTS = " -Dcassandra.config.allow_system_properties=true" + "".join(
     f" -Dcassandra.settings.{kind}_timeout={SHARED_REQUEST_SECONDS}s"
     for kind in ("request", "read_request", "range_request", "write_request", "native_transport")
 )
+# Each write would otherwise wait for a sync of the commit log, and its thread would wake 200 times per second.
+_UNSYNCED_COMMIT_LOG = " -Dcassandra.settings.commitlog_sync=periodic -Dcassandra.settings.commitlog_sync_period=10s"
+_PLAIN_REGISTRY = " -Dquarkus.http.access-log.enabled=false -Dapicurio.rest.compression.enabled=false"
+# Shared servers live long enough for Java's optimising compiler to pay.
+_OPTIMISING_COMPILER = " -XX:TieredStopAtLevel=4"
 
 
 class Servers(Protocol):
@@ -73,7 +78,8 @@ class LocalServers:
 
     def _settings_with(self, name: str) -> "Settings":
         with pytest.MonkeyPatch.context() as environ:
-            environ.setenv(JAVA_OPTIONS, DISPOSABLE_DATA + _SHARED_TIMEOUTS)
+            options = DISPOSABLE_DATA + _SHARED_TIMEOUTS + _UNSYNCED_COMMIT_LOG + _PLAIN_REGISTRY
+            environ.setenv(JAVA_OPTIONS, options + _OPTIMISING_COMPILER if self._shared else options)
             return self._started_with(name)
 
     def _started_with(self, name: str) -> "Settings":
