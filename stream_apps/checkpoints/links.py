@@ -51,6 +51,11 @@ def read_linked_names(records: Iterable[StoredRecord]) -> set[str]:
     return names
 
 
+def has_damaged_link(records: RecordsByKey) -> bool:
+    """Return whether a link cannot be read. It may name any file, and its owner may not be running to write it again."""
+    return any(is_link(key) and not read_linked_names([record]) for key, record in records.items())
+
+
 def list_proven_links(records: RecordsByKey) -> set[bytes]:
     """Return the links whose writers have made sure that the files exist. Others may have come too late for them."""
     keys = {key for key in records if is_link(key) and _NUMBERED_LINK not in key}

@@ -16,7 +16,7 @@ from math import ceil, inf
 from fluvial.stream_apps.checkpoints.index import KeyIndex, RecordsByKey, write_keys
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka, list_entered_names
 from fluvial.stream_apps.checkpoints.leases import has_expired, is_lease
-from fluvial.stream_apps.checkpoints.links import is_link, read_linked_names
+from fluvial.stream_apps.checkpoints.links import has_damaged_link, read_linked_names
 from fluvial.stream_apps.checkpoints.storage import FileStorage, locate_partition
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, select_listed
 from fluvial.transport.publisher import Publisher
@@ -121,7 +121,7 @@ class FileRemover:
             self._unused_since[partition] = self._read_note(records) | self._unused_since.get(partition, {})
             due_names = self._select_due(partition, names, grace_seconds)
             leases = [record for record in records.values() if is_lease(record.key)]
-            if due_names and _has_unreadable_link(records):
+            if due_names and has_damaged_link(records):
                 log.warning("unused files stay until a damaged link in %s[%d] is replaced", self._topic, partition)
                 remaining_names += due_names
             elif all(map(has_expired, leases)):
@@ -173,8 +173,3 @@ class FileRemover:
             if self._storage is not None and not is_in_kafka(name):
                 await asyncio.to_thread(self._storage.delete, name)
             self._candidates[partition].discard(name)
-
-
-def _has_unreadable_link(records: RecordsByKey) -> bool:
-    """Such a link may name any file, and its owner may not be running to write it again."""
-    return any(is_link(key) and not read_linked_names([record]) for key, record in records.items())
