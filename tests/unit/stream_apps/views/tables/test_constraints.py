@@ -3,6 +3,7 @@
 import json
 import random
 from datetime import timedelta
+from functools import cache
 
 import duckdb
 import numpy as np
@@ -70,8 +71,10 @@ def generate_rows(seed):
     ]
 
 
-def insert_rows(rows):
-    """Return a database with the rows that it accepts, and these."""
+@cache
+def insert_rows(seed):
+    """Return a database with those of some random rows that it accepts, and these. Tests only read it."""
+    rows = generate_rows(seed)
     database = connect_duckdb()
     database.execute(TYPE + KINDS["neither"])
     accepted = []
@@ -90,7 +93,7 @@ def insert_rows(rows):
 def test_every_way_in_stores_what_duckdb_inserts(kind, tmp_path):
     table = read_table(KINDS[kind] + ";" + TYPE)
     rows = generate_rows(len(kind))
-    database, accepted = insert_rows(rows)
+    database, accepted = insert_rows(len(kind))
     expected = database.sql("FROM t ORDER BY id").to_arrow_table().to_pylist()
     lines = [json.dumps(row).encode() for row in rows]
     (tmp_path / "rows.ndjson").write_bytes(b"\n".join(lines))
@@ -118,7 +121,7 @@ def test_views_equal_duckdb(kind):
         "SELECT id, rank() OVER (ORDER BY size) AS place FROM t WHERE size <> 'small'::size",
         "SELECT size, count(DISTINCT wait) AS waits FROM t GROUP BY size",
     ]
-    database, accepted = insert_rows(generate_rows(7))
+    database, accepted = insert_rows(7)
     views = "".join(f"; CREATE MATERIALIZED VIEW v{number} AS {select}" for number, select in enumerate(selects))
     tables = run(Declaration.from_sql(TYPE + KINDS[kind] + views), {"t": accepted}).tables
     for number, select in enumerate(selects):
