@@ -15,13 +15,15 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.views.declare.renames import guess_renames
+from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.rebuild.edits.declarations import find_edit
 from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows
-from fluvial.stream_apps.views.tables.batches import open_table
+from fluvial.stream_apps.views.schedule import BatchPart
+from fluvial.stream_apps.views.tables.batches import apply_parts, open_table
 from fluvial.stream_apps.views.tables.reader import TablePartition
 from fluvial.transport.deployment import DeploymentRecord, Rebuild, pack_deployment, unpack_deployment
 from support.table_edits import EditedTable, Loss
@@ -228,3 +230,13 @@ def test_mistaken_renames_are_refused(sql, value, problem):
 def test_renames_are_guessed_by_type_and_name():
     dropped = {"low": "INT", "high": "INT", "note": "VARCHAR"}
     assert guess_renames(dropped, {"highest": "INT", "lowest": "INT"}) == {"low": "lowest", "high": "highest"}
+
+
+def test_erasure_under_a_former_name_still_removes_rows():
+    deployment = Deployment("CREATE TABLE t (id INT, buyer TEXT)")
+    deployment.publish([{"id": 1, "buyer": "a"}, {"id": 2, "buyer": "b"}])
+    deployment.edit("CREATE TABLE t (id INT, customer TEXT) WITH (renamed_from = {'customer': 'buyer'})")
+    mark = ErasureMark.of("buyer", ["a"])
+    part = BatchPart(np.zeros(0, np.int64), 0, 0, 0, 0, first_record=0, last_record=0, erasure=mark, refreshes={})
+    list(apply_parts(deployment.partition.table, None, [part]))
+    assert deployment.read() == [{"id": 2, "customer": "b"}]
