@@ -9,6 +9,7 @@ from confluent_kafka.admin import NewTopic
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.groups import GroupProgress
+from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.extended]
 
@@ -31,6 +32,7 @@ def test_group_is_read_while_its_former_coordinator_is_down_and_after_its_return
     assert read_group(asking_during_outage) == ("empty", 7)
     coordinator = f"kafka-{client.describe_consumer_groups([GROUP])[GROUP].result(120).coordinator.id}"
     three_brokers.kill(coordinator)
-    assert read_group(asking_during_outage) == ("empty", 7)
+    # A new coordinator describes groups as of its high watermark, which can briefly lack the commit that created this one.
+    until(lambda: read_group(asking_during_outage) == ("empty", 7), 60)
     three_brokers.start_server(coordinator)
     assert read_group(asking_afterwards) == ("empty", 7)
