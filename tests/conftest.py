@@ -1,6 +1,5 @@
 """Test configuration; makes ``tests/support`` importable as ``support``."""
 
-import gc
 import os
 import signal
 import ssl
@@ -11,15 +10,20 @@ import hypothesis
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-pytest_plugins = ["support.forked", "support.servers", "support.scheduling", "support.failures", "support.durations"]
+pytest_plugins = [
+    "support.forked",
+    "support.garbage",
+    "support.servers",
+    "support.scheduling",
+    "support.failures",
+    "support.durations",
+]
 
 # Tests do no linear algebra, but its idle threads take CPU time in every process that imports numpy.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 # Each new HTTP client would parse a file of all trusted certificates, for 0.1 s. A directory is only read when needed.
 os.environ.pop("SSL_CERT_FILE", None)
 os.environ.setdefault("SSL_CERT_DIR", ssl.get_default_verify_paths().openssl_capath)
-# Hypothesis, the oracle and the compiler create many short-lived objects.
-gc.set_threshold(20_000)
 
 # Background processes of a shell script ignore SIGINT, which tests send to themselves and to their subprocesses.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -35,14 +39,3 @@ hypothesis.settings.register_profile("extended", derandomize=True, max_examples=
 hypothesis.settings.register_profile("quick", derandomize=True, max_examples=5, **_OPTIONS)
 hypothesis.settings.register_profile("fresh", print_blob=True, max_examples=500, **_OPTIONS)
 hypothesis.settings.load_profile("fixed")
-
-
-def pytest_collection() -> None:
-    """Imports create many objects, and hardly any garbage."""
-    gc.disable()
-
-
-def pytest_collection_finish() -> None:
-    """Exclude all modules and tests from garbage collections, which would check them again and again."""
-    gc.freeze()
-    gc.enable()

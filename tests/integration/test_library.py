@@ -47,7 +47,7 @@ async def test_two_deployments_run_side_by_side(cluster_settings, monkeypatch, t
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FLUVIAL_UNKNOWN", "an error for commands")
     cluster = configured(cluster_settings, kafka={"partitions": 2})
-    process_state = signal.getsignal(signal.SIGTERM), gc.get_freeze_count()
+    process_state = signal.getsignal(signal.SIGTERM), gc.freeze.call_count  # see support.garbage
     with separate_deployment(cluster, "means") as first, separate_deployment(cluster, "peaks") as second:
         async with Fluvial(ROOMS, first) as means, Fluvial(PEAKS, second) as peaks:
             with pytest.raises(ProvisioningError, match="does not exist"):
@@ -75,7 +75,7 @@ async def test_two_deployments_run_side_by_side(cluster_settings, monkeypatch, t
             totals = [await app.sql("SELECT sum(n) AS n FROM room_minute") for app in (means, peaks)]
             assert [total.to_pydict() for total in totals] == [{"n": [6]}, {"n": [2]}]
 
-    assert gc.get_freeze_count() <= process_state[1]
+    assert gc.freeze.call_count == process_state[1]
     assert asyncio.all_tasks() == {asyncio.current_task()}
     assert [
         thread.name for thread in threading.enumerate() if thread.name.startswith(f"fluvial-{first.worker.group}")
