@@ -52,6 +52,17 @@ class HttpServer(uvicorn.Server):
         )
         self._ready = ready
 
+    async def main_loop(self) -> None:
+        """Serve until the stop. If that is a cancellation, uvicorn would leave its port and its connections open."""
+        try:
+            await super().main_loop()
+        except asyncio.CancelledError:
+            for listener in self.servers:
+                listener.close()
+            for connection in list(self.server_state.connections):
+                connection.transport.abort()
+            raise
+
     async def startup(self, sockets: Any = None) -> None:
         """Start serving, or exit."""
         await super().startup(sockets)
