@@ -50,7 +50,7 @@ class Kafka:
 @pytest.fixture
 def kafka(monkeypatch):
     kafka = Kafka()
-    monkeypatch.setattr(shuffle_starts, "ControlTopic", Mock(return_value=kafka))
+    monkeypatch.setattr(shuffle_starts, "open_worker_records", Mock(return_value=kafka))
     monkeypatch.setattr(shuffle_starts, "GroupProgress", Mock(return_value=kafka))
     monkeypatch.setattr(shuffle_starts.KafkaAdmin, "connect", Mock(return_value=kafka))
     return kafka
