@@ -87,7 +87,7 @@ $(VENV)/.compiled: $(VENV)/.wheel
 	@touch $@
 
 test: ## every feature, on real servers that the tests start themselves. PROCESSES=1: one by one; SUITE=all: as in CI
-	@echo "The default suite takes about 10 minutes on two cores, and a first run some minutes more to install and compile."
+	@echo "The default suite takes about 14 minutes on two cores, and a first run some minutes more to install and compile."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
 	$(BIN)/pytest -n $(PROCESSES) --suite $(SUITE) $(if $(filter default,$(SUITE)),,--hypothesis-profile extended) --durations-folder=build/durations/$(SUITE)
 
