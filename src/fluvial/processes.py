@@ -120,7 +120,9 @@ def _list_listening_sockets(port: int) -> set[str]:
     for table in filter(Path.exists, (_PROC / "net" / "tcp", _PROC / "net" / "tcp6")):
         for line in table.read_text().splitlines()[1:]:
             fields = line.split()
-            address, state, inode = fields[1], fields[3], fields[9]
+            address = fields[1]
+            state = fields[3]
+            inode = fields[9]
             if state == _LISTENING and address.endswith(f":{port:04X}"):
                 sockets.add(f"socket:[{inode}]")
     return sockets

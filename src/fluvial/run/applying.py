@@ -1,8 +1,8 @@
 """Carry out the plan of `fluvial apply`. Each phase is recorded in Kafka, so an interrupted run can be repeated."""
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -287,14 +287,21 @@ class Application:
             for name in dropped_names:
                 session.execute(f"DROP TABLE IF EXISTS {protect_name(name)}", timeout=DDL_SECONDS)
 
-    def _convert_frozen_rows(self, view: PlannedView) -> None:
-        from fluvial.stream_apps.views.rebuild.edits.view_columns import publish_converted_rows  # loads DuckDB
-
+    @contextmanager
+    def _open_results(self, view: PlannedView) -> Iterator[tuple[StoredRows, Encoder]]:
+        """Yield the reader of a view's rows in Cassandra, and the encoder of its result topic."""
         s = self._settings
         schema = self._catalog.schema_of(view.result_topic)
         with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
             rows = StoredRows(session, s.cassandra.keyspace)
             encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
+            yield rows, encoder
+
+    def _convert_frozen_rows(self, view: PlannedView) -> None:
+        from fluvial.stream_apps.views.rebuild.edits.view_columns import publish_converted_rows  # loads DuckDB
+
+        s = self._settings
+        with self._open_results(view) as (rows, encoder):
             asyncio.run(publish_converted_rows(s.kafka, view, self._deployment, rows, encoder))
 
     def _list_held_views(self) -> list[str]:
@@ -459,10 +466,7 @@ class Application:
         from fluvial.stream_apps.views.rebuild.old_rows import delete_old_view_rows  # loads DuckDB
 
         s = self._settings
-        schema = self._catalog.schema_of(view.result_topic)
-        with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
-            rows = StoredRows(session, s.cassandra.keyspace)
-            encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
+        with self._open_results(view) as (rows, encoder):
             report = partial(self._report_deleted, view.name)
             deletion = delete_old_view_rows(s.kafka, view, self._deployment, rows, encoder, report)
             self._applied.deleted_rows[view.name] = asyncio.run(deletion)
