@@ -8,20 +8,21 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import REPARTITION_SUFFIX
-from fluvial.errors import FluvialError, PipelineError, SettingsError
+from fluvial.errors import PipelineError, SettingsError
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.stream_apps.deployed_subjects import DeployedSubjects, HasSubject
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.stream_apps.shipped_need import ListSubjects, needs_shipped
+from fluvial.stream_apps.shipped_need import needs_shipped
 from fluvial.stream_apps.views.declare.definitions import Location
 from fluvial.stream_apps.views.declare.functions import list_functions
 from fluvial.stream_apps.views.declare.problems import Problems
@@ -49,12 +50,12 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
 
 def load_catalog_quietly(settings: Settings, given: Sequence[Declaration] = ()) -> Catalog:
     """Like `load_catalog`, for commands that read or write rows. Warnings about declarations would bury their output."""
-    return _build_catalog(settings, given, cache(partial(_list_subjects, settings)), _load_declaration)
+    return _build_catalog(settings, given, DeployedSubjects(settings.registry).has_subject, _load_declaration)
 
 
 def load_undeployed_catalog(settings: Settings) -> Catalog:
     """Like `load_catalog` for servers that have nothing yet, so without contacting any."""
-    return _build_catalog(settings, (), frozenset, _load_declaration)
+    return _build_catalog(settings, (), lambda _: False, _load_declaration)
 
 
 def reload_sql_files(settings: Settings, catalog: Catalog) -> Catalog:
@@ -66,7 +67,7 @@ def reload_sql_files(settings: Settings, catalog: Catalog) -> Catalog:
     current = loaded | {name: _load_declaration(name) for name in loaded if _is_sql_file(name)}
     if current == loaded:
         return catalog
-    return _build_catalog(settings, (), cache(partial(_list_subjects, settings)), current.__getitem__)
+    return _build_catalog(settings, (), DeployedSubjects(settings.registry).has_subject, current.__getitem__)
 
 
 def declares_sql_in_python(settings: Settings, catalog: Catalog) -> bool:
@@ -96,7 +97,7 @@ def _list_names(settings: Settings) -> list[str]:
 
 
 def _build_catalog(
-    settings: Settings, given: Sequence[Declaration], list_subjects: ListSubjects, load: Callable[[str], Declaration]
+    settings: Settings, given: Sequence[Declaration], has_subject: HasSubject, load: Callable[[str], Declaration]
 ) -> Catalog:
     if settings.sink.raw_readings and not settings.worker.shipped:
         raise SettingsError(
@@ -115,12 +116,12 @@ def _build_catalog(
     problems.raise_all()
     has_shipped = bool(settings.worker.shipped)
     if settings.worker.shipped == "auto" and names and not given and all(map(_is_for_sql, names, declarations)):
-        has_shipped = needs_shipped(settings, declarations, list_subjects)
+        has_shipped = needs_shipped(settings, declarations, has_subject)
     catalog = Catalog(
         [DECLARATION, *declarations] if has_shipped else declarations,
         settings.kafka,
         settings.sink.retention_days,
-        partial(_is_deployed, settings, list_subjects),
+        partial(_is_deployed, settings, has_subject),
         late="declared" if settings.worker.repair else "drop",
     )
     if not catalog.pipelines and not catalog.views and not catalog.event_topics:
@@ -176,26 +177,17 @@ def _has_user_code(pipeline: PlannedPipeline) -> bool:
     return has_functions or not all(part.is_built_in for part in pipeline.named_aggregates.parts())
 
 
-def _list_subjects(settings: Settings) -> frozenset[str] | None:
-    from fluvial.formats.avro.registry import Registry  # slow to import
-
-    try:
-        with Registry(settings.registry) as registry:
-            return frozenset(registry.subjects())
-    except FluvialError:
-        return None
-
-
-def _is_deployed(settings: Settings, list_subjects: ListSubjects, pipeline: Pipeline) -> bool | None:
+def _is_deployed(settings: Settings, has_subject: HasSubject, pipeline: Pipeline) -> bool | None:
     """Tell from the registry's subjects whether a pipeline was deployed without a repartition.
 
     `fluvial init` registers the schema of a repartition before that of the rows, so the answer never changes.
     """
     rows = settings.kafka.topic(pipeline.result_topic)
-    subjects = list_subjects()
-    if subjects is None:
-        return None
-    return f"{rows}-value" in subjects and f"{rows}{REPARTITION_SUFFIX}-value" not in subjects
+    has_rows = has_subject(f"{rows}-value")
+    if not has_rows:
+        return has_rows
+    has_repartition = has_subject(f"{rows}{REPARTITION_SUFFIX}-value")
+    return None if has_repartition is None else not has_repartition
 
 
 def _is_sql_file(name: str) -> bool:

@@ -1,22 +1,21 @@
 """Decides whether SQL files are deployed with the shipped pipelines, for ``worker.shipped = "auto"``."""
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from fluvial.declare.declaration import Declaration
 from fluvial.settings import Settings
+from fluvial.stream_apps.deployed_subjects import HasSubject
 from fluvial.stream_apps.shipped import DECLARATION, HASHTAG_MINUTE, SENSOR_MINUTE
 from fluvial.stream_apps.views.declare.definitions import Macro, View
 
 log = logging.getLogger(__name__)
 
-# Returns the subjects of the schema registry; None if it does not answer.
-ListSubjects = Callable[[], frozenset[str] | None]
 # Every release has shipped these. One alone could be left from a user's view of that name.
 _MARKERS = (SENSOR_MINUTE, HASHTAG_MINUTE)
 
 
-def needs_shipped(settings: Settings, declarations: Sequence[Declaration], list_subjects: ListSubjects) -> bool:
+def needs_shipped(settings: Settings, declarations: Sequence[Declaration], has_subject: HasSubject) -> bool:
     """Return whether a view or a setting names a shipped pipeline, or the deployment has them.
 
     Raises:
@@ -32,9 +31,9 @@ def needs_shipped(settings: Settings, declarations: Sequence[Declaration], list_
         return True
     if all(pipeline.name in own_names for pipeline in _MARKERS):
         return False
-    subjects = list_subjects()
-    if subjects is not None:
-        return all(f"{settings.kafka.topic(pipeline.result_topic)}-value" in subjects for pipeline in _MARKERS)
+    answers = [has_subject(f"{settings.kafka.topic(pipeline.result_topic)}-value") for pipeline in _MARKERS]
+    if None not in answers:
+        return all(answers)
     if "url" not in settings.registry.model_fields_set or own_names & shipped_names:
         return False
     # This is the safe mistake: a worker stops if their topics are missing, but it discards the state of what is not declared.

@@ -4,8 +4,12 @@ import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from urllib.parse import parse_qsl, urlsplit
 
 from support.http_server import Handler, http_server
+
+# As in Apicurio, for requests without a limit.
+LISTED_SUBJECTS = 1000
 
 
 class FakeRegistry:
@@ -49,8 +53,11 @@ class FakeRegistry:
                     return 404, _error(40403, "Schema not found")
                 return 200, {"subject": subject, "version": 1, "id": found_id, "schema": body["schema"]}
             case ("GET", ["subjects", subject, "versions", number]):
-                schema_id = self.subjects[subject][int(number) - 1]
-                return 200, {"subject": subject, "version": int(number), "id": schema_id, **self.schemas[schema_id]}
+                if subject not in self.subjects:
+                    return 404, _error(40401, f"Subject '{subject}' not found.")
+                version = len(self.subjects[subject]) if number == "latest" else int(number)
+                schema_id = self.subjects[subject][version - 1]
+                return 200, {"subject": subject, "version": version, "id": schema_id, **self.schemas[schema_id]}
             case ("GET", ["config", subject]):
                 if subject not in self.levels:
                     return 404, _error(40408, f"Subject '{subject}' has no compatibility of its own")
@@ -80,6 +87,9 @@ def fake_registry() -> Iterator[FakeRegistry]:
             registry.requests.append(f"{self.command} {self.path}")
             path = [part for part in self.path.split("?")[0].split("/") if part]
             status, response = registry.respond(self.command, path, body)
+            if path == ["subjects"]:
+                limit = int(dict(parse_qsl(urlsplit(self.path).query)).get("limit", -1))
+                response = response[: limit if limit > 0 else LISTED_SUBJECTS]
             if registry.fail_with is not None:
                 status, response = registry.fail_with, _error(registry.fail_with, "out of order")
             data = json.dumps(response).encode()

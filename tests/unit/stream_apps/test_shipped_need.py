@@ -4,7 +4,9 @@ import pytest
 
 from fluvial.errors import PipelineError, SettingsError
 from fluvial.settings import settings_from
+from fluvial.stream_apps.deployed_subjects import DeployedSubjects
 from fluvial.stream_apps.loading import load_catalog
+from support.fake_registry import LISTED_SUBJECTS, fake_registry
 
 TABLE = "CREATE TABLE t (k INT PRIMARY KEY);"
 DEPLOYED = frozenset({"fluvial.sensor_minute-value", "fluvial.hashtag_minute-value"})
@@ -34,7 +36,10 @@ CASES = {
 @pytest.fixture
 def load(tmp_path, monkeypatch):
     def load_text(sql, settings, subjects):
-        monkeypatch.setattr("fluvial.stream_apps.loading._list_subjects", lambda _: subjects)
+        def has_subject(_, subject):
+            return None if subjects is None else subject in subjects
+
+        monkeypatch.setattr(DeployedSubjects, "has_subject", has_subject)
         (tmp_path / "views.sql").write_text(sql)
         return load_catalog(settings_from(settings, {"worker.declarations": str(tmp_path / "views.sql")}))
 
@@ -44,6 +49,18 @@ def load(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("sql", "settings", "subjects", "has_shipped"), CASES.values(), ids=CASES)
 def test_shipped_pipelines_are_declared_only_if_needed(load, sql, settings, subjects, has_shipped):
     assert bool(load(sql, settings, subjects).pipelines) == has_shipped
+
+
+def test_deployed_pipelines_are_found_among_many_subjects(tmp_path):
+    path = tmp_path / "views.sql"
+    path.write_text(TABLE)
+    with fake_registry() as registry:
+        settings = settings_from({"worker.declarations": str(path), "registry.url": registry.url})
+        registry.add(1, '"string"')
+        registry.subjects = {f"other-{number}": [1] for number in range(LISTED_SUBJECTS)}
+        assert not load_catalog(settings).pipelines
+        registry.subjects |= {subject: [1] for subject in DEPLOYED}
+        assert load_catalog(settings).pipelines
 
 
 def test_view_cannot_take_over_the_table_of_a_deployed_pipeline(load):

@@ -20,6 +20,8 @@ COMPATIBILITY = "BACKWARD_TRANSITIVE"
 _SUBJECT_NOT_FOUND, _SCHEMA_NOT_FOUND, _NO_CONFIG = 40401, 40403, 40408
 _INCOMPATIBLE = frozenset({409, 40901})
 _MAX_ID = (1 << 31) - 1
+# Without a limit in the request, Apicurio lists only its oldest 1,000 subjects.
+_MAX_SUBJECTS = 1_000_000
 _PRIMITIVE = frozenset({"null", "boolean", "int", "long", "float", "double", "bytes", "string"})
 _COMPLEX = ("record", "enum", "fixed", "array", "map")
 
@@ -284,14 +286,31 @@ class Registry:
         except SchemaRegistryError as e:
             raise self._unavailable(f"subject {subject}", e) from e
 
-    def subjects(self) -> list[str]:
-        """Return the names of all subjects, sorted.
+    def has_subject(self, subject: str) -> bool:
+        """Return whether a subject exists, and this user may see it.
 
         Raises:
             RegistryUnavailableError: see `by_id`.
         """
         try:
-            return sorted(self._request("its subjects", self._client.get_subjects))
+            self._request(f"subject {subject}", self._client.get_latest_version, subject)
+        except SchemaRegistryError as e:
+            if e.error_code == _SUBJECT_NOT_FOUND:
+                return False
+            # Such as a denial, which may concern this subject or the user. The list only fails in the second case.
+            if 400 <= e.http_status_code < 500:
+                return subject in self.subjects()
+            raise self._unavailable(f"subject {subject}", e) from e
+        return True
+
+    def subjects(self) -> list[str]:
+        """Return the names of the subjects, sorted. Some registries cut this list, so decide with `has_subject`.
+
+        Raises:
+            RegistryUnavailableError: see `by_id`.
+        """
+        try:
+            return sorted(self._request("its subjects", lambda: self._client.get_subjects(limit=_MAX_SUBJECTS)))
         except SchemaRegistryError as e:
             raise self._unavailable("its subjects", e) from e
 

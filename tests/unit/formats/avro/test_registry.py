@@ -15,7 +15,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError, load_schema
 from fluvial.settings import RegistrySettings
 from support.batches import framed, records_of, value_at
-from support.fake_registry import FakeRegistry, fake_registry
+from support.fake_registry import LISTED_SUBJECTS, FakeRegistry, fake_registry
 
 READING = load_schema("fluvial.iot.SensorReading")
 SUBJECT = "iot.readings-value"
@@ -68,6 +68,19 @@ def test_unknown_id_is_requested_again_later(server: FakeRegistry, client: Regis
     server.add(4, json.dumps(READING))
     clock.now = 31.0
     assert client.by_id(4) == READING
+
+
+def test_subjects_are_listed_beyond_the_default_limit(server: FakeRegistry, client: Registry) -> None:
+    server.subjects = {f"other-{number}": [] for number in range(LISTED_SUBJECTS + 1)}
+    assert client.subjects() == sorted(server.subjects)
+
+
+@pytest.mark.parametrize("status", [401, 403, 404, 500])
+def test_failure_does_not_mean_that_a_subject_is_missing(server: FakeRegistry, client: Registry, status: int) -> None:
+    assert not client.has_subject(SUBJECT)
+    server.fail_with = status
+    with pytest.raises(RegistryUnavailableError):
+        client.has_subject(SUBJECT)
 
 
 def test_registry_without_subjects_is_unavailable(client: Registry) -> None:
