@@ -69,7 +69,7 @@ print("numba.np.linalg" in sys.modules)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_cached_kernel_runs_without_the_compiler(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM_WITH_KERNEL)

@@ -38,6 +38,7 @@ def tables(cassandra: CassandraSettings, node: Proxy) -> Iterator[CassandraSetti
         yield found.model_copy(update={"port": node.port, "request_timeout_seconds": 2.0})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", [Proxy.cut, Proxy.refuse], ids=["silent", "dead"])
 async def test_sink_pauses_keeps_its_offsets_and_catches_up(
     kafka: KafkaSettings,

@@ -15,6 +15,7 @@ from support.oracle_tables import read_table
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
+@pytest.mark.extended
 def test_duplicates_are_recognised_from_the_end_of_the_log_on(cluster_settings: Settings, tmp_path: Path) -> None:
     with deployment(cluster_settings, tmp_path) as deployed:
         name, cassandra = deployed.minute.name, deployed.settings.cassandra

@@ -206,6 +206,7 @@ def epoch_ms(text: str) -> int:
     return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
+@pytest.mark.extended
 def test_alerts_reach_table_and_webhook_despite_failures(cluster_settings: Settings, tmp_path: Path) -> None:
     with deployed(cluster_settings, tmp_path) as d:
         table = alerts_after_killed_worker(d)

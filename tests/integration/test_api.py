@@ -226,6 +226,7 @@ def environment(tables: CassandraSettings, kafka: KafkaSettings, registry: Regis
     }  # fmt: skip
 
 
+@pytest.mark.extended
 def test_api_with_keys_shuts_down_on_sigterm(environment: dict[str, str], tmp_path: Path) -> None:
     path = tmp_path / "keys.json"
     key = KeyFile(path).add("analysts", (), tables=("sensor_minute",))

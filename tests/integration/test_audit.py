@@ -76,6 +76,7 @@ def test_rows_of_a_partition_without_a_checkpoint_are_not_settled(
     assert table["fates"] == {"equal": 8, "not settled": 8}
 
 
+@pytest.mark.extended
 def test_unwritten_rows_are_not_missing_and_replayed_rows_are_compared(deployed: Deployment, audit: Audit) -> None:
     name, topic = deployed.minute.name, deployed.minute.result_topic
     row = {"sensor_id": "s2", "metric": "m", "window_start": BASE, "window_end": BASE + MINUTE, "count": 1}

@@ -123,6 +123,7 @@ def test_newer_backup_is_not_overwritten(shop, tmp_path, edit, message):
     assert read_files(tmp_path) == files
 
 
+@pytest.mark.extended
 def test_outdated_copy_of_the_storage_gives_all_rows_or_fails(shop, tmp_path):
     shutil.copytree(shop.views.settings.storage.url, tmp_path / "former")
     variables = {**shop.views.commands.environment, "FLUVIAL_STORAGE__URL": str(tmp_path / "former")}
@@ -158,6 +159,7 @@ def test_state_that_does_not_fit_the_log_is_stale(shop):
         assert description in lag.description
 
 
+@pytest.mark.extended
 def test_rows_that_are_not_stored_are_reported(shop, tmp_path, monkeypatch):
     shop.order(10)
     shop.views.publish("notes", [{"id": 1}])

@@ -54,6 +54,7 @@ async def test_streamed_rows_equal_written_ones(create_table, seed):
     assert lifetimes <= (set(range(86_000, 86_401)) if options["retention_days"] else {None})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_streamed", [True, False])
 async def test_nulls_hide_older_values_without_tombstones_in_any_order(create_table, is_streamed):
     table = create_table(0)

@@ -176,6 +176,7 @@ def remaining_places(output: str) -> dict[str, str]:
     return dict(re.split(r" {2,}", row.strip(), maxsplit=1) for row in rows)
 
 
+@pytest.mark.extended
 def test_id_only_remains_where_the_command_says(deployment: Deployment) -> None:
     d = deployment
     publish_history(d)

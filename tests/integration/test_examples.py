@@ -18,13 +18,8 @@ EXAMPLES = sorted(script.parent for script in (Path(__file__).parents[2] / "exam
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize(
-    "example",
-    [
-        pytest.param(folder, id=folder.name, marks=() if folder.name == "shop" else pytest.mark.extended)
-        for folder in EXAMPLES
-    ],
-)
+@pytest.mark.extended
+@pytest.mark.parametrize("example", EXAMPLES, ids=lambda folder: folder.name)
 def test_an_example_prints_the_tables_of_its_readme(example, cluster_settings, tmp_path):
     folder = shutil.copytree(example, tmp_path / example.name)
     readme, queries = (folder / "README.md").read_text(encoding="utf-8"), 0

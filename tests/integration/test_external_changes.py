@@ -117,6 +117,7 @@ def shop(cluster_settings: Settings, tmp_path: Path) -> Iterator[Shop]:
         yield shop
 
 
+@pytest.mark.extended
 def test_added_fields_get_their_values_from_a_new_copy_without_erased_events(shop: Shop) -> None:
     shop.send([9])
     shop.send([9], "ada")

@@ -73,6 +73,7 @@ def posts_from(kafka: KafkaSettings, begin: list[int]) -> list[tuple[bytes, byte
     return [(key, value) for key, value in found if NETWORK.encode() in value]
 
 
+@pytest.mark.extended
 def test_author_is_stored_nowhere_in_plain_text(
     gateway: GatewayProcess, broker: Mosquitto | None, cluster_settings: Settings
 ) -> None:

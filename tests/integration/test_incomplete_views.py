@@ -56,6 +56,7 @@ def list_incomplete(views: ViewDeployment) -> set[str]:
     return {one.view for one in find_incomplete_views(views.settings, load_catalog(views.settings).views)}
 
 
+@pytest.mark.extended
 def test_a_view_over_deleted_records_is_audited_and_added(views):
     run = views.commands.run
     expire(views, views.settings.kafka.topic("sales"))

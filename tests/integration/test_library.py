@@ -43,6 +43,7 @@ async def wait_for_rows(app: Fluvial, table: str, *keys: str, **expected: list) 
         assert rows == expected
 
 
+@pytest.mark.extended
 async def test_two_deployments_run_side_by_side(cluster_settings, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FLUVIAL_UNKNOWN", "an error for commands")

@@ -161,6 +161,7 @@ def test_missing_rows_are_reported_until_they_are_back(deployed: Deployment, cap
         assert kinds(deployed) == []
 
 
+@pytest.mark.extended
 async def test_running_worker_publishes_no_final_row_after_partitions_were_added(deployed: Deployment) -> None:
     kafka, results = deployed.settings.kafka, deployed.minute.result_topic
     with Registry(deployed.settings.registry) as registry, pytest.raises(CheckpointError, match="has 3 partitions now"):

@@ -171,6 +171,7 @@ def test_archive_of_results_has_nulls_and_texts(deployment: Deployment, tmp_path
     assert [(row["mean"], row["unit"]) for row in own] == [(None, None), (None, None), (21.5, "°C"), (11.0, "°C")]
 
 
+@pytest.mark.extended
 def test_replay_continues_from_a_late_reading_before_its_range(deployment: Deployment) -> None:
     cassandra = deployment.settings.cassandra
     with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:

@@ -93,6 +93,7 @@ def publish_beats(views):
     views.publish("beats", [{"device": device, "t": datetime.now(UTC)} for device in "abcdef"])
 
 
+@pytest.mark.extended
 def test_clock_advances_although_the_source_always_has_an_open_transaction(views, source):
     def begin_transaction(name):
         producer = source.producer(**{"transactional.id": source.name + name, "transaction.timeout.ms": 600_000})
@@ -130,6 +131,7 @@ def test_timestamp_in_the_future_moves_no_clock(views, source, caplog):
     assert event_clock(kafka, {topic: 2})() < 1000 * time.time() + AHEAD_MS / 2
 
 
+@pytest.mark.extended
 def test_clock_that_is_already_ahead_is_set_back(views, source, caplog):
     count = read_count(views, "recent")
     barrier_of_0_4 = {

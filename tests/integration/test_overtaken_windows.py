@@ -24,6 +24,7 @@ HOURS = Pipeline(
 DAYS = Pipeline(HOURS, key=(), window=Calendar("day", "UTC"), aggregates={"kwh": Sum("kwh")}, table="days")
 
 
+@pytest.mark.extended
 async def test_final_day_gets_the_last_hour_of_the_upload(cluster_settings: Settings) -> None:
     with separate_deployment(cluster_settings, "overtaken") as separate:
         settings = configured(separate, kafka={"partitions": 1})

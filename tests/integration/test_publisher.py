@@ -127,6 +127,7 @@ async def test_unawaited_failure_is_raised_by_flush_and_on_leaving(kafka: KafkaS
                 await asyncio.sleep(0)
 
 
+@pytest.mark.extended
 async def test_unreachable_brokers_are_reported_without_hanging() -> None:
     unreachable = KafkaSettings(brokers="127.0.0.1:1")
     publisher = Publisher(unreachable)

@@ -152,6 +152,7 @@ async def test_sink_reports_deleted_records_and_skips_them_if_configured(
             assert sink.sink.counts.read == 15
 
 
+@pytest.mark.extended
 def test_bounded_run_skips_configured_gaps_and_serves_metrics(cluster_settings: Settings, tmp_path: Path) -> None:
     port = free_port()
     watch = cluster_settings.watch.model_copy(update={"port": port})

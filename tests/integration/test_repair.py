@@ -153,6 +153,7 @@ def test_rows_from_before_repairs_and_of_a_replay_are_repaired_and_the_replay_ca
         session.execute(f"DELETE FROM days WHERE {row}")
 
 
+@pytest.mark.extended
 def test_a_window_that_kafka_has_lost_keeps_its_row_unless_there_is_an_archive(site: Site) -> None:
     site.publish("lost", 4, [*range(20), 200, 2 * 1440])
     site.run()

@@ -91,6 +91,7 @@ def run_before(monkeypatch: pytest.MonkeyPatch, owner: object, step: str, action
     monkeypatch.setattr(owner, step, wait_and_call)
 
 
+@pytest.mark.extended
 def test_replay_includes_what_was_repaired_before_it_had_its_generation(minute, monkeypatch):
     minute.close("before")
     run_before(monkeypatch, ReplayRecords, "allocate", lambda: minute.repair("before"))
@@ -102,6 +103,7 @@ def test_replay_includes_what_was_repaired_before_it_had_its_generation(minute, 
     assert replay.ends[0] >= 3
 
 
+@pytest.mark.extended
 def test_replay_undoes_neither_a_repair_nor_an_erasure_that_overtakes_it(minute, monkeypatch):
     def repair_and_erase():
         minute.publish("erased")  # its repair runs during the erasure
@@ -118,6 +120,7 @@ def test_replay_undoes_neither_a_repair_nor_an_erasure_that_overtakes_it(minute,
     assert (minute.count("repaired"), minute.count("erased")) == (2, None)
 
 
+@pytest.mark.extended
 def test_replay_in_the_middle_of_an_erasure_restores_nothing(minute, monkeypatch):
     minute.close("halfway")
     run_before(monkeypatch, erasure_run, "store_erased", minute.replay)
@@ -127,6 +130,7 @@ def test_replay_in_the_middle_of_an_erasure_restores_nothing(minute, monkeypatch
     assert minute.count("halfway") is None
 
 
+@pytest.mark.extended
 def test_repair_in_the_generation_of_a_new_replay_leaves_out_what_was_just_erased(minute):
     minute.close("returning")
     minute.repair("returning")  # the worker has now read the list of erased records

@@ -38,6 +38,7 @@ def import_readings(views, times, *options, code=0):
     return views.commands.run("import", "readings", "readings.csv", *options, code=code).out
 
 
+@pytest.mark.extended
 def test_expired_events_are_rejected(views):
     assert "5 events, 0 lines rejected" in import_readings(views, [OLD])
     set_horizon(views, "readings")

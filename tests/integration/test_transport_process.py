@@ -31,6 +31,7 @@ def produce_batches(kafka: KafkaSettings, name: str) -> None:
         produce(kafka, name, [b"x" * 100] * 10)
 
 
+@pytest.mark.extended
 async def test_sigterm_finishes_and_commits_the_current_batch(kafka: KafkaSettings, tmp_path: Path) -> None:
     with fresh_topic(kafka) as name:
         produce_batches(kafka, name)

@@ -46,6 +46,7 @@ class BusyApp:
                 await self.may_finish.wait()
 
 
+@pytest.mark.extended
 async def test_suspended_member_discards_its_state(kafka: KafkaSettings) -> None:
     with fresh_topic(kafka) as name:
         assigned_counts: list[int] = []

@@ -38,6 +38,7 @@ def make_post(number, version=0):
     }
 
 
+@pytest.mark.extended
 def test_plain_cql_reads_the_latest_rows_a_day_and_a_top_ten(cluster_settings, tmp_path):
     def read(cql, *parameters):
         return [tuple(row) for row in views.session.execute(views.session.prepare(cql), parameters)]

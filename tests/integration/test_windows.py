@@ -178,6 +178,7 @@ def test_api_pages_through_latest_rows(site: Site) -> None:
         asyncio.run(read(session))
 
 
+@pytest.mark.extended
 def test_replays_correct_days_and_restore_latest_rows(site: Site) -> None:
     now = int(time.time() * 1000)
     site.execute("TRUNCATE by_sensor")
@@ -201,6 +202,7 @@ def test_replays_correct_days_and_restore_latest_rows(site: Site) -> None:
     assert {outcome for outcomes in site.audit().values() for outcome in outcomes} == {"equal"}
 
 
+@pytest.mark.extended
 def test_erased_sensor_returns_only_with_a_new_reading(site: Site) -> None:
     site.commands.run("erase", "--sensor", "s2", "--yes")
     assert "nothing was written" in site.replay("by_sensor", int(time.time() * 1000))

@@ -77,6 +77,7 @@ async def test_successor_of_a_stopped_worker_reads_nothing_again(
     assert (line.records, line.aggregated, line.skipped) == (RECORDS, RECORDS, 0)
 
 
+@pytest.mark.extended
 async def test_worker_that_waits_for_the_registry_can_be_stopped(kafka: KafkaSettings, tmp_path: Path) -> None:
     with isolated_pipeline(kafka, tmp_path) as isolated, Registry(isolated.settings.registry) as registry:
         worker = build_worker(isolated.settings, isolated.catalog, registry)
@@ -93,6 +94,7 @@ async def test_worker_that_waits_for_the_registry_can_be_stopped(kafka: KafkaSet
     assert (line.records, line.aggregated) == (20, 20)
 
 
+@pytest.mark.extended
 async def test_worker_continues_if_kafka_rejects_its_checkpoints(
     kafka: KafkaSettings, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import httpx
+import pytest
 
 from fluvial.serving.api.app import api_app
 from fluvial.serving.api.parameters import Limits
@@ -41,6 +42,7 @@ def application_responses(urls: list[str]) -> dict[str, httpx.Response]:
         return pool.submit(asyncio.run, request_all()).result()
 
 
+@pytest.mark.extended
 def test_application_accepts_all_requests_of_the_page(opened: OpenedPage) -> None:
     for view in VIEWS:
         opened.go(view)

@@ -7,6 +7,8 @@ from support.chromium import OpenedPage
 from support.fake_rows import HOUR, MARKUP, NEWEST, iso
 from support.page_layout import low_contrast_texts, overflow_px
 
+pytestmark = pytest.mark.extended
+
 
 def run(opened: OpenedPage, columns: list[tuple[str, str]], rows: list[list], *, truncated: bool = False) -> Page:
     named = [{"name": name, "type": kind} for name, kind in columns]
@@ -97,7 +99,6 @@ def test_editor_highlights_and_completes_without_trapping_the_keyboard(opened: O
     expect(page.get_by_role("button", name="Run")).to_be_focused()
 
 
-@pytest.mark.extended
 def test_an_error_is_underlined_until_the_statement_changes(opened: OpenedPage) -> None:
     opened.expected.append("400")
     page = opened.go("/?view=sql")
@@ -113,7 +114,6 @@ def test_an_error_is_underlined_until_the_statement_changes(opened: OpenedPage) 
     expect(page.locator(".cm-lintRange-error")).to_have_count(0)
 
 
-@pytest.mark.extended
 def test_earlier_statements_are_recalled_and_those_of_a_key_are_forgotten_with_it(opened: OpenedPage) -> None:
     page = run(opened, [("n", "integer")], [[1]])
     history = page.locator(".history li")

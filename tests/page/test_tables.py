@@ -11,6 +11,8 @@ from support.fake_rows import MINUTE, NEWEST, iso
 from support.page_layout import frame_cpu_ms
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 SENSOR = "/?view=tables&table=sensor_minute&key=sensor-0007,temperature"
 LONG_CHART = (
     f"{SENSOR}&resolution=sensor_minute&from={iso(NEWEST - 70 * 1440 * MINUTE)}&to={iso(NEWEST + MINUTE)}"

@@ -18,7 +18,7 @@ SCENARIOS = (
     ("replay", "erase"),
     ("apply", "apply", "replay"),
 )
-FIXED_SEEDS = split_seeds(range(40), default=2)
+FIXED_SEEDS = split_seeds(range(40), default=1)
 VIEW_SEEDS = (3, 0, 2, 9, 16, 22)
 FIXED_VIEW_SEEDS = split_seeds(VIEW_SEEDS, default=1, unit=0)
 # A run takes about as long as so many without commands. `--seeds` is divided by it.
@@ -44,6 +44,7 @@ class RebuildBeforeConfirmation(OperatedDeployment):
         blocking.wait_for(self._apply_and_replay())
 
 
+@pytest.mark.extended
 def test_erasure_covers_a_rebuild_between_its_search_and_its_confirmation() -> None:
     deployment = RebuildBeforeConfirmation(1, ["apply"])
 

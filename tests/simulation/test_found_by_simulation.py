@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.kafka import NetworkConditions
 from fluvial.testing.simulation import Fault
@@ -21,6 +23,7 @@ def plan_with_faults(seed: int, *faults: Fault) -> Plan:
     )
 
 
+@pytest.mark.extended
 def test_sink_resumes_after_a_rebalance_during_an_outage_of_cassandra() -> None:
     for seed in range(1, 5):
         outage, stop = Fault(10.0, "node down", "node1 node2", 12.0), Fault(14.0, "stop", "sink1", 5.0)

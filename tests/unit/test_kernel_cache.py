@@ -79,7 +79,7 @@ def test_changed_source_changes_the_digest(tmp_path: Path) -> None:
     assert kernel_digest([a, b]) != before
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_cache_is_opened_by_the_first_call_and_used_by_the_next_process(tmp_path: Path) -> None:
     (tmp_path / "double.py").write_text(
         "from fluvial.compiling import kernel\n@kernel\ndef double(x):\n    return 2 * x\n"
@@ -100,7 +100,7 @@ print(double(21), len(double.stats.cache_hits), double.stats.cache_path)
         assert Path(folder).parent == tmp_path / "kernel-cache" / "kernels" / kernel_digest(kernel_sources())
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_cache_of_the_installation_is_read_and_never_written(tmp_path: Path) -> None:
     (tmp_path / "double.py").write_text(
         "from fluvial.compiling import kernel\n@kernel\ndef double(x):\n    return 2 * x\n"
@@ -147,7 +147,7 @@ def test_old_folders_are_deleted_unless_a_process_uses_them(tmp_path: Path) -> N
     assert set(tmp_path.iterdir()) == set(folders[:RETAINED_FOLDERS])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_installation_in_another_folder_compiles_nothing(tmp_path: Path) -> None:
     package = shutil.copytree(Path(fluvial.__file__).parent, tmp_path / "first" / "fluvial")
     (package / "double.py").write_text("from fluvial.compiling import kernel\n@kernel\ndef double(x): return 2 * x\n")

@@ -92,6 +92,7 @@ def test_servers_of_every_command_are_listed() -> None:
     assert sorted(NEEDS) == sorted(COMMANDS)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sorted(NEEDING))
 def test_command_without_servers_names_what_is_missing(
     name: str,
@@ -149,6 +150,7 @@ def test_required_servers_depend_on_options() -> None:
     assert needed("alerts check") == ("cassandra",)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("kind", "command"), [(closed_port, "run"), (silent_port, "init")])
 def test_process_prints_only_the_message(kind: Any, command: str, tmp_path: Path) -> None:
     with kind() as port:

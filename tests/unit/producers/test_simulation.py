@@ -71,6 +71,7 @@ def test_duplicates_are_equal_and_have_the_requested_share() -> None:
     assert 0.08 < sum(n == 2 for n in found.values()) / len(found) < 0.11
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("disorder", "duplicates"), [(0.0, 0.0), (0.5, 0.0), (0.0, 1.0), (400.0, 0.02), (9_000.0, 0.0)]
 )

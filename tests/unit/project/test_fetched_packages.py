@@ -43,6 +43,7 @@ def packages(wheel: Path) -> PackageSet:
     return PackageSet("fetched_sample", lock, "do without")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("installer", ["pip", "that of fluvial"])
 def test_second_use_needs_no_index(
     installer: str, packages: PackageSet, wheel: Path, monkeypatch: pytest.MonkeyPatch

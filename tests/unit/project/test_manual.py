@@ -39,7 +39,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_troubleshooting_has_the_messages_of_the_code() -> None:
     known = "\n".join(text for source in SOURCES for text in texts(source))
     assert len(MESSAGES) > 15

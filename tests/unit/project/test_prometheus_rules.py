@@ -25,6 +25,7 @@ def promtool(*arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.extended
 @needs_promtool
 @pytest.mark.parametrize(
     "arguments",
@@ -35,7 +36,6 @@ def promtool(*arguments: str) -> None:
     ],
     ids=["rules", "config", "tests"],
 )
-@pytest.mark.slow
 def test_promtool_accepts_the_rules(arguments: tuple[str, ...]) -> None:
     promtool(*arguments)
 

@@ -60,6 +60,7 @@ print(sorted(more) if more else "nothing more")
 """
 
 
+@pytest.mark.extended
 def test_nothing_is_compiled_after_the_warm_up() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=900)
     assert done.stdout.splitlines()[1:] == ["nothing more"], done.stdout + done.stderr

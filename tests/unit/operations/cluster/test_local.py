@@ -119,6 +119,7 @@ def test_failed_start_quotes_the_log_and_stops_all_servers(cluster: LocalCluster
     assert not any(s.running for s in cluster.status())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("server", "purpose"),
     [("kafka-1", "client"), ("registry", "http"), ("cassandra-1", "native"), ("cassandra-1", "storage")],

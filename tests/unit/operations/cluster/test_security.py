@@ -48,6 +48,7 @@ def test_there_is_a_user_for_each_service() -> None:
     assert set(SERVICES) == {r.service for r in service_rights(Settings(), load_catalog(Settings()))}
 
 
+@pytest.mark.extended
 def test_only_the_owner_can_read_the_files(security: Security, tmp_path: Path) -> None:
     write_state(tmp_path / "cluster.json", ClusterState(ClusterSpec(secure=True), "id"))
     files = [path for path in security.folder.rglob("*") if path.is_file()]

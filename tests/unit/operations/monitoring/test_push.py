@@ -35,6 +35,7 @@ def lines(n: int, start: int = 0) -> bytes:
     return b"".join(json.dumps({"sensor_id": "s", "value": i}).encode() + b"\n" for i in range(start, start + n))
 
 
+@pytest.mark.extended
 def test_slow_input_is_sent_line_by_line_and_survives_a_kill(gateway: FakeGateway, tmp_path: Path) -> None:
     process = push(gateway.url, tmp_path)
     assert process.stdin is not None
@@ -64,6 +65,7 @@ def test_events_of_undeclared_topic_are_sent_unchanged(gateway: FakeGateway, tmp
     assert gateway.accepted == [{"order": 1}]
 
 
+@pytest.mark.extended
 def test_unfinished_last_line_is_sent_when_complete(gateway: FakeGateway, tmp_path: Path) -> None:
     _, output = push(gateway.url, tmp_path).communicate(lines(3)[:-5], timeout=300)
     assert b"line 3: not sent" in output
@@ -97,6 +99,7 @@ def test_push_prints_what_it_is_waiting_for(tmp_path: Path) -> None:
     assert b"`fluvial gateway` starts one" in output[2]
 
 
+@pytest.mark.extended
 def test_values_that_json_cannot_represent_reject_only_their_line(gateway: FakeGateway, tmp_path: Path) -> None:
     odd = [b'{"value": 1e999}', b'{"value": "\\ud800"}']
     process = push(gateway.url, tmp_path)

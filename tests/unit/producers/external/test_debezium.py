@@ -57,6 +57,7 @@ def change(operation, lsn, **source):
     return change_event(operation, None if operation == "t" else {"id": 1, "x": lsn}, lsn, **source)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("result", read_postgresql_results(), ids=lambda result: result["name"])
 def test_the_recording_gives_the_rows_of_postgresql_with_and_without_schemas(result):
     records = read_recording()[: result["records"]]

@@ -14,7 +14,7 @@ def recording():
     return json.loads(lzma.decompress((DATA / "debezium" / "workload.json.xz").read_bytes()))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("form", FORMS)
 def test_a_table_equals_that_of_postgresql_after_each_phase(recording, form):
     assert len(recording["phases"]) == 5

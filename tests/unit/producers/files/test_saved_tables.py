@@ -212,13 +212,14 @@ def suggested_readings(seed: int) -> tuple[list[Reading], list[list[Reading]]]:
         return table.readings(), [command.readings(*suggestion) for suggestion in command.suggestions("data")]
 
 
+@pytest.mark.extended
 @given(st.integers(0, 1 << 32))
 def test_suggestion_gives_the_original_readings_or_there_is_none(seed: int) -> None:
     original, suggested = suggested_readings(seed)
     assert not suggested or original in suggested
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_most_tables_get_exactly_one_suggestion() -> None:
     """Otherwise an import that suggests nothing, or everything, would have the property above."""
     results = [suggested_readings(seed) for seed in range(10)]

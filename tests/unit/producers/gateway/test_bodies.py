@@ -237,7 +237,7 @@ def test_compressed_bodies_are_decompressed() -> None:
     assert decompress_body(data, "identity", LIMIT) == data
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_decompression_stops_at_the_limit() -> None:
     bombs = {
         "gzip": gzip.compress(bytes(200 << 20), 9),

@@ -38,6 +38,7 @@ async def code_of(call: Any) -> tuple[grpc.StatusCode, str]:
     return e.value.code(), e.value.details() or ""
 
 
+@pytest.mark.extended
 async def test_decompression_bomb_is_rejected_with_little_memory() -> None:
     async with endpoints(GatewaySettings(max_body_bytes=1 << 20)) as served:
         bomb, me = bytes(200 << 20), psutil.Process()
@@ -76,6 +77,7 @@ async def test_rejection_arrives_for_any_topic_name() -> None:
     assert (code, why[:15]) == (grpc.StatusCode.NOT_FOUND, "no event topic ")
 
 
+@pytest.mark.extended
 async def test_client_that_reads_no_responses_is_slowed_down_without_affecting_others() -> None:
     async with endpoints(GatewaySettings(window_bytes=50_000)) as served, channel(served.grpc) as c:
         sent = 0

@@ -163,6 +163,7 @@ async def test_wrong_key_is_401_before_the_body_arrives() -> None:
         await closed(pipe)  # the incomplete request is aborted
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("encoding", ["gzip", "zstd"])
 async def test_decompression_bomb_is_413_with_little_memory(encoding: str) -> None:
     data = bytes(256 << 20)

@@ -280,7 +280,7 @@ for seed in range(20):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_nothing_is_compiled_after_the_warm_up() -> None:
     folder = Path(__file__).parent
     script = f"import sys; sys.path += {[str(folder), str(folder.parents[2])]}{SCRIPT}"

@@ -37,6 +37,7 @@ def test_responses_match_the_document(schema: Any) -> None:
     check_operations(schema, check, examples=15)
 
 
+@pytest.mark.extended
 def test_wrong_key_gets_only_401(schema: Any) -> None:
     from support.openapi import RESPONSE, Case, check_operations
 

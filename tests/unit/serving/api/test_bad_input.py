@@ -119,10 +119,10 @@ async def test_invalid_parameter_is_reported(
     assert reader.read == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", [ROWS, "/v1/series", "/v1/alerts", "/v1/tables", "/v1/live", "/v1/pipeline"])
 @pytest.mark.parametrize("name", ["table", "key", "from", "to", "columns", "order", "limit", "cursor", "max_points",
                                   "consistency", "format", "prefix", "rule", "unheard_of"])  # fmt: skip
-@pytest.mark.slow
 async def test_hostile_values_are_rejected_or_match_nothing(http: httpx.AsyncClient, path: str, name: str) -> None:
     good = {ROWS: asked(), "/v1/series": {"table": "sensor_minute"}, "/v1/alerts": RANGE, "/v1/live": {"table": "x"}}
     for text in NASTY:

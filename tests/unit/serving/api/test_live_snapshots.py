@@ -131,6 +131,7 @@ def create_hub(view: FakeView, heartbeat_seconds: float = 60) -> LiveHub:
     return LiveHub(view, max_subscribers=2, queue_rows=8, heartbeat_seconds=heartbeat_seconds)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(25))
 async def test_snapshot_and_changes_add_up_to_the_view_under_traffic(seed: int) -> None:
     chance = random.Random(seed)

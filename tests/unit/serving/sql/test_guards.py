@@ -144,7 +144,7 @@ def test_a_statement_can_be_cancelled(database):
         database.collect(ENDLESS, Options(cancelled=cancelled))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_memory_is_limited(store):
     hungry = ["SELECT len(list(range)) FROM range(100000000)", "SELECT range FROM range(100000000)"]
     # DuckDB does not count single values.

@@ -232,6 +232,7 @@ def test_random_statements_of_duckdb_need_no_switch(port, statement):
         assert_same_in_both_dialects(client, statement)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("order", [("mean", "sensor_id", "metric", "window_start"), ("metric",)])
 def test_paging_with_sqlalchemy_returns_each_row_once(port, store, order):
     table = sqlalchemy.table("sensor_hour", *map(sqlalchemy.column, ("sensor_id", "metric", "window_start", "mean")))

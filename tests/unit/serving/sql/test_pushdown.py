@@ -143,7 +143,7 @@ def test_the_estimate_of_many_series_needs_only_part_of_the_catalogue(monkeypatc
     assert counted.to_pylist() == [{"n": 1_600}]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_long_scans_report_their_progress(database, monkeypatch):
     monkeypatch.setattr(database_module, "QUIET_SECONDS", 0)
     monkeypatch.setattr(database_module, "REPORT_SECONDS", 0)

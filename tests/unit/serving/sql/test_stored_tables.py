@@ -295,6 +295,7 @@ def test_money_is_a_decimal_over_the_mysql_protocol(database, store, tables):
     assert list(map(repr, row)) == ["Decimal('19.90')", f"Decimal('{10**30}')", "3"]
 
 
+@pytest.mark.extended
 async def test_an_incomplete_column_is_a_warning(database, store, tables, caplog):
     database.query("SELECT power FROM readings")
     assert not caplog.messages

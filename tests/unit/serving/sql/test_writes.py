@@ -270,6 +270,7 @@ def test_a_table_can_ignore_further_members(commands, select):
 VALID = "INSERT INTO readings VALUES ('m1', '2026-03-01', 1)"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("statement", "message"),
     [
@@ -347,6 +348,7 @@ def test_the_prompt_writes_again_after_kafka_has_failed(commands, kafka, monkeyp
     assert printed.out.endswith("n\n1\nsql> ")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("statement", [VALID, "DELETE FROM lines", "WITH a AS (SELECT 1) INSERT INTO series FROM a"])
 async def test_the_api_and_the_mysql_protocol_only_read(database, store, kafka, statement):
     grant = Grant("admins", tables=("raw:all",))

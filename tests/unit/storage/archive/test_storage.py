@@ -144,6 +144,7 @@ def test_files_are_in_the_folder_of_their_day(place: str) -> None:
     assert offsets(place) == list(range(10))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("gone", [0, 3])
 def test_second_archiver_stores_nothing_twice(place: str, gone: int) -> None:
     """Also if Kafka has deleted records, and the day has changed, before the second one starts."""
@@ -199,6 +200,7 @@ def with_key(key: bytes) -> SelectRows:
     return lambda rows: np.array([value == key for value in rows["key"].to_pylist()], np.bool_)
 
 
+@pytest.mark.extended
 def test_records_of_a_key_are_erased_and_all_others_stay_exactly_as_they_are(place: str) -> None:
     def log(first: int, count: int) -> RecordColumns:
         named = [Rec(i, NOON + i, [b"ada", b"bob", None][(first + i) % 3], b"v%d" % i) for i in range(count)]

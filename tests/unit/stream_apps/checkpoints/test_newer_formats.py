@@ -104,7 +104,7 @@ print(sum(record.value is None for record in records))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_release_0_4_stops_and_deletes_nothing(tmp_path, tmp_path_factory):
     kafka = Kafka()
     bucket = Bucket()

@@ -135,6 +135,7 @@ def fresh(pipeline: Pipeline, upstream_partitions: int) -> Aggregation:
     return Aggregation(pipeline, partition=0, upstream_partitions=upstream_partitions)
 
 
+@pytest.mark.extended
 @settings(phases=[Phase.reuse, Phase.generate])
 @given(st.data())
 def test_restored_state_continues_like_the_uninterrupted_one(data: st.DataObject) -> None:

@@ -80,9 +80,9 @@ def test_open_windows_are_published_at_once_after_a_restart():
     assert restarted.flush(Flush(FlushReason.TIMER, 10_000)).rows == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", sorted(WINDOWS.keys() - {"latest"}))
 @given(data=st.data())
-@pytest.mark.slow
 def test_flushed_rows_are_those_of_the_log_up_to_their_offset_and_change_no_other_row(window, data):
     declared = pipelines(WINDOWS[window]) | pipelines_with_named_aggregates(WINDOWS[window])
     log = data.draw(logs(declared.filter(lambda pipeline: pipeline.early_ms)))

@@ -97,9 +97,9 @@ def process(stages: Stages, log: list[PlainRecord], rng: random.Random | None) -
     return rows, copies, aggregations_of(stage)["minutes"].key_count
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
 @pytest.mark.parametrize("pipeline", [MINUTES, BY_KEY], ids=["partition time", "key time"])
-@pytest.mark.slow
 def test_keys_that_never_return_leave_at_most_an_extent(pipeline, window):
     stages = Stages(Declaration((replace(pipeline, window=window, early_ms=0),)))
     log = stages.log_of(READINGS.name, [reading(10_000 + number, number * 10_000) for number in range(2_400)])
@@ -121,9 +121,9 @@ def test_the_record_keys_of_ticks_are_forgotten_too():
     assert state_bytes(stage) == size
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.slow
 def test_rows_are_those_of_a_worker_that_forgets_nothing(window, seed, monkeypatch):
     stages = Stages(Declaration((replace(MINUTES, window=window, early_ms=0),)))
     log = stages.log_of(READINGS.name, churn(seed))
@@ -134,8 +134,8 @@ def test_rows_are_those_of_a_worker_that_forgets_nothing(window, seed, monkeypat
     assert keys < all_keys / 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.slow
 def test_the_copies_for_a_rollup_do_not_depend_on_batches_and_restarts(seed):
     stages = Stages(Declaration((MINUTES, TOTALS)))
     log = stages.log_of(READINGS.name, churn(seed))
@@ -157,8 +157,8 @@ def test_the_copies_for_a_rollup_do_not_depend_on_alert_rules(seed):
     assert copies[0] == copies[1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
-@pytest.mark.slow
 def test_repairs_find_the_events_of_forgotten_keys(window):
     declaration = Declaration((replace(MINUTES, window=window, early_ms=0),))
     worker, rng = SteppedWorker(declaration), random.Random(1)
@@ -351,9 +351,10 @@ RULES = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
 @pytest.mark.parametrize("pipeline", [MINUTES, BY_KEY], ids=["partition time", "key time"])
-@pytest.mark.parametrize("seed", split_seeds(range(3), default=1, unit=0))
+@pytest.mark.parametrize("seed", range(3))
 def test_alerts_are_those_of_a_worker_that_forgets_nothing(rule, pipeline, seed, monkeypatch):
     rng = random.Random(seed)
     stages = Stages(Declaration((pipeline,), alerts=(rule,)))
@@ -405,9 +406,9 @@ def test_a_checkpoint_with_all_keys_shrinks_and_a_new_rollup_gets_the_rows_of_th
     assert len(copies) == sum(len(columns["final"]) for output in outputs for _, columns in output.rows)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
 @pytest.mark.parametrize("first_minute", [0, 24], ids=["known device", "new device"])
-@pytest.mark.slow
 def test_a_clock_that_is_behind_by_more_than_the_retention_loses_no_rows(window, first_minute):
     pipeline = replace(COUNTS, window=window)
     worker = SteppedWorker(Declaration((pipeline,)))

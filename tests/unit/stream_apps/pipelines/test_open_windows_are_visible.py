@@ -18,7 +18,6 @@ from fluvial.stream_apps.pipelines.plan.previews import previews_in
 from support.aggregates import MEASURES, measures, write_schema
 from support.engine import rows_of
 from support.repairs import SteppedWorker, assert_same_tables, in_order
-from support.seeds import split_seeds
 from support.stages import fetch
 
 VISITS = Pipeline(READINGS, key="sensor_id", window=Session(10 * MINUTE_MS), lateness_ms=HOUR_MS, table="visits")
@@ -88,6 +87,7 @@ def test_the_early_interval_of_sessions_can_change_without_a_rebuild() -> None:
     assert pipeline_fingerprint(VISITS, 0) == pipeline_fingerprint(replace(VISITS, early_ms=0), 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("pause", [1, 30, 59])
 def test_each_level_of_rollups_has_a_reading_within_its_early_interval_and_counts_it_once(pause: int) -> None:
     worker = SteppedWorker(Declaration(FLEET), is_live=True)
@@ -153,8 +153,8 @@ def test_rollups_get_no_previews_whose_rows_could_stay_without_a_final_one(rollu
     assert not any(map(previews_in, Catalog([Declaration(rollup)]).pipelines))
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(3), default=1))
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(3))
 def test_open_rows_have_all_events_despite_disorder_and_failures(seed: int, tmp_path: Path) -> None:
     aggregates = {"n": Count(), "mean": Mean("temperature"), "levels": Distinct("humidity"), "used": Increase("total")}
     minutes = Pipeline(

@@ -99,6 +99,7 @@ def test_narrow_changes_are_collected_until_they_make_a_portion():
     assert counts == [0, 0, 9, 9]
 
 
+@pytest.mark.extended
 def test_application_has_the_same_output_in_two_threads():
     rng = random.Random(1)
     readings = [

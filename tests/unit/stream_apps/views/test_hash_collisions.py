@@ -37,7 +37,8 @@ VIEWS = {
 }
 
 
-@pytest.mark.parametrize("keys", [PAIRS, pytest.param(NULL_AND_ITS_HASH, marks=pytest.mark.extended)])
+@pytest.mark.extended
+@pytest.mark.parametrize("keys", [PAIRS, NULL_AND_ITS_HASH])
 @pytest.mark.parametrize("case", VIEWS)
 def test_view_tells_colliding_keys_apart(case, keys, monkeypatch):
     assert len(set(hash_rows(pa.Table.from_pylist(keys), "ab"))) == 1

@@ -57,7 +57,7 @@ def count_rows_read_by_next_event(view, history, monkeypatch):
     return sum(counts)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("name", QUESTIONS)
 def test_new_event_reads_the_same_at_ten_times_the_history(name, monkeypatch):
     view = plan(QUESTIONS[name])

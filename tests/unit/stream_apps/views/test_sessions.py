@@ -69,6 +69,7 @@ def run(session, query, numbers):
     return session.run(query, [make_rows(numbers)] * 2, TYPES, Limits(is_per_vector=True))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("query", QUERIES)
 def test_cached_plan_gives_the_rows_of_a_new_one(query, session, database, monkeypatch):
     batches = [range(10), range(100, 2_600), range(0), range(50, 5, -1), range(900, 920)]

@@ -100,6 +100,7 @@ def print_rows(rows):
     return sorted(repr(list(row.values())) for row in rows)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", VIEWS)
 def test_views_equal_duckdb(case):
     assert_equal_duckdb(VIEWS[case])

@@ -245,7 +245,7 @@ def test_incomplete_classes_are_rejected(old: str, new: str, message: str, tmp_p
         own_pipeline(tmp_path, old, new)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_new_combination_needs_no_compilation_and_new_code_says_that_it_does(tmp_path: Path) -> None:
     code = f"""
         from pathlib import Path

@@ -96,8 +96,8 @@ def test_a_reading_holds_until_the_next_one_also_across_windows(hold: Any, means
     assert {start: mean for (_, start), mean in table.items()} == means
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", [Tumbling(40), Hopping(60, 20), Session(8)], ids=lambda w: type(w).__name__)
-@pytest.mark.slow
 def test_early_and_final_rows_of_a_faulty_meter_equal_the_oracle(window: Any) -> None:
     rng, total, readings = random.Random(3), 100.0, []
     for i in range(600):

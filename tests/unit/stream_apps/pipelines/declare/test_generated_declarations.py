@@ -4,6 +4,7 @@ import random
 from dataclasses import dataclass
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -72,6 +73,7 @@ def generate(rng: random.Random, name: str, earlier: list[Generated]) -> Generat
     return Generated(pipeline, table_sql(pipeline, select, time))
 
 
+@pytest.mark.extended
 @given(st.integers(0, 2**32))
 def test_each_is_rejected_or_equals_sql_and_changes_nothing_for_the_others(seed):
     rng, accepted = random.Random(seed), []

@@ -38,8 +38,8 @@ def assert_equals_oracle(pipeline: PlannedPipeline, log: list[Record], batch: in
     assert sorted(map(repr, rows)) == sorted(map(repr, run(pipeline, log, exhausted=True).rows))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", [Tumbling(1_500), Session(12)], ids=["tumbling", "session"])
-@pytest.mark.slow
 def test_texts_of_open_windows_survive_when_others_are_forgotten(window: Any) -> None:
     aggregates = {"first": First("text"), "last": Last("text"), "top": Top("text", 3, by=Max("value"))}
     rng = random.Random(1)

@@ -27,11 +27,13 @@ def test_engine_writes_the_rows_of_the_oracle(window: str) -> None:
     check(pipelines(WINDOWS[window]), 2 * settings().max_examples)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", sorted(WINDOWS))
 def test_engine_filters_and_computes_fields_like_the_oracle(window: str) -> None:
     check(pipelines_with_functions(WINDOWS[window]), settings().max_examples)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", sorted(WINDOWS))
 def test_named_aggregates_equal_those_of_the_oracle(window: str) -> None:
     check(pipelines_with_named_aggregates(WINDOWS[window]), settings().max_examples)

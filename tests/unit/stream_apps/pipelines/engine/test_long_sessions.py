@@ -28,7 +28,6 @@ from fluvial.stream_apps.pipelines.engine.windows import Aggregation
 from fluvial.stream_apps.pipelines.oracle.oracle import Oracle, Record
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from support.engine import batch_of, rows_of
-from support.seeds import split_seeds
 
 FIELDS = {"sensor_id": str, "metric": str, "site": str, "event_time": int, "value": float, "sequence": int}
 GAP_MS = 10
@@ -94,12 +93,13 @@ def disordered_events(rng: random.Random) -> list[dict[str, Any]]:
     return events
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "options",
     [{"time": "key"}, {"time": "partition"}, {"identity": ()}],
     ids=["key time", "partition time", "no identity"],
 )
-@pytest.mark.parametrize("seed", split_seeds(range(12), default=2))
+@pytest.mark.parametrize("seed", range(12))
 def test_early_and_final_rows_have_the_bits_of_the_oracle(options, seed):
     rng = random.Random(seed)
     pipeline = plan(**options)

@@ -61,10 +61,10 @@ def test_numbered_readings_take_less_than_ten_bytes_each_even_if_all_are_repeate
 DAYS = replace(HOURS, window=Tumbling(24 * HOUR_MS), idle_timeout_ms=48 * HOUR_MS, identity_ms=600_000)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("start", [-24 * HOUR_MS, 480_000 * HOUR_MS])
 @pytest.mark.parametrize("disorder", [1, 100, 1_000])
 @pytest.mark.parametrize("numbers", ["counter", "extremes", "values", "mixed", "texts"])
-@pytest.mark.slow
 def test_events_older_than_the_remembered_identities_are_late_and_no_duplicate_counts(start, disorder, numbers):
     rng, events = random.Random(disorder), []
     for i in range(4_000):
@@ -120,7 +120,7 @@ def test_quantiles_of_frequent_values_equal_the_oracles():
     assert {r["device"]: r for r in rows} == {r["device"]: r for r in run(pipeline, log, exhausted=True).rows}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_more_than_a_million_open_windows_have_a_row_each():
     aggregation = Aggregation(replace(HOURS, window=Hopping(1_024, 1), identity=()), partition=0)
     aggregation.fold(batch_of(records([(f"d{device}", 0, 0, 0.0) for device in range(1_025)]), FIELDS))

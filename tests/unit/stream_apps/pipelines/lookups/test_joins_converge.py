@@ -71,8 +71,8 @@ def assert_equal_to_sql(pipeline: Pipeline, rows: Any, statement: str, **tables:
 
 
 # In the last two, a live session stays open after the repair of the event that has started it.
+@pytest.mark.extended
 @pytest.mark.parametrize(("window", "seed"), [*product(WINDOWS, SEEDS), ("session", 4), ("session", 10)])
-@pytest.mark.slow
 def test_keys_from_a_lookup(window: str, seed: int) -> None:
     pipelines = [
         totals("by_building", join=METERS, key="building", window=WINDOWS[window]),
@@ -86,8 +86,8 @@ def test_keys_from_a_lookup(window: str, seed: int) -> None:
         assert_equal_to_sql(pipeline, tables[pipeline.name], statement, readings=readings, **worker.lookup_tables())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.slow
 def test_filters_computed_fields_and_several_lookups_on_any_field(seed: int) -> None:
     zones = ZONES.on("zone")
     pipelines = [
@@ -131,6 +131,7 @@ def test_lookup_that_only_changes_values_keeps_the_time_of_each_key(seed: int) -
     assert_equal_to_sql(bills, tables["bills"], statement, readings=readings, **worker.lookup_tables())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
 def test_rows_are_joined_and_everything_downstream_is_corrected(seed: int) -> None:
     by_meter = totals("by_meter", key="meter")

@@ -129,6 +129,7 @@ def partition_with(values: list[float], rule: AlertRule = HOT) -> Partition:
     return partition
 
 
+@pytest.mark.extended
 @given(
     condition=st.one_of(bounded(Threshold), bounded(RateOfChange), z_scores()),
     pipeline=st.sampled_from([SENSOR_HOUR, BY_PARTITION_TIME]),
@@ -136,7 +137,6 @@ def partition_with(values: list[float], rule: AlertRule = HOT) -> Partition:
     clear_after=st.integers(1, 3),
     seed=st.integers(0, 10**6),
 )
-@pytest.mark.slow
 def test_alerts_converge_for_any_order_of_rows_corrections_answers_and_restarts(
     condition: Any, pipeline: Pipeline, raise_after: int, clear_after: int, seed: int
 ) -> None:

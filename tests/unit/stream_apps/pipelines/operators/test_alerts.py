@@ -257,6 +257,7 @@ def test_alerts_of_whole_logs_match_the_oracle() -> None:
     holds()
 
 
+@pytest.mark.extended
 def test_silence_alerts_do_not_depend_on_batches_or_restarts() -> None:
     @given(st.data())
     def holds(data: st.DataObject) -> None:

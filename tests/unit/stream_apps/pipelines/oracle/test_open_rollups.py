@@ -12,7 +12,6 @@ from fluvial.stream_apps.pipelines.oracle.from_kafka import decode, parse
 from fluvial.stream_apps.pipelines.oracle.recompute import Recompute
 from support.aggregates import MEASURES, measures, write_schema
 from support.repairs import SteppedWorker
-from support.seeds import split_seeds
 
 HOUR = timedelta(hours=1)
 MINUTES = Pipeline(
@@ -42,7 +41,8 @@ def recompute_partitions(worker, pipeline):
     return parts, {stage.partition: len(worker.log_of(stage)) for stage in stages}
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(6), default=1))
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(6))
 def test_open_rows_are_equal_unless_a_cell_is_wrong(seed, tmp_path):
     worker = SteppedWorker(Declaration(FLEET, write_schema(tmp_path)), is_live=True)
     events = measures(seed, 160, step_ms=30_000, disorder=20)

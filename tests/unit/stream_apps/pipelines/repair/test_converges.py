@@ -111,7 +111,8 @@ def test_tables_equal_sql_for_events_in_any_order_with_duplicates(seed: int) -> 
         assert sum(row["duplicates"] for row in rows) == 100 * len(list(pipeline.window.all_starts(0)))
 
 
-@pytest.mark.parametrize("seed", split_seeds([2, 0, 1], default=1, unit=0))
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("window", WINDOWS)
 def test_windows_converge_despite_failures(window: str, seed: int, tmp_path: Path) -> None:
     pipelines = [
@@ -172,8 +173,8 @@ def test_corrections_reach_all_pipelines_downstream(seed: int, tmp_path: Path) -
     assert_same_tables(run_with_failures(declaration, events, seed, UNTIL_MS), in_order(declaration, events, UNTIL_MS))
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(2), default=1))
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(2))
 def test_shipped_tables_of_posts_converge(seed: int) -> None:
     rng = random.Random(seed)
     posts = [

@@ -41,8 +41,8 @@ from support.logs import (
 PROVENANCE = ("generation", "source_partition", "source_offset")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", sorted(WINDOWS))
-@pytest.mark.slow
 def test_replay_writes_the_oracles_values_of_closed_windows(window: str) -> None:
     @given(st.data())
     def holds(data: st.DataObject) -> None:
@@ -146,8 +146,8 @@ def test_replay_does_not_depend_on_batches() -> None:
     holds()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("window", sorted(WINDOWS))
-@pytest.mark.slow
 def test_replay_across_partitions_combines_the_events_of_a_key(window: str) -> None:
     @given(st.data())
     def holds(data: st.DataObject) -> None:

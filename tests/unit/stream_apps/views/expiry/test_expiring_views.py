@@ -55,6 +55,7 @@ def test_view_equals_sql_over_all_events_and_drops_its_state(number, monkeypatch
     assert cluster.count_stored_rows() <= remaining_rows
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("select", "expected"),
     [

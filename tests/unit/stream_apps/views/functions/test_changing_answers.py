@@ -76,6 +76,7 @@ SELECTS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("select", SELECTS)
 def test_removals_take_back_exactly_what_was_added(select, noise):
     rng = random.Random(len(select))
@@ -102,6 +103,7 @@ def test_removals_take_back_exactly_what_was_added(select, noise):
     assert sorted(cluster.run().tables["v"], key=repr) == sorted(fresh.run().tables["v"], key=repr)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("select", [BY_METER, IN_PLACE])
 @pytest.mark.parametrize("is_noisy", [False, True])
 def test_other_answers_after_a_crash_stop_the_view(select, is_noisy, noise):
@@ -165,7 +167,7 @@ def test_a_function_cannot_move_the_clock():
         Catalog([with_functions(declare("FROM readings WHERE t > now() - to_hours(drift(1))"))])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_deterministic_function_passes_the_checksums_under_faults():
     declaration = with_functions(declare("SELECT sum(drift(total)) AS total FROM meters", meters=BY_METER))
     assert simulate(declaration, {"orders": random_records(random.Random(1))["orders"]}, seed=3)

@@ -185,6 +185,7 @@ def test_a_wrong_batch_is_a_dead_letter(convert, problem):
     assert (values, [problem in message for message in messages]) == ({}, [True] * 3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("expression", ["allocate(id)", "try(allocate(id))", "try(allocate(1)) + id"])
 @pytest.mark.parametrize("error", [MemoryError, pa.ArrowMemoryError, lambda: OSError(errno.ENOMEM, "no memory")])
 def test_running_out_of_memory_is_no_dead_letter(expression, error):

@@ -75,6 +75,7 @@ def test_a_file_of_functions_does_not_bring_the_shipped_pipelines(load):
     assert catalog.pipelines == ()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("old", "new", "changed"),
     [

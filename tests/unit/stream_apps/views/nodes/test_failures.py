@@ -57,6 +57,7 @@ def records_with_bad_site():
     return records | {"readings": readings}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("select", "remaining", "reported"), CASES.values(), ids=CASES)
 def test_other_rows_remain(select, remaining, reported):
     records = records_with_bad_site()

@@ -114,9 +114,8 @@ def final_rows(view, outcomes):
     return list(rows.values())
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(0, marks=pytest.mark.slow), *(pytest.param(n, marks=pytest.mark.extended) for n in (1, 2, 3))]
-)
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("name", VIEWS)
 def test_rows_equal_sql_after_an_erasure_and_do_not_depend_on_batches(name, seed, monkeypatch):
     if seed % 2:

@@ -139,6 +139,7 @@ def run_in_duckdb(selects, records):
         return {select: cursor.sql(select).to_arrow_table() for select in selects}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "cases", [[(one, one) for one in WITH_MACROS], WITH_OPEN_ORDERS], ids=["macros", "open orders"]
 )

@@ -12,6 +12,7 @@ SIZE = "INTERVAL 30 MINUTE"
 TUMBLE = f"tumble(readings, t, {SIZE})"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", ["", ", window_end"])
 @pytest.mark.parametrize("where", ["", "WHERE r.n > 2"])
 def test_totals_are_compiled_and_stored_like_those_of_a_time_bucket(end, where):
@@ -34,6 +35,7 @@ def test_hourly_windows_have_the_table_of_hourly_buckets():
     assert tumbling.layout == bucketed.layout
 
 
+@pytest.mark.extended
 def test_rows_equal_sql():
     selects = [
         f"FROM {TUMBLE} WHERE n > 2 AND minute(window_start) = 0",

@@ -90,6 +90,7 @@ def test_time_is_found_unless_it_is_ambiguous(select, time):
     assert read_hints(select).time == time
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "select",
     [

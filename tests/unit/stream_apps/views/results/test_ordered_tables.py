@@ -132,6 +132,7 @@ def write_table(view, orders):
     return pa.concat_tables(rows.values()), primary_keys
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "select", "order", "max_primary_keys"),
     [

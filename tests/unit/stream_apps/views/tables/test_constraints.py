@@ -143,6 +143,7 @@ def test_equal_rows_of_a_table_without_key_and_time_all_count():
     assert run(declaration, {"t": [{"a": "x"}, {"a": "x"}, {}]}).tables["v"] == [{"n": 3}]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("sql_type", "default", "in_duckdb"),
     [

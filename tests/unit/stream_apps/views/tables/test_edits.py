@@ -106,6 +106,7 @@ class Deployment:
         return rows, inputs
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["changing", "events"])
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 30))])
 def test_random_edits_equal_alter_table(kind, seed):

@@ -67,8 +67,8 @@ def test_tables_equal_sql_with_random_interleavings_and_restarts(seed, monkeypat
             assert not line.keys() & {"repair_pending", "unrepairable"}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", split_seeds(range(4), default=2))
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(4))
 def test_tables_equal_sql_after_kills_zombies_and_rebalances(seed, caplog):
     caplog.set_level(logging.CRITICAL)
     rng = random.Random(seed)

@@ -71,8 +71,8 @@ def test_a_late_payment_is_not_called_unmatched():
     assert left_out(worker) == (0, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("before_ms", [0, 20 * MINUTE])
-@pytest.mark.slow
 def test_counts_equal_a_comparison_of_all_pairs_despite_restarts(before_ms):
     orders, payments = joins.random_events(random.Random(before_ms), 80, HOUR)
     worker = SteppedWorker(declare(replace(STORE_HOUR, source=replace(PAID, before=before_ms))))

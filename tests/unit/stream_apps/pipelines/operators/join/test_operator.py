@@ -126,8 +126,8 @@ def test_several_fields_and_integers_are_compared_and_a_null_equals_nothing():
     assert [row["paid"] for row in result.rows] == [1, 0, 0, 0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.slow
 def test_the_joined_events_do_not_depend_on_how_the_log_is_fetched(seed):
     """Otherwise, a worker that has lost its partition could publish other values under the same number."""
     rng, worker = random.Random(seed), SteppedWorker(declare(STORE_HOUR))
