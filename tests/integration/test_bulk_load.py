@@ -12,7 +12,7 @@ from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.pipelines.oracle.comparison import NODE_LOCAL
 from support.bulk_loads import ROWS, create_random_table
-from support.servers import own_cluster, unique_keyspace
+from support.servers import disposable_cluster, unique_keyspace
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:Failed creating named tuple")]
 
@@ -32,8 +32,15 @@ def create_table(request, tmp_path_factory):
         yield from yield_table_factory(request.getfixturevalue("cassandra"))
         return
     spec = ClusterSpec(brokers=0, registry=False, ports="any", node_heap_mb=512, cassandra=request.param)
-    with own_cluster(tmp_path_factory.mktemp("older"), spec) as cluster:
+    with disposable_cluster(tmp_path_factory.mktemp("older"), spec) as cluster:
         yield from yield_table_factory(cluster.settings.cassandra)
+
+
+@pytest.fixture
+def three_nodes(tmp_path):
+    spec = ClusterSpec(brokers=0, nodes=3, registry=False, node_heap_mb=512, ports="any")
+    with disposable_cluster(tmp_path, spec) as cluster:
+        yield cluster
 
 
 async def write_with_cql(table):

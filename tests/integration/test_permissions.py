@@ -37,6 +37,7 @@ from fluvial.transport.messages import write_records
 from fluvial.transport.publisher import Publisher
 from support.commands import Commands
 from support.ports import PORTS
+from support.servers import disposable_cluster
 from support.waiting import until
 
 pytestmark = [
@@ -102,12 +103,8 @@ class Secured:
 def secured(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     folder = tmp_path_factory.mktemp("secured")
     spec = ClusterSpec(ports="any", broker_heap_mb=512, node_heap_mb=768, secure=True, cassandra=request.param)
-    cluster = LocalCluster(folder / "cluster", spec)
-    try:
-        cluster.start()
+    with disposable_cluster(folder / "cluster", spec) as cluster:
         yield Secured(cluster, folder)
-    finally:
-        cluster.wipe()
 
 
 @contextmanager

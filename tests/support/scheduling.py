@@ -9,8 +9,6 @@ from xdist.scheduler import LoadFileScheduling
 
 # Test files by the resource that they share.
 _SHARED_RESOURCES = {
-    # These stop the same broker.
-    "own_broker": ("integration/test_gateway_broker_killed.py", "faults/test_transport_broker_outage.py"),
     "parsed_imports": ("unit/project/test_imports_run_one_way.py", "unit/project/test_packaging.py"),
 }
 _GROUPS = {f"tests/{file}": group for group, files in _SHARED_RESOURCES.items() for file in files}
@@ -22,6 +20,9 @@ _SPREAD_FILES = {
     "tests/unit/stream_apps/views/test_incremental.py",
     "tests/unit/stream_apps/views/test_random_views.py",
 }
+
+# Its services fall behind their traffic beside other tests, and then work for much longer. At the end, it runs alone.
+_LAST_FILE = "tests/faults/test_year.py"
 
 
 class Scheduling(LoadFileScheduling):
@@ -54,6 +55,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     deselected = {item for item in items if not selected_suites & find_suites(item)}
     config.hook.pytest_deselected(items=list(deselected))
     items[:] = [item for item in items if item not in deselected]
+    items.sort(key=lambda item: item.nodeid.startswith(_LAST_FILE))
 
 
 def find_suites(item: pytest.Item) -> set[str]:

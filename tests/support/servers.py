@@ -12,7 +12,7 @@ import socket
 import tempfile
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -39,7 +39,9 @@ _SHARED_TIMEOUTS = " -Dcassandra.config.allow_system_properties=true" + "".join(
 # Each write would otherwise wait for a sync of the commit log, and its thread would wake 200 times per second.
 _UNSYNCED_COMMIT_LOG = " -Dcassandra.settings.commitlog_sync=periodic -Dcassandra.settings.commitlog_sync_period=10s"
 _PLAIN_REGISTRY = " -Dquarkus.http.access-log.enabled=false -Dapicurio.rest.compression.enabled=false"
-# Shared servers live long enough for Java's optimising compiler to pay.
+# For servers that are never restarted.
+_DISPOSABLE_SERVERS = DISPOSABLE_DATA + _SHARED_TIMEOUTS + _UNSYNCED_COMMIT_LOG + _PLAIN_REGISTRY
+# It only pays for servers that live as long as the extended suite.
 _OPTIMISING_COMPILER = " -XX:TieredStopAtLevel=4"
 
 
@@ -55,11 +57,12 @@ class Servers(Protocol):
 class LocalServers:
     """A local cluster for this session. If it is ``shared`` with other processes, `close` does not stop it."""
 
-    def __init__(self, directory: Path, *, shared: bool) -> None:
+    def __init__(self, directory: Path, *, shared: bool, java_options: str = _DISPOSABLE_SERVERS) -> None:
         from fluvial.operations.cluster import ClusterSpec, LocalCluster
 
         self._cluster = LocalCluster(directory, ClusterSpec(ports="any"))
         self._shared = shared
+        self._java_options = java_options
         self._settings: Settings | None = None
 
     def kafka(self) -> "KafkaSettings":
@@ -78,8 +81,7 @@ class LocalServers:
 
     def _settings_with(self, name: str) -> "Settings":
         with pytest.MonkeyPatch.context() as environ:
-            options = DISPOSABLE_DATA + _SHARED_TIMEOUTS + _UNSYNCED_COMMIT_LOG + _PLAIN_REGISTRY
-            environ.setenv(JAVA_OPTIONS, options + _OPTIMISING_COMPILER if self._shared else options)
+            environ.setenv(JAVA_OPTIONS, self._java_options)
             return self._started_with(name)
 
     def _started_with(self, name: str) -> "Settings":
@@ -172,7 +174,7 @@ def measure_shared_servers() -> dict[str, float]:
 
 
 @pytest.fixture(scope="session")
-def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
+def servers(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
     """Return the servers of this session; none of them is started yet."""
     running: Servers
     if directory := os.environ.get("FLUVIAL_TEST_CLUSTER_DIR"):
@@ -183,7 +185,10 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
         running = ContainerServers()
     elif kind == LOCAL:
         shared = os.environ.get(SHARED)
-        running = LocalServers(Path(shared or tmp_path_factory.mktemp("cluster")), shared=bool(shared))
+        is_long_run = pytestconfig.getoption("--suite") in ("extended", "all")
+        java_options = _DISPOSABLE_SERVERS + (_OPTIMISING_COMPILER if is_long_run else "")
+        folder = Path(shared or tmp_path_factory.mktemp("cluster"))
+        running = LocalServers(folder, shared=bool(shared), java_options=java_options)
     else:
         pytest.fail(f"FLUVIAL_TEST_SERVERS={kind} is invalid: use {LOCAL} or {CONTAINERS}")
     yield running
@@ -248,9 +253,19 @@ def own_cluster(directory: Path, spec: "ClusterSpec") -> Iterator["LocalCluster"
         cluster.wipe()
 
 
-@pytest.fixture(scope="session")
+@contextmanager
+def disposable_cluster(directory: Path, spec: "ClusterSpec") -> Iterator["LocalCluster"]:
+    """Like `own_cluster` for servers that are never restarted, which saves their work for durability."""
+    with ExitStack() as stack:
+        with pytest.MonkeyPatch.context() as environ:
+            environ.setenv(JAVA_OPTIONS, _DISPOSABLE_SERVERS)
+            cluster = stack.enter_context(own_cluster(directory, spec))
+        yield cluster
+
+
+@pytest.fixture(scope="module")
 def own_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCluster"]:
-    """Start a broker for this process only."""
+    """Start a broker for the tests of one module."""
     from fluvial.operations.cluster import ClusterSpec
 
     with own_cluster(tmp_path_factory.mktemp("broker"), ClusterSpec(nodes=0, registry=False, ports="any")) as cluster:

@@ -132,7 +132,10 @@ class LongTrial(ConvergenceTrial):
             self.add_violation(f"error in a fault: {error}")
             # On a busy machine, a server can miss the deadline of its start. The rest of the run is still worth having.
             self.cluster.start()
-        self.wait(max(next_fault - time.monotonic(), 1.0))
+        self._wait_after_fault(max(next_fault - time.monotonic(), 1.0))
+
+    def _wait_after_fault(self, seconds: float) -> None:
+        self.wait(seconds)
 
     def observe(self) -> None:
         """Sample the services and the disks of the workers."""

@@ -267,6 +267,10 @@ class YearTrial(LongTrial):
             self._delete_old_records()
         self._delete_old_records()
 
+    def _wait_after_fault(self, seconds: float) -> None:
+        """On shared servers, each fault waits for the next change, which needs all services."""
+        self.wait(seconds if self.cluster else 1.0)
+
     def _delete_old_records(self) -> None:
         with suppress(FluvialError):  # a broker has not recovered yet
             self._deleted_records += delete_old_records(self.settings, self.catalog)
