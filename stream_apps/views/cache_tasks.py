@@ -70,7 +70,7 @@ class CacheTasks:
             self._cache.save()
 
     async def clean(self) -> None:
-        """Drop idle copies, and the files of workers that have not come back."""
+        """Drop the copies of removed segments, and the files of workers that have not come back."""
         with self._cleaning.attempt():
             await asyncio.to_thread(self._cache.evict)
             if self._was_assigned:

@@ -1,9 +1,9 @@
 """The disk cache of a process. A segment may have a decoded copy, a packed one, both, or after its upload none.
 
-Each copy is in one of four tiers, which evict the least recently used one:
+Each copy is in one of four tiers, which evict the least recently used one when they need its room:
 
     recent      decoded, written or read lately. Most runs are merged away before they leave it, and so are never packed
-    frequent    decoded again for the sake of a few rows. Random lookups would otherwise decode a whole store in each batch
+    frequent    decoded again for lookups, or for a merge that reads it piece by piece. Writes and scans do not displace these
     unsent      packed, not uploaded. These cannot be evicted: the worker limits them by checkpoints and backpressure
     uploaded    packed; it has the rest of the limit
 
@@ -19,6 +19,7 @@ import threading
 import time
 import weakref
 from collections import OrderedDict
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -53,10 +54,6 @@ RECENT_SHARE = 0.25
 FREQUENT_SHARE = 0.4
 # A recent copy that is followed by this part of its tier's limit will hardly be merged away before it leaves.
 PACK_AHEAD_SHARE = 0.6
-# A decoded copy that was not read for so long is dropped, if there is a packed one.
-IDLE_SECONDS = 60.0
-# A promoted copy earns that time by its lookups. After a merge, a single refresh may touch all pages, and no later one.
-IDLE_SECONDS_PER_LOOKUP = 1.0
 # After a failed write, the limit is this part of the cache's size, for so long.
 FULL_DISK_SHARE = 0.8
 FULL_DISK_SECONDS = 60.0
@@ -64,6 +61,8 @@ FULL_DISK_SECONDS = 60.0
 MAX_UNWRITTEN_BYTES = 256 << 20
 # Beyond this, the batches pack their cold segments themselves.
 MAX_COLD_BYTES = 16 << 20
+# Ends the name of a decoded copy that no other process can use.
+_PRIVATE_SUFFIX = "arrow"
 
 
 class ViewResourceError(FluvialError):
@@ -100,15 +99,10 @@ class CacheEntry:
     stored_file: StoredFile | None = None
     was_unpacked: bool = False
     is_removed: bool = False
+    is_looked_up: bool = False
     used_at: float = 0.0
-    lookups: int = 0
     # Both threads of a merge need the same segments at the same time.
     decoding: threading.Lock = field(default_factory=threading.Lock)
-
-    @property
-    def promoted_until(self) -> float:
-        """When its promoted copy is dropped, unless it is read again."""
-        return self.used_at + min((1 + self.lookups) * IDLE_SECONDS_PER_LOOKUP, IDLE_SECONDS)
 
 
 class Tier:
@@ -132,6 +126,11 @@ class Tier:
         if copy is not None:
             self.size_bytes -= copy.size_bytes
         return copy
+
+    def shrink(self, max_bytes: float) -> None:
+        """Evict copies until the rest has at most this size."""
+        while self.copies and self.size_bytes > max_bytes:
+            self.pop(self.oldest)
 
     @property
     def oldest(self) -> CacheEntry:
@@ -159,6 +158,7 @@ class DiskCache:
         self.misses = 0
         self.fetched_bytes = 0
         self._tiers = (self._cold, self.recent, self.frequent, self.unsent, self.uploaded)
+        self._decoded_tiers = (self.recent, self.frequent, self._cold)
         self._max_bytes = max_bytes
         self._full_disk_bytes = 0
         self._full_disk_until = float("-inf")
@@ -180,11 +180,15 @@ class DiskCache:
     def _recent_limit(self) -> float:
         return min(RECENT_SHARE * self.limit_bytes, MAX_RECENT_BYTES)
 
+    @property
+    def _frequent_limit(self) -> float:
+        return FREQUENT_SHARE * self.limit_bytes
+
     # --- segments
 
     def add_new(self, entry: CacheEntry, content: pa.Buffer) -> None:
         """Store the Arrow stream of a new segment."""
-        if not self._add_decoded(entry, content):
+        if not self._add_recent(entry, content):
             self.pack(entry, content)
 
     def add_cold(self, entry: CacheEntry, content: pa.Buffer) -> None:
@@ -195,32 +199,41 @@ class DiskCache:
             self.pack(entry, content)
 
     def add_leftover(self, entry: CacheEntry) -> None:
-        """Take over the copy that an earlier process has left of an uploaded segment, if there is one."""
+        """Take over the copies that an earlier process has left of an uploaded segment."""
         assert entry.stored_file is not None
         with suppress(OSError):
             if path := self.folder.take_leftover(_key_of(entry.stored_file)):
                 self._add(self.uploaded, entry, PackedFile(path))
-                self.evict()
+            if path := self.folder.take_leftover(_decoded_key_of(entry.stored_file)):
+                entry.is_looked_up = True
+                self._add(self.frequent, entry, DecodedFile.of_leftover(path))
+        self.evict()
 
     def read_decoded(self, entry: CacheEntry) -> pa.Buffer:
         """Return the Arrow stream of a segment, and cache it."""
-        content = self._read(entry, self.recent, self.frequent, self._cold)
-        if content is not None:
-            return content
-        packed = self._read(entry, self.unsent, self.uploaded)
-        if packed is None:
-            packed = self._fetch(entry)
-            # The files of 0.3 are not compressed any more when they arrive.
-            self._add_packed(entry, packed if is_parquet(packed) else pack_rows(unpack_rows(packed)))
+        return self._read(entry, *self._decoded_tiers) or self._decode(entry, self._add_recent)
+
+    def read_for_lookup(self, entry: CacheEntry) -> pa.Buffer:
+        """Like `read_decoded`, for a segment that later batches will probably read too."""
+        return self._read(entry, *self._decoded_tiers) or self._decode(entry, self._add_frequent)
+
+    def _decode(self, entry: CacheEntry, add_copy: Callable[[CacheEntry, pa.Buffer], object]) -> pa.Buffer:
+        packed = self._read(entry, self.unsent, self.uploaded) or self._download(entry)
         report_progress()
         with entry.decoding:
-            return self._read(entry, self.recent, self.frequent) or self._decode(entry, packed)
+            content = self._read(entry, self.recent, self.frequent)
+            if content is None:
+                content = serialize_rows(unpack_rows(packed))
+                entry.was_unpacked = True
+                add_copy(entry, content)
+            return content
 
-    def _decode(self, entry: CacheEntry, packed: pa.Buffer) -> pa.Buffer:
-        content = serialize_rows(unpack_rows(packed))
-        entry.was_unpacked = True
-        self._add_decoded(entry, content)
-        return content
+    def _download(self, entry: CacheEntry) -> pa.Buffer:
+        """Fetch the file of a segment, and cache it."""
+        packed = self._fetch(entry)
+        # The files of 0.3 are not compressed any more when they arrive.
+        self._add_packed(entry, packed if is_parquet(packed) else pack_rows(unpack_rows(packed)))
+        return packed
 
     def read_any(self, entry: CacheEntry) -> pa.Buffer:
         """Return a segment in the form that is the quickest to get, without caching it."""
@@ -256,7 +269,6 @@ class DiskCache:
 
     def promote(self, entry: CacheEntry) -> None:
         """Protect a decoded copy from new segments and scans, if these have displaced it before."""
-        entry.lookups += 1
         if entry.was_unpacked and entry in self.recent.copies:
             with self._lock:
                 if copy := self.recent.pop(entry):
@@ -264,9 +276,8 @@ class DiskCache:
             self.evict()
 
     def demote(self, entry: CacheEntry) -> None:
-        """Let a promoted copy compete with the recent ones again."""
-        entry.lookups = 0
-        if entry in self.frequent.copies:
+        """Let a promoted copy compete with the recent ones again, unless it was decoded for lookups."""
+        if entry in self.frequent.copies and not entry.is_looked_up:
             with self._lock:
                 if copy := self.frequent.pop(entry):
                     self.recent.add(entry, copy)
@@ -285,23 +296,21 @@ class DiskCache:
     # --- limits
 
     def evict(self, needed_bytes: int = 0) -> None:
-        """Drop idle copies, and those beyond the limits that can be fetched again."""
+        """Drop the copies beyond the limits that can be fetched again."""
         limit = self.limit_bytes
-        now = time.monotonic()
         with self._lock:
             self._drop_removed()
             # Decoded copies keep their shares when unsent files exceed the rest, or a large merge would thrash.
-            for entry in [entry for entry in self.frequent.copies if entry.promoted_until < now]:
-                self.frequent.pop(entry)
-            while self.frequent.size_bytes > FREQUENT_SHARE * limit:
-                self.frequent.pop(self.frequent.oldest)
-            for entry in list(self.recent.copies):
-                if self.recent.size_bytes <= self._recent_limit and now <= entry.used_at + IDLE_SECONDS:
-                    break
-                if self._is_packed(entry):
-                    self.recent.pop(entry)
+            self.frequent.shrink(self._frequent_limit)
+            if self.recent.size_bytes > self._recent_limit:
+                self._drop_packed_recent()
             while self.uploaded.copies and self.used_bytes + needed_bytes > limit:
                 self.uploaded.pop(self.uploaded.oldest)
+
+    def _drop_packed_recent(self) -> None:
+        for entry in list(filter(self._is_packed, self.recent.copies)):
+            if self.recent.size_bytes > self._recent_limit:
+                self.recent.pop(entry)
 
     @property
     def can_pack_ahead(self) -> bool:
@@ -332,17 +341,18 @@ class DiskCache:
         return None
 
     def save(self) -> None:
-        """Give up all copies of uploaded files. If the folder is persistent, leave the packed ones to the next worker."""
+        """Give up all copies of uploaded files. If the folder is persistent, leave them to the next worker."""
         self.folder.release_leftovers()
         with self._lock:
             self._drop_removed()
-            copies = list(self.uploaded.copies.values())
+            copies = [*self.uploaded.copies.values(), *self.frequent.copies.values()]
             # The process may outlive its worker, and would not learn of an erasure.
             for tier in self._tiers:
                 for entry in [entry for entry in tier.copies if entry.stored_file is not None]:
                     tier.pop(entry)
+        paths = [copy.path for copy in copies if not isinstance(copy, MemoryCopy)]
         with suppress(OSError):
-            self.folder.leave_behind([copy.path for copy in copies if isinstance(copy, PackedFile)])
+            self.folder.leave_behind([path for path in paths if path.suffix != f".{_PRIVATE_SUFFIX}"])
 
     def _drop_removed(self) -> None:
         while self._removed:
@@ -395,14 +405,25 @@ class DiskCache:
             self.fetched_bytes += len(content)
         return pa.py_buffer(content)
 
-    def _add_decoded(self, entry: CacheEntry, content: pa.Buffer) -> bool:
+    def _add_recent(self, entry: CacheEntry, content: pa.Buffer) -> bool:
         if content.size > self._recent_limit:
             return False
         self._shrink_recent(self._recent_limit - content.size)
-        copy = self._write(DecodedFile, "arrow", content)
+        copy = self._write(DecodedFile, _PRIVATE_SUFFIX, content)
         if copy is not None:
             self._add(self.recent, entry, copy)
         return copy is not None
+
+    def _add_frequent(self, entry: CacheEntry, content: pa.Buffer) -> None:
+        if content.size > self._frequent_limit:
+            return
+        with self._lock:
+            self.frequent.shrink(self._frequent_limit - content.size)
+        file = entry.stored_file
+        suffix = _PRIVATE_SUFFIX if file is None else f"{compute_checksum(content)}.{_decoded_key_of(file)}"
+        if copy := self._write(DecodedFile, suffix, content):
+            entry.is_looked_up = True
+            self._add(self.frequent, entry, copy)
 
     def _add_packed(self, entry: CacheEntry, content: pa.Buffer) -> None:
         checksum = compute_checksum(content)
@@ -452,3 +473,7 @@ class DiskCache:
 
 def _key_of(file: StoredFile) -> str:
     return hashlib.blake2b(f"{file.name} {file.checksum}".encode(), digest_size=16).hexdigest()
+
+
+def _decoded_key_of(file: StoredFile) -> str:
+    return f"{_key_of(file)}-decoded"

@@ -21,7 +21,10 @@ class MemoryCopy:
 
 
 class DecodedFile:
-    """An Arrow stream. Most reads need few of its bytes, so only its size and modification time are verified."""
+    """An Arrow stream. Most reads need few of its bytes, so only its size and modification time are verified.
+
+    One that a later process may take over is named like a `PackedFile`.
+    """
 
     def __init__(self, path: Path) -> None:
         weakref.finalize(self, remove_file, path)
@@ -29,6 +32,14 @@ class DecodedFile:
         self.path = path
         self.size_bytes = status.st_size
         self._modified_ns = status.st_mtime_ns
+        self._unverified_checksum: str | None = None
+
+    @classmethod
+    def of_leftover(cls, path: Path) -> "DecodedFile":
+        """Return the file of an earlier process. Its first read verifies it, because a crash may have left it incomplete."""
+        file = cls(path)
+        file._unverified_checksum = path.name.split(".")[1]
+        return file
 
     def read(self) -> pa.Buffer:
         """Map the file, or raise `OSError`. Only the pages that are used count as memory, until the result is dropped."""
@@ -36,7 +47,11 @@ class DecodedFile:
         if (status.st_size, status.st_mtime_ns) != (self.size_bytes, self._modified_ns):
             raise OSError(f"another program has changed {self.path}")
         with pa.memory_map(str(self.path)) as file:
-            return file.read_buffer()
+            content = file.read_buffer()
+        if (checksum := self._unverified_checksum) and compute_checksum(content) != checksum:
+            raise OSError(f"{self.path} is damaged")
+        self._unverified_checksum = None
+        return content
 
 
 class PackedFile:

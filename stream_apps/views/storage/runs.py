@@ -30,8 +30,6 @@ _SLOTS = 4096
 # In checkpoints: rows, value bytes, removals, least and greatest position, first and last key, and the slots.
 _STATISTICS = struct.Struct(f"<11q{_SLOTS // 8}s")
 _SORT_COLUMNS = (SCOPE, POSITION, ID)
-# A read of less than this share of a page is a lookup: decoding the page would cost much more than using the rows.
-LOOKUP_SHARE = 1 / 16
 # A page gets an index if it has so many rows for each pair of scope and position.
 INDEXED_GROUP_ROWS = 32
 # A page that is looked up gets a copy in memory if it has at most so many times the size of a small segment.
@@ -117,7 +115,7 @@ class Page:
             self._open_rows = changes
 
     def _open_for_lookup(self) -> KeyedRows:
-        content = self.segment.read()
+        content = self.segment.read_for_lookup()
         # Copies leave half of the room to the pages that need none.
         is_copied = (
             not self.segment.is_in_memory
@@ -146,12 +144,6 @@ class Page:
         """Return its rows, and where each region begins and ends among them."""
         changes = self._open_rows or self._open_for_lookup()
         begins, ends = regions.locate(changes.keys)
-        if self.is_open:
-            return changes, begins, ends
-        if (ends - begins).sum() < LOOKUP_SHARE * self.rows:
-            self.segment.promote()
-        else:
-            self.segment.demote()
         return changes, begins, ends
 
     def build_index(self, memory: Budget) -> None:
@@ -159,7 +151,7 @@ class Page:
         if not self._may_get_index:
             return
         self._may_get_index = False
-        scopes, positions, _ = keys_of(self.open())
+        scopes, positions, _ = (self._open_rows or self._open_for_lookup()).keys
         starts = np.flatnonzero(starts_of(scopes, positions))
         if len(starts) * INDEXED_GROUP_ROWS <= self.rows and memory.reserve(3 * starts.nbytes, self):
             self._index = (scopes[starts], positions[starts], np.append(starts, self.rows))

@@ -100,6 +100,10 @@ class Segment(Immutable):
     def read(self) -> pa.Buffer:
         return self._content or self._cache.read_decoded(self._entry)
 
+    def read_for_lookup(self) -> pa.Buffer:
+        """Like `read`, but a copy that is decoded for this stays until other lookups need its room."""
+        return self._content or self._cache.read_for_lookup(self._entry)
+
     def pack(self) -> bytes:
         if self._content is None:
             return bytes(self._cache.read_packed(self._entry))

@@ -3,8 +3,10 @@
 import errno
 import shutil
 import stat
+import time
 import zlib
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pyarrow as pa
@@ -32,7 +34,6 @@ def small_pages(monkeypatch):
     monkeypatch.setattr(store, "SEALED_ROWS", PAGE_ROWS)
     monkeypatch.setattr(store, "SEGMENT_BYTES", 40 * PAGE_ROWS)
     monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
-    monkeypatch.setattr(cache, "IDLE_SECONDS_PER_LOOKUP", cache.IDLE_SECONDS)
 
 
 @pytest.fixture
@@ -222,25 +223,40 @@ def test_purge_of_more_runs_than_the_cache_holds_decodes_each_a_few_times(tmp_pa
     assert process.has_pages(39)
 
 
-def test_lookups_keep_their_pages_decoded_until_they_are_idle(tmp_path, monkeypatch, decodings):
-    monkeypatch.setattr(cache, "MAX_RECENT_BYTES", 20_000)
-    process = Process(tmp_path, LARGE)
-    process.fill(5)
-    for _ in range(3):
-        process.store.read(region(-LAST, LAST))
-    assert len(decodings) == 5
-    monkeypatch.setattr(cache, "IDLE_SECONDS", -1)
-    process.cache.evict()
-    assert not list(tmp_path.glob("*/*.arrow"))
-
-
-def test_reading_whole_pages_ends_their_promotion(tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "MAX_RECENT_BYTES", 20_000)
+def test_pages_of_lookups_stay_decoded_through_pauses_and_scans_until_erased(tmp_path, monkeypatch, decodings):
+    monkeypatch.setattr(cache, "MAX_RECENT_BYTES", 0)
     process = Process(tmp_path, LARGE)
     process.fill(5)
     process.store.read(region(-LAST, LAST))
-    process.store.read(Regions(np.arange(SCOPES), np.full(SCOPES, -LAST), np.full(SCOPES, LAST)))
-    assert len(list(tmp_path.glob("*/*.arrow"))) == 1
+    monkeypatch.setattr(cache, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 86_400))
+    process.cache.evict()
+    assert process.has_pages(5)
+    process.store.read(region(-LAST, LAST))
+    assert len(decodings) == 5
+    process.store.cut_out(lambda rows: np.ones(len(rows), np.bool_))
+    assert not list_files(tmp_path)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_restart_decodes_only_the_damaged_pages_of_lookups_again(tmp_path, decodings, is_killed):
+    state = Process(None, LARGE).fill(3)
+    first = Process(tmp_path, LARGE)
+    first.cache.folder.make_persistent()
+    first.store.restore(state)
+    expected = first.store.read(region(-LAST, LAST))
+    if is_killed:
+        shutil.copytree(first.cache.folder.path, tmp_path / f"{FOLDER_PREFIX}killed")
+    else:
+        first.cache.save()
+    first.store = None
+    overwrite(next(tmp_path.glob("*/*-decoded")))
+    decodings.clear()
+
+    successor = Process(tmp_path, LARGE)
+    successor.cache.folder.make_persistent()
+    successor.store.restore(state)
+    assert successor.store.read(region(-LAST, LAST)) == expected
+    assert (len(decodings), successor.cache.misses) == (1, 0)
 
 
 def test_large_groups_are_counted_without_their_files(tmp_path, decodings):
