@@ -12,11 +12,12 @@ import io
 import re
 import uuid
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from fluvial.errors import LostFileError, StorageUnavailableError
 from fluvial.formats.versions import STORAGE_FOLDER
+from fluvial.storage.archive.directory import DirectoryClient
 from fluvial.storage.archive.objects import FileClient
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 
@@ -117,6 +118,17 @@ class FileStorage:
         if len(content) != file.stored_bytes or zlib.crc32(content) != file.checksum:
             raise LostFileError(f"the file {self.url}/{file.name} is damaged: wrong checksum", hint=LOST_HINT)
         return content
+
+    @property
+    def can_read_ranges(self) -> bool:
+        """Whether it is a directory. In an object store, each range would be a request of its own."""
+        return isinstance(self._client, DirectoryClient)
+
+    def read_ranges(self, path: str, ranges: Sequence[tuple[int, int]]) -> list[bytes]:
+        """Return the unverified bytes between ascending begins and ends of a file in a directory."""
+        assert isinstance(self._client, DirectoryClient)
+        with self._translate_errors("read", path):
+            return self._client.read_ranges(path, ranges)
 
     def put(self, path: str, content: bytes) -> None:
         """Create a file, unless it exists: clients repeat a request whose response was lost."""

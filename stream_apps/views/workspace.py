@@ -34,12 +34,12 @@ class Workspace:
     """Thread-safe.
 
     Attributes:
-        memory_bytes: the limit. DuckDB gets three eighths, segments a sixteenth, and open pages half of that. The rest is for
-            the rows of the two refreshes that a worker runs at a time.
+        memory_bytes: the limit. DuckDB gets three eighths, segments and the indexes of files a sixteenth each, and open pages
+            half of that. The rest is for the rows of the two refreshes that a worker runs at a time.
     """
 
     def __init__(self, parent: Path | None, memory_bytes: int, disk_bytes: int) -> None:
-        self.cache = DiskCache(parent, disk_bytes)
+        self.cache = DiskCache(parent, disk_bytes, memory_bytes // 16)
         self.memory_bytes = memory_bytes
         self.segment_memory = Budget(memory_bytes // 16)
         self.page_memory = Budget(memory_bytes // 32)

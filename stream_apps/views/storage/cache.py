@@ -9,6 +9,8 @@ Each copy is in one of four tiers, which evict the least recently used one when 
 
 A *cold* segment, which no batch will read, gets no decoded file. It waits in memory until it is packed.
 
+The indexes of packed files (`block_index`) are cached in memory, whether these files are on the disk or not.
+
 No method waits for room, because only a checkpoint makes some, and that waits for the batch.
 """
 
@@ -19,22 +21,28 @@ import threading
 import time
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import Generic, TypeVar
 
 import pyarrow as pa
 
 from fluvial.errors import FluvialError, LostStateError
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
+from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.file_waits import fetch_file, report_progress
+from fluvial.stream_apps.views.storage.block_index import BlockIndex, pack_with_index
 from fluvial.stream_apps.views.storage.copies import (
     Copy,
     DecodedFile,
     MemoryCopy,
+    OpenFile,
     PackedFile,
     compute_checksum,
+    map_file,
     remove_file,
 )
 from fluvial.stream_apps.views.storage.file_format import (
@@ -54,6 +62,8 @@ RECENT_SHARE = 0.25
 FREQUENT_SHARE = 0.4
 # A recent copy that is followed by this part of its tier's limit will hardly be merged away before it leaves.
 PACK_AHEAD_SHARE = 0.6
+# A segment whose blocks can be read only displaces copies that were not used for so long.
+STALE_SECONDS = 60.0
 # After a failed write, the limit is this part of the cache's size, for so long.
 FULL_DISK_SHARE = 0.8
 FULL_DISK_SECONDS = 60.0
@@ -63,6 +73,8 @@ MAX_UNWRITTEN_BYTES = 256 << 20
 MAX_COLD_BYTES = 16 << 20
 # Ends the name of a decoded copy that no other process can use.
 _PRIVATE_SUFFIX = "arrow"
+
+_Cached = TypeVar("_Cached", bound=Copy | BlockIndex)
 
 
 class ViewResourceError(FluvialError):
@@ -94,8 +106,9 @@ class Budget:
 
 @dataclass(slots=True, eq=False)
 class CacheEntry:
-    """Stands for a segment, without keeping it alive."""
+    """Stands for a segment, without keeping it alive. With ``block_rows``, it is packed with an index."""
 
+    block_rows: int | None = None
     stored_file: StoredFile | None = None
     was_unpacked: bool = False
     is_removed: bool = False
@@ -105,27 +118,43 @@ class CacheEntry:
     decoding: threading.Lock = field(default_factory=threading.Lock)
 
 
-class Tier:
+class Tier(Generic[_Cached]):
     """Copies, the least recently used one first. ``added_bytes`` counts all that it ever had."""
 
     def __init__(self) -> None:
-        self.copies = OrderedDict[CacheEntry, Copy]()
+        self.copies: OrderedDict[CacheEntry, _Cached] = OrderedDict()
         self.size_bytes = 0
         self.added_bytes = 0
 
-    def add(self, entry: CacheEntry, copy: Copy) -> None:
+    def add(self, entry: CacheEntry, copy: _Cached) -> None:
         """Add or replace the copy of a segment."""
         self.pop(entry)
         self.copies[entry] = copy
         self.size_bytes += copy.size_bytes
         self.added_bytes += copy.size_bytes
 
-    def pop(self, entry: CacheEntry) -> Copy | None:
+    def pop(self, entry: CacheEntry) -> _Cached | None:
         """Remove the copy of a segment, if there is one."""
         copy = self.copies.pop(entry, None)
         if copy is not None:
             self.size_bytes -= copy.size_bytes
         return copy
+
+    def use(self, entry: CacheEntry) -> _Cached | None:
+        """Return the copy of a segment, if there is one, and make it the last to be evicted."""
+        copy = self.copies.get(entry)
+        if copy is not None:
+            self.copies.move_to_end(entry)
+        return copy
+
+    def can_release(self, needed_bytes: float) -> bool:
+        """Return whether evicting so many bytes would only hit stale copies."""
+        stale_before = time.monotonic() - STALE_SECONDS
+        for entry, copy in self.copies.items():
+            if needed_bytes <= 0 or entry.used_at > stale_before:
+                break
+            needed_bytes -= copy.size_bytes
+        return needed_bytes <= 0
 
     def shrink(self, max_bytes: float) -> None:
         """Evict copies until the rest has at most this size."""
@@ -141,7 +170,7 @@ class Tier:
 class DiskCache:
     """Thread-safe. Reads raise the errors of `fetch_file`, and `LostStateError` if the only copy of a segment is gone."""
 
-    def __init__(self, parent: Path | None, max_bytes: int) -> None:
+    def __init__(self, parent: Path | None, max_bytes: int, max_index_bytes: int = 0) -> None:
         parent = parent or Path(tempfile.gettempdir())
         try:
             self.folder = CacheFolder(parent)
@@ -150,16 +179,18 @@ class DiskCache:
                 f"cannot keep the rows of views in {parent}: {error.strerror}",
                 hint="set worker.view_cache_dir to an existing, writable directory on a local disk",
             ) from None
-        self.recent = Tier()
-        self.frequent = Tier()
-        self.unsent = Tier()
-        self.uploaded = Tier()
-        self._cold = Tier()
+        self.recent = Tier[Copy]()
+        self.frequent = Tier[Copy]()
+        self.unsent = Tier[Copy]()
+        self.uploaded = Tier[Copy]()
+        self._cold = Tier[Copy]()
+        self.indexes = Tier[BlockIndex]()
         self.misses = 0
         self.fetched_bytes = 0
         self._tiers = (self._cold, self.recent, self.frequent, self.unsent, self.uploaded)
         self._decoded_tiers = (self.recent, self.frequent, self._cold)
         self._max_bytes = max_bytes
+        self._max_index_bytes = max_index_bytes
         self._full_disk_bytes = 0
         self._full_disk_until = float("-inf")
         self._unwritten = Budget(MAX_UNWRITTEN_BYTES)
@@ -250,7 +281,8 @@ class DiskCache:
 
     def pack(self, entry: CacheEntry, content: pa.Buffer) -> pa.Buffer:
         """Return the packed file for the Arrow stream of a segment, and cache it."""
-        packed = pack_rows(deserialize_rows(content))
+        rows = deserialize_rows(content)
+        packed = pack_rows(rows) if entry.block_rows is None else pack_with_index(rows, entry.block_rows)
         self._add_packed(entry, packed)
         with self._lock:
             self._cold.pop(entry)
@@ -292,6 +324,62 @@ class DiskCache:
                 self._drop_removed()
             finally:
                 self._lock.release()
+
+    # --- blocks
+
+    def is_decoded(self, entry: CacheEntry) -> bool:
+        """Return whether a segment has a decoded copy."""
+        return any(entry in tier.copies for tier in self._decoded_tiers)
+
+    def find_index(self, entry: CacheEntry) -> BlockIndex | None:
+        """Return the index of a segment, if it is in memory."""
+        with self._lock:
+            return self.indexes.use(entry)
+
+    def add_index(self, entry: CacheEntry, index: BlockIndex) -> None:
+        """Keep the index of a segment in memory."""
+        self._add(self.indexes, entry, index)
+        with self._lock:
+            self.indexes.shrink(self._max_index_bytes)
+
+    def drop_index(self, entry: CacheEntry) -> None:
+        """Undo `add_index`."""
+        with self._lock:
+            self.indexes.pop(entry)
+
+    def open_packed(self, entry: CacheEntry) -> OpenFile:
+        """Return the packed file of a segment, or raise `OSError`. It is only fetched if it cannot be read where it is."""
+        report_progress()
+        with self._lock:
+            copy = self.unsent.use(entry) or self.uploaded.use(entry)
+            entry.used_at = time.monotonic()
+        if copy is not None:
+            return OpenFile.of_buffer(copy.read() if isinstance(copy, MemoryCopy) else map_file(copy.path))
+        file = entry.stored_file
+        if file is not None and isinstance(file.source, FileStorage) and file.source.can_read_ranges:
+            return OpenFile(file.stored_bytes, partial(self._fetch_ranges, file.source, file.name))
+        return OpenFile.of_buffer(self._download(entry))
+
+    def _fetch_ranges(self, storage: FileStorage, path: str, ranges: Sequence[tuple[int, int]]) -> list[bytes]:
+        parts = storage.read_ranges(path, ranges)
+        with self._lock:
+            self.misses += 1
+            self.fetched_bytes += sum(map(len, parts))
+        return parts
+
+    def has_room_to_decode(self, size_bytes: int) -> bool:
+        """Return whether `read_for_lookup` would cache a segment of this size without displacing a decoded one in use."""
+        with self._lock:
+            return self.frequent.can_release(self.frequent.size_bytes + size_bytes - self._frequent_limit)
+
+    def download_if_room(self, entry: CacheEntry) -> None:
+        """Cache the packed file of a segment, unless that would displace one in use."""
+        with self._lock:
+            if entry.stored_file is None or entry in self.uploaded.copies:
+                return
+            has_room = self.uploaded.can_release(self.used_bytes + entry.stored_file.stored_bytes - self.limit_bytes)
+        if has_room:
+            self._download(entry)
 
     # --- limits
 
@@ -347,6 +435,7 @@ class DiskCache:
             self._drop_removed()
             copies = [*self.uploaded.copies.values(), *self.frequent.copies.values()]
             # The process may outlive its worker, and would not learn of an erasure.
+            self.indexes.shrink(0)
             for tier in self._tiers:
                 for entry in [entry for entry in tier.copies if entry.stored_file is not None]:
                     tier.pop(entry)
@@ -357,6 +446,7 @@ class DiskCache:
     def _drop_removed(self) -> None:
         while self._removed:
             entry = self._removed.pop()
+            self.indexes.pop(entry)
             for tier in self._tiers:
                 tier.pop(entry)
 
@@ -377,12 +467,11 @@ class DiskCache:
 
     # --- copies
 
-    def _read(self, entry: CacheEntry, *tiers: Tier) -> pa.Buffer | None:
+    def _read(self, entry: CacheEntry, *tiers: Tier[Copy]) -> pa.Buffer | None:
         for tier in tiers:
             with self._lock:
-                if (copy := tier.copies.get(entry)) is None:
+                if (copy := tier.use(entry)) is None:
                     continue
-                tier.copies.move_to_end(entry)
                 entry.used_at = time.monotonic()
             try:
                 return copy.read()
@@ -436,7 +525,7 @@ class DiskCache:
         ):
             self._add(self.uploaded, entry, copy)
 
-    def _add(self, tier: Tier, entry: CacheEntry, copy: Copy) -> None:
+    def _add(self, tier: Tier[_Cached], entry: CacheEntry, copy: _Cached) -> None:
         with self._lock:
             if not entry.is_removed:
                 entry.used_at = time.monotonic()

@@ -1,11 +1,26 @@
 """Local copies of segments. A file is deleted with its object, so an eviction never takes it away from a reader."""
 
 import weakref
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import google_crc32c
 import pyarrow as pa
+
+
+class OpenFile(NamedTuple):
+    """A packed file, wherever it is. ``read_ranges`` returns the unverified bytes between ascending begins and ends."""
+
+    size_bytes: int
+    read_ranges: Callable[[Sequence[tuple[int, int]]], list[bytes]]
+
+    @classmethod
+    def of_buffer(cls, content: pa.Buffer) -> "OpenFile":
+        """Return a file that is in memory, or mapped."""
+        view = memoryview(content)
+        return cls(len(view), lambda ranges: [view[begin:end].tobytes() for begin, end in ranges])
 
 
 class MemoryCopy:
@@ -46,8 +61,7 @@ class DecodedFile:
         status = self.path.stat()
         if (status.st_size, status.st_mtime_ns) != (self.size_bytes, self._modified_ns):
             raise OSError(f"another program has changed {self.path}")
-        with pa.memory_map(str(self.path)) as file:
-            content = file.read_buffer()
+        content = map_file(self.path)
         if (checksum := self._unverified_checksum) and compute_checksum(content) != checksum:
             raise OSError(f"{self.path} is damaged")
         self._unverified_checksum = None
@@ -77,6 +91,12 @@ Copy = MemoryCopy | DecodedFile | PackedFile
 def compute_checksum(content: bytes | pa.Buffer) -> str:
     """Return the checksum in the name of a `PackedFile`."""
     return f"{google_crc32c.value(bytes(content)):08x}"
+
+
+def map_file(path: Path) -> pa.Buffer:
+    """Return the bytes of a file without reading them, or raise `OSError`."""
+    with pa.memory_map(str(path)) as file:
+        return file.read_buffer()
 
 
 def remove_file(path: Path) -> None:

@@ -15,7 +15,7 @@ import json
 from collections.abc import Collection
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -33,8 +33,14 @@ SAMPLE_ROWS = 2048
 _DIFFERENCE_ROWS = 500
 # Equal neighbours are a run from this mean length on.
 _RUN_ROWS = 16
+# Every lookup reads the dictionaries of a file with blocks.
+MAX_DICTIONARY_BYTES = 32 << 10
+# So large that only the number of rows ends a block.
+_MAX_PAGE_BYTES = 1 << 30
+# Neighbours among distinct hashes differ by more than this, even if they are sorted.
+_HASH_DISTANCE = 1 << 34
 _METADATA_KEY = b"fluvial"
-_PARQUET_MAGIC = b"PAR1"
+PARQUET_MAGIC = b"PAR1"
 _STREAM_MAGIC = b"\xff\xff\xff\xff"
 # The format of files with intervals.
 _INTERVAL_FORMAT = 2
@@ -96,11 +102,11 @@ def _read_flat_schema(header: bytes) -> pa.Schema | None:
     return None if any("dictionary<" in str(kind) for kind in schema.types) else schema
 
 
-def pack_rows(rows: pa.Table) -> pa.Buffer:
-    """Return the packed file of some rows."""
+def pack_rows(rows: pa.Table, block_rows: int | None = None) -> pa.Buffer:
+    """Return the packed file of some rows. With ``block_rows``, each data page has so many, and their places are listed."""
     unchecked = [number for number, kind in enumerate(rows.schema.types) if kind not in _EXACT_TYPES]
     with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError, OSError):
-        content = _write_parquet(rows)
+        content = _write_parquet(rows, block_rows)
         if not unchecked or _as_sent(unpack_rows(content).select(unchecked)) == _as_sent(rows.select(unchecked)):
             return content
     sink = pa.BufferOutputStream()
@@ -110,7 +116,7 @@ def pack_rows(rows: pa.Table) -> pa.Buffer:
 
 def is_parquet(content: pa.Buffer) -> bool:
     """Return whether bytes are Parquet, and no Arrow stream."""
-    return bytes(content[: len(_PARQUET_MAGIC)]) == _PARQUET_MAGIC
+    return bytes(content[: len(PARQUET_MAGIC)]) == PARQUET_MAGIC
 
 
 def is_arrow_stream(content: pa.Buffer) -> bool:
@@ -126,23 +132,58 @@ def unpack_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.
     if not is_parquet(content):  # its checksum has ruled out damage
         raise ROW_FILE.build_error(_LOCATION, "neither the header of Parquet nor that of Arrow")
     file = pq.ParquetFile(pa.BufferReader(content), pre_buffer=False)
-    metadata = ROW_FILE.parse(file.metadata.metadata[_METADATA_KEY], _LOCATION)
-    schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata["schema"])))
-    fields = dict(zip(file.schema_arrow.names, schema, strict=True))
-    fields = {name: field for name, field in fields.items() if names is None or field.name in names}
-    reductions = metadata["reductions"]
-    sources = {name: reductions.get(name, {}).get("equals", name) for name in fields}
-    rows = file.read(list(dict.fromkeys(sources.values())), use_threads=False)
-    arrays = []
-    for name, source in sources.items():
-        values = as_array(rows[source])
-        if source in reductions:
-            values = pa.array(as_integers(values) * reductions[source]["step"] + reductions[source]["base"])
-        if fields[name].type == INTERVAL:
+    columns, schema = _parse_metadata(file.metadata.metadata[_METADATA_KEY])
+    if names is not None:
+        columns = [column for column in columns if column.field.name in names]
+        schema = pa.schema([column.field for column in columns], schema.metadata)
+    rows = file.read(list(dict.fromkeys(column.source for column in columns)), use_threads=False)
+    return pa.Table.from_arrays([column.restore(as_array(rows[column.source])) for column in columns], schema=schema)
+
+
+def list_sources(content: pa.Buffer, names: Collection[str]) -> list[str]:
+    """Return the column of a Parquet file that `unpack_rows` reads for each name."""
+    columns, _ = _parse_metadata(pq.read_metadata(pa.BufferReader(content)).metadata[_METADATA_KEY])
+    sources = {column.field.name: column.source for column in columns}
+    return [sources[name] for name in names]
+
+
+class _PackedColumn(NamedTuple):
+    """A field, the Parquet column that has its values, and the step and base of these."""
+
+    field: pa.Field
+    source: str
+    reduction: _Reduction | None
+
+    def restore(self, values: pa.Array) -> pa.Array:
+        kind = self.field.type
+        if self.reduction is not None:
+            values = pa.array(as_integers(values) * self.reduction["step"] + self.reduction["base"])
+        if kind == INTERVAL:
             values = structs_to_intervals(values)
+        if values.type == kind and not kind.num_fields:
+            return values
         # Parquet renames the items of lists, which only a view undoes.
-        arrays.append(values.cast(fields[name].type).view(fields[name].type))
-    return pa.Table.from_arrays(arrays, schema=pa.schema(fields.values(), schema.metadata))
+        return values.cast(kind).view(kind)
+
+
+@lru_cache(_CACHED_SCHEMAS)
+def _parse_metadata(content: bytes) -> tuple[list[_PackedColumn], pa.Schema]:
+    metadata = ROW_FILE.parse(content, _LOCATION)
+    schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata["schema"])))
+    reductions = metadata["reductions"]
+    columns = []
+    for name, field in zip(_name_columns(schema), schema, strict=True):
+        source = reductions.get(name, {}).get("equals", name)
+        columns.append(_PackedColumn(field, source, reductions.get(source)))
+    return columns, schema
+
+
+def _name_columns(schema: pa.Schema) -> list[str]:
+    """Return the names of columns in a Parquet file, which must differ. The rule is part of the format."""
+    names: list[str] = schema.names
+    if "" in names or len(set(names)) < len(names):
+        return [f"__{number}" for number in range(len(names))]
+    return names
 
 
 def _as_sent(rows: pa.Table) -> pa.Buffer:
@@ -150,13 +191,17 @@ def _as_sent(rows: pa.Table) -> pa.Buffer:
     return serialize_rows(rows.take(np.arange(len(rows))))
 
 
-def _write_parquet(rows: pa.Table) -> pa.Buffer:
-    names = rows.schema.names
-    if "" in names or len(set(names)) < len(names):
-        names = [f"__{number}" for number in range(len(names))]
+def _write_parquet(rows: pa.Table, block_rows: int | None) -> pa.Buffer:
+    names = _name_columns(rows.schema)
     columns = dict(zip(names, map(as_array, intervals_to_structs(rows).columns), strict=True))
     reductions = _reduce_columns(columns) if len(rows) >= SAMPLE_ROWS else {}
     encodings = {name: _choose_encoding(values) for name, values in columns.items()}
+    compression: str | dict[str, str] = "zstd"
+    if block_rows is not None:
+        encodings = {name: _adapt_to_blocks(columns[name], encodings[name]) for name in names}
+        # Codecs are chosen by path, and only the paths of flat columns are known here.
+        if not any(values.type.num_fields for values in columns.values()):
+            compression = {name: "zstd" for name in names if not _is_incompressible(columns[name])}
     # Parquet spends time on each value of an optional column. Declared ones must be alike in all files, for other readers.
     fields = [pa.field(name, one.type, bool(one.null_count) or not _is_internal(name)) for name, one in columns.items()]
     stored = pa.table(columns, pa.schema(fields))
@@ -164,14 +209,17 @@ def _write_parquet(rows: pa.Table) -> pa.Buffer:
     with pq.ParquetWriter(
         sink,
         stored.schema,
-        compression="zstd",
-        compression_level=1,
+        compression=compression,
+        compression_level=dict.fromkeys(compression, 1) if isinstance(compression, dict) else 1,
+        max_rows_per_page=block_rows,
+        data_page_size=None if block_rows is None else _MAX_PAGE_BYTES,
+        write_page_index=block_rows is not None,
         use_dictionary=[name for name in names if encodings[name] == _DICTIONARY],
         column_encoding={name: _DELTA for name in names if encodings[name] == _DELTA},
         # Rows are in no order of their texts, whose bounds would take as long as their encoding.
         write_statistics=[one.name for one in fields if not _is_internal(one.name) and one.type not in _TEXT_TYPES],
     ) as writer:
-        writer.write_table(stored)
+        writer.write_table(stored, row_group_size=None if block_rows is None else len(stored))
         metadata: dict[str, Any] = {
             "schema": base64.b64encode(rows.schema.serialize()).decode(),
             "reductions": reductions,
@@ -232,6 +280,34 @@ def _choose_encoding(values: pa.Array) -> str:
         return _DICTIONARY
     is_hash = delta_bits > 56
     return _PLAIN if is_hash else _DELTA
+
+
+def _adapt_to_blocks(values: pa.Array, encoding: str) -> str:
+    """Return the encoding of a column in a file with blocks."""
+    if _is_constant_integer(values):
+        return _DELTA
+    if encoding != _DICTIONARY:
+        return encoding
+    # Most dictionaries that are too large show that in the sample already.
+    is_small = all(part.unique().nbytes <= MAX_DICTIONARY_BYTES for part in (values[:SAMPLE_ROWS], values))
+    return _DICTIONARY if is_small else _PLAIN
+
+
+def _is_incompressible(values: pa.Array) -> bool:
+    """Return whether a column has only nulls, one number, or distinct hashes. Each compressed page has a fixed cost."""
+    if values.null_count == len(values) or _is_constant_integer(values):
+        return True
+    if values.type != pa.int64() or values.null_count:
+        return False
+    is_far = np.abs(np.diff(as_integers(values))) > _HASH_DISTANCE
+    return bool(np.count_nonzero(is_far) > 0.9 * len(values))
+
+
+def _is_constant_integer(values: pa.Array) -> bool:
+    if not pa.types.is_integer(values.type) or values.null_count:
+        return False
+    numbers = values.to_numpy()
+    return bool(numbers[0] == numbers[-1] and (numbers == numbers[0]).all())
 
 
 def _find_median(numbers: F64) -> float:

@@ -31,5 +31,8 @@ class PageFormat:
 
     def deserialize(self, content: pa.Buffer) -> pa.Table:
         """Return the rows of a page in the current schema."""
-        rows = deserialize_rows(content)
+        return self.conform(deserialize_rows(content))
+
+    def conform(self, rows: pa.Table) -> pa.Table:
+        """Return stored rows in the current schema."""
         return rows if rows.schema.equals(self.schema) else self.adapt(rows, self.schema)

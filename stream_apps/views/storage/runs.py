@@ -1,5 +1,6 @@
 """Runs: changes in the order of their keys, cut into segments. They are merged one range of keys at a time."""
 
+import math
 import struct
 from collections.abc import Sequence
 from itertools import pairwise
@@ -34,6 +35,10 @@ _SORT_COLUMNS = (SCOPE, POSITION, ID)
 INDEXED_GROUP_ROWS = 32
 # A page that is looked up gets a copy in memory if it has at most so many times the size of a small segment.
 COPIED_PAGE_SCALE = 8
+# Smaller pages have no blocks. Lookups decode them whole, and mostly keep them in memory.
+MIN_BLOCKED_BYTES = 512 << 10
+# A block has about so many decoded bytes. Each costs some 50 bytes per column in the file.
+BLOCK_BYTES = 24 << 10
 # About what Arrow's and NumPy's objects take for each column of an open page.
 _OPEN_COLUMN_BYTES = 640
 # Searching an open page for so many regions is cheaper than selecting some of them first.
@@ -77,6 +82,14 @@ def compute_statistics(changes: KeyedRows, value_bytes: int) -> bytes:
     )
 
 
+def choose_block_rows(rows: int, size_bytes: int) -> int | None:
+    """Return the rows of each block of a page; None if it gets no blocks."""
+    if size_bytes <= MIN_BLOCKED_BYTES:
+        return None
+    # Parquet encodes differences in groups whose size is a power of two.
+    return 1 << round(math.log2(max(BLOCK_BYTES * rows / size_bytes, 1)))
+
+
 class Page:
     """A segment of a run, and what is known without opening it. Small pages stay open as far as ``memory`` has room."""
 
@@ -95,6 +108,7 @@ class Page:
         # The scope, position and first row of each group, and then the number of rows.
         self._index: tuple[I64, I64, I64] | None = None
         self._may_get_index = not segment.is_small
+        self._may_have_blocks = segment.size_bytes > MIN_BLOCKED_BYTES and not segment.is_in_memory
 
     def open(self, columns: Sequence[str] | None = None) -> pa.Table:
         """Return its rows. With ``columns``, decode only these, and add nothing to the cache."""
@@ -140,15 +154,19 @@ class Page:
         nearby = regions[first : regions.scopes.searchsorted(self.last_key[0], "right")]
         return first + np.flatnonzero((nearby.lasts >= self.least_position) & (nearby.firsts <= self.greatest_position))
 
-    def look_up(self, regions: Regions) -> tuple[KeyedRows, I64, I64]:
-        """Return its rows, and where each region begins and ends among them."""
-        changes = self._open_rows or self._open_for_lookup()
-        begins, ends = regions.locate(changes.keys)
-        return changes, begins, ends
+    def look_up(self, regions: Regions) -> KeyedRows | None:
+        """Return sorted rows that include all those of some regions, or None if its index shows that it has none."""
+        if self._open_rows is not None:
+            return self._open_rows
+        if self._may_have_blocks and (rows := self.segment.blocks.read(regions)) is not None:
+            return KeyedRows.of(self._format.conform(rows)) if len(rows) else None
+        return self._open_for_lookup()
 
     def build_index(self, memory: Budget) -> None:
         """Remember the sizes of large groups. A backlog counts these at each refresh, but rarely reads them."""
         if not self._may_get_index:
+            return
+        if self._may_have_blocks and self.segment.blocks.find_index() is not None:  # that one counts them too
             return
         self._may_get_index = False
         scopes, positions, _ = (self._open_rows or self._open_for_lookup()).keys
@@ -159,7 +177,9 @@ class Page:
     def count(self, regions: Regions) -> I64:
         """Return how many rows it has of each region."""
         if self._index is None:
-            _, begins, ends = self.look_up(regions)
+            if self._may_have_blocks and (counts := self.segment.blocks.count(regions)) is not None:
+                return counts
+            begins, ends = regions.locate((self._open_rows or self._open_for_lookup()).keys)
             return ends - begins
         scopes, positions, bounds = self._index
         begins, ends = regions.locate((scopes, positions, positions))

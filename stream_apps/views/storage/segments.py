@@ -2,6 +2,7 @@
 
 import weakref
 from collections.abc import Collection
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -10,6 +11,7 @@ from numpy.typing import NDArray
 
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
+from fluvial.stream_apps.views.storage.block_reader import BlockReader
 from fluvial.stream_apps.views.storage.cache import CacheEntry
 from fluvial.stream_apps.views.storage.file_format import deserialize_rows, is_parquet, serialize_rows, unpack_rows
 from fluvial.stream_apps.views.workspace import Workspace, open_workspace
@@ -23,11 +25,20 @@ class Segment(Immutable):
     """Its local copies are deleted with this object. Small and short-lived ones stay in memory if there is room."""
 
     def __init__(
-        self, workspace: Workspace, content: pa.Buffer | StoredFile, *, is_brief: bool = False, is_cold: bool = False
+        self,
+        workspace: Workspace,
+        content: pa.Buffer | StoredFile,
+        *,
+        is_brief: bool = False,
+        is_cold: bool = False,
+        block_rows: int | None = None,
     ) -> None:
-        """``content`` is an Arrow stream, or a file that is not read yet. No batch is expected to read a cold one."""
+        """``content`` is an Arrow stream, or a file that is not read yet. No batch is expected to read a cold one.
+
+        ``block_rows`` is for sorted rows in which keys are looked up; see `block_index`.
+        """
         self._cache = workspace.cache
-        self._entry = CacheEntry()
+        self._entry = CacheEntry(block_rows)
         self._content: pa.Buffer | None = None
         if isinstance(content, StoredFile):
             self.size_bytes = content.size_bytes
@@ -72,6 +83,11 @@ class Segment(Immutable):
     def is_in_memory(self) -> bool:
         """Whether it is read without the disk cache."""
         return self._content is not None
+
+    @cached_property
+    def blocks(self) -> BlockReader:
+        """Reads parts of its packed file. It must not be in memory."""
+        return BlockReader(self._cache, self._entry, self.size_bytes)
 
     def state(self) -> NDArray[np.uint8] | Immutable:
         """Return its part of a checkpoint. It fetches nothing."""

@@ -22,7 +22,15 @@ from fluvial.stream_apps.spare_thread import run_jobs
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.cache import FREQUENT_SHARE
-from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, consolidate, keys_of, numbers_of, take_rows
+from fluvial.stream_apps.views.storage.changes import (
+    ADDED,
+    REMOVED,
+    consolidate,
+    keys_of,
+    numbers_of,
+    starts_of,
+    take_rows,
+)
 from fluvial.stream_apps.views.storage.hashing import hash_contents
 from fluvial.stream_apps.views.storage.kernels import expand_ranges, sort_net_changes
 from fluvial.stream_apps.views.storage.page_format import Adapt, PageFormat, match_positions
@@ -35,6 +43,7 @@ from fluvial.stream_apps.views.storage.runs import (
     Run,
     RunSize,
     RunTotals,
+    choose_block_rows,
     compute_statistics,
     divide_keys,
     find_extent,
@@ -58,6 +67,8 @@ MERGE_STEP_BYTES = 128 << 20
 BRIEF_PAGE_SCALE = 4
 # Copying a page of this size costs about as much as taking a few of its rows.
 CONCATENATED_BYTES = 256 << 10
+# If positions are times, a page with so many rows per scope has series.
+SERIES_ROWS = 4
 # However small the cache is, one pass merges so many runs.
 MIN_FAN_IN = 8
 # The array with the statistics of all pages. Checkpoints of 0.3 lack it.
@@ -199,10 +210,11 @@ class Store:
             yield take_rows(changes.rows.select(columns), numbers)
 
     def _find_changes(self, regions: Regions) -> Iterator[tuple[Page, KeyedRows, I64]]:
-        """Yield each page with changes in merged regions, all its rows, and the numbers of those in the regions."""
+        """Yield each page with changes in merged regions, rows of it, and the numbers of those in the regions."""
         for page, region_numbers in _search(self._list_pages(regions), regions):
-            changes, begins, ends = page.look_up(regions[region_numbers])
-            if len(numbers := expand_ranges(begins, ends)):
+            nearby = regions[region_numbers]
+            changes = page.look_up(nearby)
+            if changes is not None and len(numbers := expand_ranges(*nearby.locate(changes.keys))):
                 yield page, changes, numbers
 
     def count(self, regions: Regions) -> I64:
@@ -220,7 +232,10 @@ class Store:
         shortened = replace(regions, lasts=limits) if direction > 0 else replace(regions, firsts=limits)
         # The nearest rows are usually in the first pages of this order. Pages beyond the limits so far are not opened.
         for page, numbers in _search(self._list_pages(regions)[::direction], shortened):
-            rows, begins, ends = page.look_up(shortened[numbers])
+            nearby = shortened[numbers]
+            if (rows := page.look_up(nearby)) is None:
+                continue
+            begins, ends = nearby.locate(rows.keys)
             is_long = ends - begins >= changes
             positions = rows.keys[1][(begins + changes - 1 if direction > 0 else ends - changes)[is_long]]
             limits[numbers[is_long]] = positions
@@ -387,13 +402,23 @@ class Store:
         content = serialize_rows(rows)
         is_brief = len(rows) < SMALL_ROWS and content.size <= BRIEF_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
         is_cold = (is_cold or self._policy.is_only_scanned) and self._policy.is_large(len(rows), value_bytes)
-        segment = Segment(self._workspace, content, is_brief=is_brief, is_cold=is_cold)
+        block_rows = self._choose_block_rows(rows, content.size)
+        segment = Segment(self._workspace, content, is_brief=is_brief, is_cold=is_cold, block_rows=block_rows)
         # Rows that stay open must use the memory of the segment, and no further buffers.
         changes = KeyedRows.of(self._format.deserialize(content) if segment.is_in_memory else rows)
         page = Page(segment, compute_statistics(changes, value_bytes), self._format, self._workspace.page_memory)
         if segment.is_in_memory:
             page.keep_open(changes)
         return page
+
+    def _choose_block_rows(self, rows: pa.Table, size_bytes: int) -> int | None:
+        block_rows = choose_block_rows(len(rows), size_bytes)
+        if block_rows is None or self._policy.is_only_scanned:
+            return None
+        # Series compress much better in one piece, and lookups skip most of their files by time.
+        if self._is_by_time and SERIES_ROWS * np.count_nonzero(starts_of(numbers_of(rows, SCOPE))) <= len(rows):
+            return None
+        return block_rows
 
     def _limit_fan_in(self, runs: list[Run]) -> list[Run]:
         """Return runs with the same changes, of which the cache can hold a page each, by merging neighbours.

@@ -3,13 +3,16 @@
 import os
 import shutil
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
 from fluvial.storage.archive.objects import StoredObject
 from fluvial.storage.archive.storage import UNFINISHED_PREFIX
+
+# Reading so many bytes between two ranges is cheaper than a further system call.
+MAX_GAP_BYTES = 16 << 10
 
 
 class DirectoryClient:
@@ -36,6 +39,17 @@ class DirectoryClient:
     def chunks(self, path: str) -> Iterator[bytes]:
         """Read a file."""
         yield (self._root / path).read_bytes()
+
+    def read_ranges(self, path: str, ranges: Sequence[tuple[int, int]]) -> list[bytes]:
+        """Read the bytes between ascending begins and ends, as far as the file has them."""
+        parts: list[bytes] = []
+        # It is not mapped, because a failure of a mounted directory would then kill the process.
+        with (self._root / path).open("rb", buffering=0) as file:
+            for group in _group_ranges(ranges):
+                offset = group[0][0]
+                content = os.pread(file.fileno(), group[-1][1] - offset, offset)
+                parts += [content[begin - offset : end - offset] for begin, end in group]
+        return parts
 
     def create(self, path: str, data: IO[bytes], metadata: Mapping[str, str]) -> bool:
         """Create a file, which appears completely or not at all. Return False if it exists."""
@@ -73,6 +87,14 @@ def _publish(unfinished: Path, target: Path) -> bool:
             return False
         unfinished.rename(target)  # some network file systems have no hard links
     return True
+
+
+def _group_ranges(ranges: Sequence[tuple[int, int]]) -> Iterator[Sequence[tuple[int, int]]]:
+    first = 0
+    for end in range(1, len(ranges) + 1):
+        if end == len(ranges) or ranges[end][0] - ranges[end - 1][1] > MAX_GAP_BYTES:
+            yield ranges[first:end]
+            first = end
 
 
 def _make_folder(folder: Path) -> None:

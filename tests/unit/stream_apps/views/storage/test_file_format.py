@@ -5,6 +5,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE
+from fluvial.stream_apps.views.storage.block_index import pack_with_index, read_index
+from fluvial.stream_apps.views.storage.changes import with_columns
+from fluvial.stream_apps.views.storage.copies import OpenFile
 from fluvial.stream_apps.views.storage.file_format import (
     deserialize_rows,
     is_parquet,
@@ -50,6 +54,17 @@ def test_unpacked_rows_are_published_as_the_same_bytes(value):
         numbers = np.arange(len(rows))
         assert serialize_rows(unpack_rows(content).take(numbers)) == serialize_rows(rows.take(numbers))
         assert is_parquet(content) or value in OTHER_VALUES
+
+    rows = with_columns(named, dict.fromkeys((SCOPE, POSITION, ID), np.arange(ROWS)))
+    content = pack_with_index(rows, 256)
+    file = OpenFile.of_buffer(content)
+    index = read_index(file)
+    assert (index is not None) == is_parquet(content)
+    assert index is not None or value in OTHER_VALUES
+    if index is not None:
+        blocks = index.read_blocks(file, np.array([1, 3, 11]), None)
+        expected = rows.take(np.r_[256:512, 768:1024, 2816:ROWS])
+        assert serialize_rows(blocks.take(np.arange(len(blocks)))) == serialize_rows(expected)
 
 
 def test_internal_columns_cost_little_and_declared_ones_stay_readable(tmp_path):

@@ -1,0 +1,177 @@
+"""The index by which a lookup reads only some *blocks* of a packed file. A block is one data page of each Parquet column.
+
+It lies before the footer, where other readers of Parquet do not look:
+
+    `_Header`
+    int64[2, blocks]                the first scope and position of each block
+    uint32[leaves, blocks + 2]      the bounds of each leaf's dictionary and data pages in the file
+    uint32[leaves, blocks + 1]      the CRC-32C of these
+    uint8[]                         a Bloom filter of the scopes
+    `_TRAILER`
+
+It only saves work. A file without it, or with another magic number, is read whole.
+"""
+
+import struct
+from collections.abc import Collection
+from functools import cached_property
+from itertools import pairwise
+from typing import NamedTuple
+
+import google_crc32c
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE
+from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_contain
+from fluvial.stream_apps.views.storage.changes import keys_of, starts_of
+from fluvial.stream_apps.views.storage.copies import OpenFile
+from fluvial.stream_apps.views.storage.file_format import (
+    PARQUET_MAGIC,
+    is_parquet,
+    list_sources,
+    pack_rows,
+    unpack_rows,
+)
+from fluvial.stream_apps.views.storage.parquet_pages import TAIL_BYTES, Footer, locate_footer
+from fluvial.stream_apps.views.storage.regions import Regions
+
+# The columns in which regions are searched.
+SEARCHED_COLUMNS = (SCOPE, POSITION)
+_MAGIC = b"fluvial1"
+_HEADER = struct.Struct("<5q")
+# The size of the index, the CRC-32C of the index and the footer, and the magic number.
+_TRAILER = struct.Struct("<II8s")
+
+
+class _Header(NamedTuple):
+    rows: int
+    block_rows: int
+    leaves: int
+    # These have the values of `SEARCHED_COLUMNS`. A position may only be stored as a declared time.
+    scope_leaf: int
+    position_leaf: int
+
+
+class BlockRanges(NamedTuple):
+    """The numbers of the regions that a file may have rows of, and the first and last block of each."""
+
+    region_numbers: I64
+    firsts: I64
+    lasts: I64
+
+
+class BlockIndex:
+    """The index of one file. All of its ``block_count`` blocks have ``block_rows``, except the last."""
+
+    def __init__(self, content: bytes, footer: bytes) -> None:
+        self._header = _Header(*_HEADER.unpack_from(content))
+        self._encoded_footer = footer
+        self.size_bytes = len(content) + 3 * len(footer)  # the footer is also kept parsed
+        self.block_rows = self._header.block_rows
+        self.block_count = -(-self._header.rows // self.block_rows)
+        leaves = self._header.leaves
+        sizes = [16 * self.block_count, 4 * leaves * (self.block_count + 2), 4 * leaves * (self.block_count + 1)]
+        arrays = np.frombuffer(content, np.uint8, offset=_HEADER.size)
+        first_keys, bounds, checksums, self._filter = np.split(arrays, np.cumsum(sizes))
+        self._scopes, self._positions = first_keys.view(np.int64).reshape(2, -1)
+        self._bounds = bounds.view(np.uint32).reshape(leaves, -1)
+        self._checksums = checksums.view(np.uint32).reshape(leaves, -1)
+
+    @cached_property
+    def _footer(self) -> Footer:
+        return Footer(self._encoded_footer)
+
+    def find_blocks(self, regions: Regions) -> BlockRanges:
+        """Return where the rows of some regions would be."""
+        begins, ends = regions.locate((self._scopes, self._positions, self._positions))
+        numbers = np.flatnonzero(may_contain(self._filter, regions.scopes) & (ends > 0))
+        # The block before the first one that begins in a region may end in it.
+        return BlockRanges(numbers, np.maximum(begins[numbers] - 1, 0), ends[numbers] - 1)
+
+    def read_blocks(self, file: OpenFile, blocks: I64, columns: Collection[str] | None) -> pa.Table:
+        """Return the rows of some ascending blocks. ``columns`` are `SEARCHED_COLUMNS`, or None for all.
+
+        Raises:
+            OSError: they are damaged.
+        """
+        header = self._header
+        leaves = list(range(header.leaves)) if columns is None else sorted({header.scope_leaf, header.position_leaf})
+        # The dictionary comes first.
+        page_numbers = np.append(0, blocks + 1)
+        selection = np.ix_(leaves, page_numbers)
+        begins = self._bounds[selection].ravel().tolist()
+        ends = self._bounds[:, 1:][selection].ravel().tolist()
+        pages = file.read_ranges(list(zip(begins, ends, strict=True)))
+        if list(map(google_crc32c.value, pages)) != self._checksums[selection].ravel().tolist():
+            raise OSError("a block has a wrong checksum")
+        count = len(page_numbers)
+        pages_by_leaf = {leaf: pages[place * count : (place + 1) * count] for place, leaf in enumerate(leaves)}
+        last_rows = min(header.rows - int(blocks[-1]) * self.block_rows, self.block_rows)
+        rows = (len(blocks) - 1) * self.block_rows + last_rows
+        return unpack_rows(pa.py_buffer(self._footer.assemble_file(pages_by_leaf, rows)), columns)
+
+
+def pack_with_index(rows: pa.Table, block_rows: int) -> pa.Buffer:
+    """Return the packed file of some sorted rows. It has an index, unless they cannot be written as blocks of Parquet."""
+    packed = pack_rows(rows, block_rows)
+    if not is_parquet(packed):
+        return packed
+    file = packed.to_pybytes()
+    footer_begin = locate_footer(file[-TAIL_BYTES:], len(file))
+    footer = file[footer_begin:-TAIL_BYTES]
+    index = _build_index(rows, block_rows, file, Footer(footer))
+    if index is None:
+        return packed
+    trailer = _TRAILER.pack(len(index), google_crc32c.value(index + footer), _MAGIC)
+    return pa.py_buffer(b"".join((memoryview(file)[:footer_begin], index, trailer, file[footer_begin:])))
+
+
+def _build_index(rows: pa.Table, block_rows: int, file: bytes, footer: Footer) -> bytes | None:
+    first_rows = np.arange(0, len(rows), block_rows)
+    bounds = []
+    checksums = []
+    for leaf in footer.leaves:
+        page_bounds, first_page_rows = leaf.locate_pages(file)
+        if not np.array_equal(first_page_rows, first_rows):
+            return None
+        bounds.append(page_bounds)
+        checksums.append([google_crc32c.value(file[begin:end]) for begin, end in pairwise(page_bounds.tolist())])
+    columns = [leaf.column for leaf in footer.leaves]
+    scope_leaf, position_leaf = map(columns.index, list_sources(pa.py_buffer(file), SEARCHED_COLUMNS))
+    header = _Header(len(rows), block_rows, len(columns), scope_leaf, position_leaf)
+    scopes, positions, _ = keys_of(rows)
+    arrays = (
+        scopes[first_rows],
+        positions[first_rows],
+        np.array(bounds, np.uint32),
+        np.array(checksums, np.uint32),
+        build_filter(scopes[starts_of(scopes)]),
+    )
+    return _HEADER.pack(*header) + b"".join(array.tobytes() for array in arrays)
+
+
+def read_index(file: OpenFile) -> BlockIndex | None:
+    """Return the index of a packed file, if it has one. Raises `OSError` if that is damaged."""
+    footer_end = file.size_bytes - TAIL_BYTES
+    tail = _read_range(file, footer_end, file.size_bytes)
+    if not tail.endswith(PARQUET_MAGIC):
+        return None
+    index_end = locate_footer(tail, file.size_bytes) - _TRAILER.size
+    after_index = _read_range(file, index_end, footer_end)
+    index_bytes, checksum, magic = _TRAILER.unpack_from(after_index)
+    if magic != _MAGIC:
+        return None
+    index = _read_range(file, index_end - index_bytes, index_end)
+    footer = after_index[_TRAILER.size :]
+    if google_crc32c.value(index + footer) != checksum:
+        raise OSError("its index has a wrong checksum")
+    return BlockIndex(index, footer)
+
+
+def _read_range(file: OpenFile, begin: int, end: int) -> bytes:
+    [content] = file.read_ranges([(max(begin, 0), end)])
+    if len(content) != end - begin:
+        raise OSError("it is shorter than its footer says")
+    return content

@@ -1,0 +1,229 @@
+"""Lookups read blocks instead of files, and return the same rows and counts as with decoded files."""
+
+import subprocess
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from fluvial.errors import LostFileError
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage import cache, runs, segments, store
+from fluvial.stream_apps.views.storage.block_index import SEARCHED_COLUMNS, pack_with_index, read_index
+from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_contain
+from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns, with_sign
+from fluvial.stream_apps.views.storage.copies import OpenFile
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.workspace import Workspace
+from support.checkpoint_owners import Bucket
+from support.file_reads import count_reads, open_directory, upload_state
+from support.old_releases import RELEASE_0_4, build_command, extract_release
+
+LARGE = 1 << 30
+# The rows of `make_rows` hardly compress.
+MAX_BLOCK_BYTES = 1_500
+
+
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch):
+    monkeypatch.setattr(store, "SEGMENT_BYTES", 200_000)
+    monkeypatch.setattr(runs, "BLOCK_BYTES", 1_000)
+    monkeypatch.setattr(runs, "MIN_BLOCKED_BYTES", 0)
+    monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
+
+
+def make_rows(count, seed=0):
+    draw = np.random.default_rng(seed)
+    scopes, ids = draw.integers(-1 << 63, 1 << 63, (2, count))
+    keys = {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids, SIGN: np.ones(count, np.int8)}
+    return pa.table(keys | {"value": draw.random(count)})
+
+
+def regions_of(rows):
+    return Regions.of_rows(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))
+
+
+def open_store(folder, state, limit=LARGE):
+    workspace = Workspace(folder, LARGE, limit)
+    restored = store.Store(workspace, make_rows(0).schema, is_by_time=False)
+    restored.restore(state)
+    return restored, workspace.cache
+
+
+def upload_rows(rows, storage):
+    writer, _ = open_store(None, {})
+    writer.write(rows)
+    return upload_state(writer.state(), storage)
+
+
+def finds(reader, rows):
+    return reader.read(regions_of(rows)) == rows.sort_by(SCOPE)
+
+
+@pytest.mark.parametrize("size", [10_000, 100_000])
+@pytest.mark.parametrize("cached_share", [0.25, 100])
+def test_lookups_after_a_restart_read_a_block_for_each_key(tmp_path, size, cached_share):
+    rows = make_rows(size)
+    state = upload_rows(rows, open_directory(tmp_path))
+    stored_bytes = sum(path.stat().st_size for path in tmp_path.rglob("*.parquet"))
+    reader, disk = open_store(tmp_path, state, int(cached_share * stored_bytes))
+
+    with count_reads() as absent:
+        assert not len(reader.read(regions_of(make_rows(500, seed=1))))
+    assert absent.files <= 6
+    assert absent.size_bytes <= 12 * MAX_BLOCK_BYTES
+    index_bytes = disk.fetched_bytes
+    assert index_bytes < stored_bytes / 7
+
+    with count_reads() as present:
+        assert finds(reader, rows[:10])
+    assert 0 < present.files <= 10
+    assert present.size_bytes <= 20 * MAX_BLOCK_BYTES  # with the footers
+    assert disk.fetched_bytes - index_bytes <= 10 * MAX_BLOCK_BYTES
+    assert absent.whole_files == present.whole_files == 0
+
+
+def test_absent_key_downloads_no_evicted_object(tmp_path):
+    rows = make_rows(10_000)
+    bucket = Bucket()
+    reader, _ = open_store(tmp_path, upload_rows(rows, bucket.open()), limit=1)
+    assert finds(reader, rows[:10])
+    bucket.requests.clear()
+    assert not len(reader.read(regions_of(make_rows(10, seed=1))))
+    assert not bucket.requests
+
+
+def test_busy_files_are_decoded_once_and_displace_only_stale_ones(tmp_path, monkeypatch):
+    rows = make_rows(20_000)
+    reader, disk = open_store(tmp_path, upload_rows(rows, open_directory(tmp_path)), limit=900_000)
+    with count_reads() as reads:
+        assert all(finds(reader, rows[:500]) for _ in range(6))
+    assert (len(reader.segments), reads.whole_files) == (4, 2)
+
+    monkeypatch.setattr(cache, "STALE_SECONDS", 0)
+    with count_reads() as reads:
+        assert finds(reader, rows)
+    assert reads.whole_files >= 2
+
+    reader.drop_before(1)
+    assert disk.used_bytes == disk.indexes.size_bytes == 0
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_blocks_give_the_rows_and_counts_of_decoded_files(tmp_path, seed):
+    draw = np.random.default_rng(seed)
+    rows = with_columns(make_rows(4_001), {SCOPE: 2 * draw.geometric(0.2, 4_001), POSITION: draw.geometric(0.2, 4_001)})
+    decoded, _ = open_store(tmp_path, {})
+    for changes in (rows[:3_001], rows[3_001:], with_sign(rows[:300], -1)):
+        decoded.write(changes)
+    packed, _ = open_store(tmp_path, upload_state(decoded.state(), open_directory(tmp_path)), limit=1)
+    with count_reads() as reads:
+        for count in (1, 1, 3, 3, 10, 10, 100):
+            # They overlap, and some end before they begin.
+            regions = Regions(np.sort(draw.geometric(0.1, count)), *draw.integers(12, size=(2, count)))
+            assert packed.count(regions).tolist() == decoded.count(regions).tolist()
+            merged = regions[regions.firsts <= regions.lasts].merged()
+            assert packed.read(merged) == decoded.read(merged)
+            for direction in (1, -1):
+                expected = decoded.shorten(regions, 5, direction).as_array()
+                assert np.array_equal(packed.shorten(regions, 5, direction).as_array(), expected)
+    assert reads.files > reads.whole_files == 0
+
+
+def test_files_without_an_index_are_decoded_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(store, "choose_block_rows", lambda *_: None)
+    rows = make_rows(10_000)
+    reader, _ = open_store(tmp_path, upload_rows(rows, open_directory(tmp_path)))
+    with count_reads() as reads:
+        assert all(finds(reader, rows[:20]) for _ in range(3))
+    assert reads.files == reads.whole_files == len(reader.segments)
+
+
+def flip_byte(content, place):
+    return content[:place] + bytes([content[place] ^ 0xFF]) + content[place + 1 :]
+
+
+DAMAGES = {
+    "page header": lambda content: flip_byte(content, 6),
+    "value": lambda content: flip_byte(content, 100),
+    "filter": lambda content: flip_byte(content, content.index(b"fluvial1") - 50),
+    "index size": lambda content: flip_byte(content, content.index(b"fluvial1") - 5),
+    "footer": lambda content: flip_byte(content, -100),
+    "footer size": lambda content: flip_byte(content, -5),
+    "truncated": lambda content: content[:500],
+    "empty": lambda _: b"",
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_damaged_copy_is_replaced_and_damaged_original_is_reported(tmp_path, monkeypatch, damage):
+    monkeypatch.setattr(cache, "MAX_RECENT_BYTES", 0)
+    rows = make_rows(1_000).sort_by(SCOPE)
+    writer, disk = open_store(tmp_path, {})
+    writer.write(rows)
+    state = upload_state(writer.state(), open_directory(tmp_path))
+    [copy] = disk.folder.path.glob("*.*")
+    damaged = DAMAGES[damage](copy.read_bytes())
+    copy.write_bytes(damaged)
+    assert finds(writer, rows[:1])
+    assert disk.misses == 1
+
+    [original] = tmp_path.rglob("*.parquet")
+    original.write_bytes(damaged)
+    reader, _ = open_store(tmp_path, state)
+    with pytest.raises(LostFileError, match="is damaged"):
+        finds(reader, rows[:1])
+
+
+def test_file_with_an_index_is_ordinary_parquet(tmp_path):
+    times = 1_000 * np.arange(3_000)
+    declared = {"time": pa.array(times, pa.timestamp("us"))} | {f"c{number}": times % 7 for number in range(15)}
+    rows = with_columns(make_rows(3_000).sort_by(SCOPE), {POSITION: times, **declared})
+    content = pack_with_index(rows, 128)
+    (tmp_path / "rows.parquet").write_bytes(content)
+    assert pa.table(duckdb.read_parquet(str(tmp_path / "rows.parquet")).select(*declared)) == pa.table(declared)
+    file = OpenFile.of_buffer(content)
+    assert read_index(file).read_blocks(file, np.array([1]), SEARCHED_COLUMNS) == rows[128:256].select(SEARCHED_COLUMNS)
+
+
+UNPACK = """
+import pyarrow as pa
+from fluvial.stream_apps.views.storage.file_format import serialize_rows, unpack_rows
+sys.stdout.buffer.write(serialize_rows(unpack_rows(pa.py_buffer(sys.stdin.buffer.read()))))
+"""
+
+
+@pytest.mark.extended
+def test_release_0_4_reads_a_file_with_an_index(tmp_path_factory):
+    rows = make_rows(3_000).sort_by(SCOPE)
+    command = build_command(extract_release(RELEASE_0_4, tmp_path_factory), UNPACK)
+    stream = subprocess.check_output(command, input=pack_with_index(rows, 128).to_pybytes())
+    assert pa.ipc.open_stream(stream).read_all() == rows
+
+
+@pytest.mark.parametrize(("scopes", "has_index"), [(10, False), (1_000, True)])
+def test_store_by_time_has_blocks_unless_it_has_series(tmp_path, scopes, has_index):
+    rows = with_columns(make_rows(1_000), {SCOPE: np.arange(1_000) % scopes, POSITION: np.arange(1_000)})
+    writer = store.Store(Workspace(tmp_path, LARGE, LARGE), rows.schema, is_by_time=True)
+    writer.write(rows)
+    [segment] = writer.segments
+    assert (read_index(OpenFile.of_buffer(segment.pack())) is not None) == has_index
+
+
+@pytest.mark.parametrize("step", [1, 1 << 32])
+def test_filter_passes_all_its_numbers_and_few_others(step):
+    numbers = step * np.arange(-10_000, 10_000)
+    bloom_filter = build_filter(numbers[::2])
+    assert may_contain(bloom_filter, numbers[::2]).all()
+    assert may_contain(bloom_filter, numbers[1::2]).mean() < 0.01
+
+
+def test_bits_of_stored_filters_never_change():
+    assert build_filter(np.array([-1 << 63, -1, 0, 1, 1 << 40])).tobytes().hex() == "798000674ce58800"
+
+
+def test_file_without_a_compressed_column_has_an_index():
+    rows = make_rows(1_000).sort_by(SCOPE).drop_columns("value")
+    file = OpenFile.of_buffer(pack_with_index(rows, 128))
+    assert read_index(file).read_blocks(file, np.array([0]), None) == rows[:128]
