@@ -93,6 +93,7 @@ def test_same_log_gives_the_records_that_the_release_has_published(recording, mo
     for moment in recording["moments"]:
         if moment is recording["moments"][-1]:  # every read of a file decodes it
             monkeypatch.setattr("fluvial.stream_apps.views.storage.cache.MAX_RECENT_BYTES", 0)
+            monkeypatch.setattr("fluvial.stream_apps.views.storage.cache.FREQUENT_SHARE", 0)
         worker = restore(recording, moment)
         for place, stage in worker.stages.items():
             append_recorded(worker, recording["logs"][place])
