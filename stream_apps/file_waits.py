@@ -6,6 +6,7 @@ from contextvars import ContextVar
 from typing import Protocol
 
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
+from fluvial.stream_apps.isolation.stopwatch import filling_cache
 
 
 class FileWaiter(Protocol):
@@ -31,6 +32,7 @@ def use_waiter(waiter: FileWaiter) -> Iterator[None]:
         _waiter.reset(token)
 
 
+@filling_cache()
 def fetch_file(file: StoredFile) -> bytes:
     """Return the content of a file; see `StoredFile.fetch`."""
     waiter = _waiter.get()

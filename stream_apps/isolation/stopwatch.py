@@ -1,17 +1,23 @@
-"""Measures how long a view keeps its thread between two reports of progress, which is about one refresh: a *lap*."""
+"""Measures how long a view keeps its thread between two reports of progress, which is about one refresh: a *lap*.
+
+Only what the view itself causes counts: the CPU time of its thread, and the waits of its Python functions. A cold cache and
+a busy machine delay all views, and lanes would repeat shared work just when time is short.
+"""
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any
+
+from fluvial.diagnostics.function_waits import FunctionWaits, count_waits_in
 
 if TYPE_CHECKING:
     from fluvial.transport.clients import Clients
 
-# A lap with more CPU time is long.
+# A lap that takes more time is long.
 LONG_LAP_SECONDS = 0.2
 
 
@@ -25,21 +31,27 @@ class StepInterruptedError(Exception):
 
 @dataclass(slots=True)
 class _Lap:
-    """The readings of the clocks at its start, and the function that ends its running statement."""
+    """The readings of the clocks at its start, and the function that ends its running statement.
+
+    Other threads can read ``watched_clock``. On some systems, it has the CPU time of the whole process.
+    """
 
     view: str
+    watched_clock: Callable[[], float]
     thread_seconds: float
-    process_seconds: float
+    watched_seconds: float
     wall_seconds: float
     interrupt: Callable[[], None] | None = None
     is_overdue: bool = False
+    is_suspended: bool = False
+    waits: FunctionWaits = field(default_factory=FunctionWaits)
 
 
 class Stopwatch:
     """That of one stage. Only `interrupt_after` and `cancel` may be called while the stage is processing records.
 
     Attributes:
-        long_laps: their views and CPU seconds, until the owner of the stage takes them.
+        long_laps: their views and seconds, until the owner of the stage takes them.
         interrupted: for each interrupted view, the one whose statement it was.
     """
 
@@ -63,7 +75,9 @@ class Stopwatch:
             yield
             self.end_lap()
         finally:
-            del self._laps[threading.get_ident()]
+            with self._lock:  # the clock of a thread that has ended must not be read
+                del self._laps[threading.get_ident()]
+            count_waits_in(None)
             _running.reset(token)
 
     @property
@@ -73,7 +87,7 @@ class Stopwatch:
     def end_lap(self) -> None:
         """End a lap, and start the next."""
         if (lap := self._lap) is not None:
-            seconds = self._start_lap(lap.view).thread_seconds - lap.thread_seconds
+            seconds = self._start_lap(lap.view).thread_seconds - lap.thread_seconds + lap.waits.seconds
             if seconds > LONG_LAP_SECONDS:
                 self.long_laps.append((lap.view, seconds))
 
@@ -88,28 +102,55 @@ class Stopwatch:
         with self._lock:
             self._compilations -= 1
 
+    @property
+    def _adjustable_lap(self) -> _Lap | None:
+        # A simulated clock is random. Reading it for an adjustment would make a run depend on what is loaded or cached.
+        lap = self._lap
+        return None if lap is None or lap.is_suspended or self._clients.is_simulated else lap
+
     def restart_lap(self) -> None:
         """Forget the time of the lap so far."""
-        # A simulated clock is random. Reading it here would make a run depend on which kernels are loaded.
-        if self._lap is not None and not self._clients.is_simulated:
-            self._start_lap(self._lap.view)
+        if (lap := self._adjustable_lap) is not None:
+            self._start_lap(lap.view)
+
+    @contextmanager
+    def suspending(self) -> Iterator[None]:
+        """Leave some work out of the lap."""
+        if (lap := self._adjustable_lap) is None:
+            yield
+            return
+        lap.is_suspended = True
+        before = self._read_clocks(lap.view)
+        try:
+            yield
+        finally:
+            after = self._read_clocks(lap.view)
+            with self._lock:
+                lap.thread_seconds += after.thread_seconds - before.thread_seconds
+                lap.watched_seconds += after.watched_seconds - before.watched_seconds
+                lap.wall_seconds += after.wall_seconds - before.wall_seconds
+                lap.is_suspended = False
+
+    def _read_clocks(self, view: str) -> _Lap:
+        clients = self._clients
+        watched_clock = clients.create_thread_clock()
+        return _Lap(view, watched_clock, clients.view_clock(), watched_clock(), clients.clock())
 
     def _start_lap(self, view: str) -> _Lap:
-        clients = self._clients
-        lap = _Lap(view, clients.view_clock(), clients.process_clock(), clients.clock())
+        lap = self._read_clocks(view)
         if (former := self._lap) is not None:  # a function in a statement may load a kernel
             lap.interrupt = former.interrupt
         self._laps[threading.get_ident()] = lap
+        count_waits_in(None if self._clients.is_simulated else lap.waits)
         return lap
 
     def interrupt_after(self, limit_seconds: float) -> None:
         """If a lap has exceeded a limit, make its running or next statement fail."""
         with self._lock:
             for lap in () if self._compilations else self._laps.copy().values():
-                # Not every system tells the CPU time of another thread. It is at most each of these.
-                process_seconds = self._clients.process_clock() - lap.process_seconds
                 wall_seconds = self._clients.clock() - lap.wall_seconds
-                if min(process_seconds, wall_seconds) > limit_seconds:
+                cpu_seconds = min(lap.watched_clock() - lap.watched_seconds, wall_seconds)
+                if not lap.is_suspended and cpu_seconds + lap.waits.seconds > limit_seconds:
                     lap.is_overdue = True
                     if lap.interrupt is not None:
                         lap.interrupt()
@@ -152,6 +193,14 @@ def interruptible(interrupt: Callable[[], None]) -> Iterator[None]:
         yield
     finally:
         stopwatch.set_interrupt(None)
+
+
+@contextmanager
+def filling_cache() -> Iterator[None]:
+    """Do work that a warm cache would save. It makes no view slow."""
+    stopwatch = _running.get()
+    with nullcontext() if stopwatch is None else stopwatch.suspending():
+        yield
 
 
 @cache

@@ -514,6 +514,7 @@ class Simulation:
             clock=self.loop.time,
             cpu_clock=lambda: 0.0,  # computation takes no time
             process_clock=lambda: 0.0,
+            create_thread_clock=lambda: lambda: 0.0,
             view_clock=self._read_view_clock,
             read_batch=self._read_batch,
             is_simulated=True,

@@ -11,6 +11,7 @@ from faust.types import TP
 from fluvial.transport.app import BatchApp, batch_app
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.publisher import Publisher
+from fluvial.transport.stall_clock import create_cpu_clock
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +36,8 @@ class Clients:
     view_clock: Callable[[], float] = time.thread_time
     #: Replaces reading a batch from an offset of a partition, for views that are behind.
     read_batch: Callable[[TP, int], Awaitable[FetchedBatch]] | None = None
+    #: Returns a clock with which other threads read the CPU time of the calling one.
+    create_thread_clock: Callable[[], Callable[[], float]] = create_cpu_clock
 
 
 DEFAULT_CLIENTS = Clients()

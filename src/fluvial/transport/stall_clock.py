@@ -35,7 +35,7 @@ class MeasuredPool(ThreadPoolExecutor):
 
 
 def _run_measured(job: Callable[[], _Result]) -> _Result:
-    clock = _create_cpu_clock()
+    clock = create_cpu_clock()
     with _job_clocks_lock:
         _job_clocks.add(clock)
     try:
@@ -45,7 +45,7 @@ def _run_measured(job: Callable[[], _Result]) -> _Result:
             _job_clocks.remove(clock)
 
 
-def _create_cpu_clock() -> _Clock:
+def create_cpu_clock() -> _Clock:
     """Return a new function with which other threads read the CPU time of this one."""
     if hasattr(time, "pthread_getcpuclockid"):
         return partial(time.clock_gettime, time.pthread_getcpuclockid(threading.get_ident()))

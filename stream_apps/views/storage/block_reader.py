@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from fluvial.errors import StorageUnavailableError
 from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.isolation.stopwatch import filling_cache
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE
 from fluvial.stream_apps.views.storage.block_index import SEARCHED_COLUMNS, BlockIndex, read_index
 from fluvial.stream_apps.views.storage.cache import CacheEntry, DiskCache
@@ -72,7 +73,8 @@ class BlockReader:
         if (index := self._cache.find_index(self._entry)) is not None:
             return index
         try:
-            index = read_index(self._cache.open_packed(self._entry))
+            with filling_cache():
+                index = read_index(self._cache.open_packed(self._entry))
         except (OSError, StorageUnavailableError) as error:
             log.debug("reading a whole file instead of its index: %s", error)
             return None
@@ -82,6 +84,7 @@ class BlockReader:
             self._cache.add_index(self._entry, index)
         return index
 
+    @filling_cache()
     def _read_blocks(self, index: BlockIndex, blocks: I64, columns: Collection[str] | None) -> pa.Table | None:
         self._blocks_read += len(blocks)
         if self._blocks_read >= CACHED_AFTER_PASSES * index.block_count:

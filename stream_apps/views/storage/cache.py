@@ -34,6 +34,7 @@ from fluvial.errors import FluvialError, LostStateError
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.file_waits import fetch_file, report_progress
+from fluvial.stream_apps.isolation.stopwatch import filling_cache
 from fluvial.stream_apps.views.storage.block_index import BlockIndex, pack_with_index
 from fluvial.stream_apps.views.storage.copies import (
     Copy,
@@ -248,6 +249,7 @@ class DiskCache:
         """Like `read_decoded`, for a segment that later batches will probably read too."""
         return self._read(entry, *self._decoded_tiers) or self._decode(entry, self._add_frequent)
 
+    @filling_cache()
     def _decode(self, entry: CacheEntry, add_copy: Callable[[CacheEntry, pa.Buffer], object]) -> pa.Buffer:
         packed = self._read(entry, self.unsent, self.uploaded) or self._download(entry)
         report_progress()
@@ -259,6 +261,7 @@ class DiskCache:
                 add_copy(entry, content)
             return content
 
+    @filling_cache()
     def _download(self, entry: CacheEntry) -> pa.Buffer:
         """Fetch the file of a segment, and cache it."""
         packed = self._fetch(entry)

@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from types import SimpleNamespace
 from unittest import mock
 
 import duckdb
@@ -53,12 +52,13 @@ class Partition:
         factory = StageFactory(settings, deployment.plans, {}, partitions, DeploymentRecord(0))
         self.app = mock.Mock(add_async_context=exits.enter_async_context, failure=None, fail_stop=mock.AsyncMock())
         self.cpu_seconds = 0.0
-        self.process_seconds = 0.0
+        self.watched_seconds = 0.0
         clients = replace(
             DEFAULT_CLIENTS,
             app=mock.Mock(return_value=self.app),
             view_clock=lambda: self.cpu_seconds,
-            process_clock=lambda: self.process_seconds,
+            process_clock=lambda: 0.0,
+            create_thread_clock=lambda: lambda: self.watched_seconds,
             read_batch=self.read_batch,
         )
         self.worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices([ViewTasks]), clients=clients)
@@ -177,7 +177,7 @@ async def test_a_paused_view_whose_records_are_deleted_asks_for_a_rebuild(partit
 
 async def test_an_endless_statement_holds_back_neither_views_nor_checkpoints_nor_the_next_stage(partition, monkeypatch):
     def run_for_ever(workspace):
-        partition.process_seconds += 10
+        partition.watched_seconds += 10
         workspace.run(ENDLESS, [], {})
 
     partition.before_roots = run_for_ever
@@ -232,7 +232,7 @@ def test_a_stage_whose_views_are_all_frozen_keeps_its_offset():
 
 def test_compiling_a_kernel_is_not_slow():
     clock = mock.Mock(return_value=0)
-    stopwatch = Stopwatch(SimpleNamespace(view_clock=clock, process_clock=clock, clock=clock, is_simulated=False))
+    stopwatch = Stopwatch(replace(DEFAULT_CLIENTS, view_clock=clock, create_thread_clock=lambda: clock, clock=clock))
     with stopwatch.measuring("view"), global_compiler_lock:
         clock.return_value = 60
         stopwatch.interrupt_after(1)

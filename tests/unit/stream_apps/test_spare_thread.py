@@ -74,7 +74,7 @@ def test_error_is_raised_after_the_other_job(pool, meet, order):
 
 def test_only_the_overdue_one_of_two_views_is_interrupted(pool, meet):
     clock = mock.Mock(return_value=0.0)
-    stopwatch = Stopwatch(replace(DEFAULT_CLIENTS, process_clock=clock, clock=clock))
+    stopwatch = Stopwatch(replace(DEFAULT_CLIENTS, create_thread_clock=lambda: clock, clock=clock))
     interrupted = []
 
     def run_slow():
