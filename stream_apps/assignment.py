@@ -21,6 +21,7 @@ from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
+from fluvial.stream_apps.usage import USAGE
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.admin import TopicShape
 from fluvial.transport.app import BatchApp
@@ -221,6 +222,7 @@ class Assignment:
                 return
             snapshot = await asyncio.to_thread(former.state)
             snapshot["read_offset"] = former.live_offset  # all operators may be new, and so behind the consumer
+            snapshot[USAGE] = former.usage.report()
             for component in snapshot["components"].values():
                 component["arrays"] = arrays_of(component["arrays"])
             await self._restore_stage(stage, snapshot, seeds)

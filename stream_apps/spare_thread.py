@@ -1,5 +1,7 @@
 """Lets a large batch use a second thread of the worker, as long as no other partition needs that."""
 
+import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, wait
@@ -10,6 +12,18 @@ from typing import Any, TypeVar
 _Result = TypeVar("_Result")
 _Other = TypeVar("_Other")
 _pool = ContextVar[Executor | None]("spare_threads", default=None)
+
+
+class _HelperTime(threading.local):
+    cpu_seconds = 0.0
+
+
+_helper_time = _HelperTime()
+
+
+def read_cpu_seconds() -> float:
+    """Return the CPU time of the calling thread, with that of the jobs that it has passed to others."""
+    return time.thread_time() + _helper_time.cpu_seconds
 
 
 @contextmanager
@@ -50,7 +64,7 @@ def run_jobs(jobs: Sequence[Callable[[], _Result]]) -> list[_Result]:
         if not helper.cancel():
             wait([helper])
     if not helper.cancelled():
-        helper.result()
+        _helper_time.cpu_seconds += helper.result()
     # A cancelled helper stays in the pool's queue, and must not keep the results in memory.
     return [results.pop(number) for number in range(len(jobs))]
 
@@ -62,12 +76,14 @@ def run_both(first: Callable[[], _Result], second: Callable[[], _Other]) -> tupl
     return first_result, second_result
 
 
-def _work_off(waiting: deque[tuple[int, Callable[[], _Result]]], results: dict[int, _Result]) -> None:
+def _work_off(waiting: deque[tuple[int, Callable[[], _Result]]], results: dict[int, _Result]) -> float:
+    """Run jobs until none waits, and return their CPU seconds."""
+    started = read_cpu_seconds()
     while True:
         try:
             number, job = waiting.popleft()
         except IndexError:
-            return
+            return read_cpu_seconds() - started
         try:
             results[number] = job()
         except BaseException:

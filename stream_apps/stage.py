@@ -36,6 +36,7 @@ from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, co
 from fluvial.stream_apps.rebuilds import StageRebuilds, operator_owners
 from fluvial.stream_apps.shared_state import SHARES, SOURCE, SOURCE_HISTORY, has_equal_source, is_attached
 from fluvial.stream_apps.spare_thread import has_spare_thread, run_jobs
+from fluvial.stream_apps.usage import USAGE, PartitionUsage
 from fluvial.stream_apps.validation import Rejection, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
@@ -112,6 +113,7 @@ class PartitionStage:
         self._validated_ahead: dict[int, tuple[RecordColumns, tuple[StageBatch, list[RowError]]]] = {}
         self._left_out: Components = {}
         self._left_out_declarations: dict[str, Any] = {}
+        self.usage = PartitionUsage()
         self.branches = [self._new_branch(step) for step in plan.steps]
         #: The invalidations of the operators that have any, by the owner of their step.
         self.repairs: dict[str, Repairs] = {
@@ -360,6 +362,8 @@ class PartitionStage:
         self.skipped = int(snapshot.get("skipped", 0))
         self._read_offset = int(snapshot.get("read_offset", 0))
         self.placement = Placement.of_checkpoint(snapshot)
+        if USAGE in snapshot:
+            self.usage.restore(snapshot[USAGE])
         components = {
             name: {"skipped": self.skipped, **component}
             for name, component in self.rebuilds.current_components(snapshot).items()
@@ -468,6 +472,7 @@ class PartitionStage:
             partitions=self._partitions,
             settings=self._settings,
             head=head,
+            usage=self.usage,
         )
         return build_operator(step, context)
 
@@ -501,6 +506,8 @@ class PartitionStage:
         for flow, own_rejections in zip(flows, run_jobs(jobs), strict=True):
             whole.output.extend(flow.output)
             rejections += own_rejections
+        for branch in branches:
+            branch.head.record_usage()
         if views and rejections:  # a dead letter must not depend on which view was slowest
             places = {branch.head.name: place for place, branch in enumerate(branches)}
             rejections.sort(key=lambda rejection: places.get(rejection.pipeline, 0))

@@ -41,6 +41,7 @@ class _PartitionStatus:
     gauges: list[tuple[metrics.MetricSpec, str, float]]
     pending_corrections: int
     views_behind_since_ms: dict[str, int | None]
+    view_cpu_seconds: dict[str, float]
     uncovered_since: float | None = None
 
 
@@ -66,7 +67,9 @@ class WorkerMetrics:
     _alerts: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.ALERTS))
     _repairs: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.REPAIRS))
     _operator_counters: dict[metrics.MetricSpec, LabelledCounter] = field(
-        default_factory=lambda: {spec: LabelledCounter(spec) for spec in (metrics.VIEW_CHANGES, metrics.VIEW_FAILURES)}
+        default_factory=lambda: {
+            spec: LabelledCounter(spec) for spec in (metrics.VIEW_CPU, metrics.VIEW_CHANGES, metrics.VIEW_FAILURES)
+        }
     )
     _seen: dict[TP, _PartitionStatus] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -81,6 +84,8 @@ class WorkerMetrics:
             for branch in stage.branches:
                 for metric, labels in branch.head.list_counters():
                     self._count(metric, labels, 0)
+            for view in now.view_cpu_seconds:
+                self._count(metrics.VIEW_CPU, (view,), 0)
             for pipeline in now.ledger:
                 for outcome in OUTCOMES.values():
                     self._events.add(0, stage.plan.topic, pipeline, outcome)
@@ -130,6 +135,8 @@ class WorkerMetrics:
                 self._rows.add(len(final) - done, p.name, "early")
             for metric, labels, amount in out.counts:
                 self._count(metric, labels, amount)
+            for view, seconds in now.view_cpu_seconds.items():
+                self._count(metrics.VIEW_CPU, (view,), max(seconds - before.view_cpu_seconds.get(view, 0.0), 0.0))
             for report in out.failures:
                 for owner in named_pipelines(report.fields["error_message"]):
                     self._count(metrics.VIEW_FAILURES, (owner,), 1)
@@ -141,7 +148,7 @@ class WorkerMetrics:
                 for i in range(len(rules)):
                     self._alerts.add(1, (rules.bytes_at(i) or b"").decode(), (states.bytes_at(i) or b"").decode())
 
-    def _count(self, metric: metrics.MetricSpec, labels: tuple[str, ...], amount: int) -> None:
+    def _count(self, metric: metrics.MetricSpec, labels: tuple[str, ...], amount: float) -> None:
         self._operator_counters.setdefault(metric, LabelledCounter(metric)).add(amount, *labels)
 
     def repair(self, stage: PartitionStage, corrections: Sequence["Correction"]) -> None:
@@ -247,6 +254,7 @@ def _partition_status(stage: PartitionStage) -> _PartitionStatus:
         [*stage.gauges(), *_list_isolation_gauges(stage)],
         pending_corrections(stage),
         _find_views_behind(stage),
+        {view: meter.total.cpu_seconds for view, meter in stage.usage.meters.items()},
     )
 
 

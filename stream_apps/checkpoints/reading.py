@@ -331,6 +331,12 @@ def read_all_checkpoints(settings: Settings) -> list[StoredCheckpoints]:
     return group_by_place(read_topic(settings.kafka, name, dict.fromkeys(partitions, (0, None))))
 
 
+def read_newest_manifests(settings: Settings) -> dict[StateId, Manifest]:
+    """Return the newest complete manifests of the workers' generation; see `read_all_checkpoints`."""
+    current = (one for one in read_all_checkpoints(settings) if one.place.generation == settings.worker.generation)
+    return {stored.place: newest.manifest for stored in current for newest in stored.complete()[:1]}
+
+
 class CheckpointFollower:
     """The newest checkpoint of each `StateId`. Blocking and not thread-safe."""
 

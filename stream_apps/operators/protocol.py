@@ -34,6 +34,7 @@ from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.flush import Flush
+from fluvial.stream_apps.usage import PartitionUsage
 from fluvial.stream_apps.validation import Rejection
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import DeploymentRecord
@@ -193,6 +194,7 @@ class OperatorContext:
         partitions: the number of partitions of the topics that workers read.
         settings: those of the worker.
         head: for a follower, the operator whose rows it reads.
+        usage: where views note what they cost.
     """
 
     plan: TopicPlan
@@ -204,6 +206,7 @@ class OperatorContext:
     partitions: Mapping[str, int]
     settings: WorkerSettings
     head: "Operator | None" = None
+    usage: PartitionUsage = field(default_factory=PartitionUsage)
 
 
 class Operator(ABC):
@@ -300,6 +303,10 @@ class Operator(ABC):
         Each counts once, as ``ticks``, ``aggregated``, ``duplicates``, ``late`` or ``filtered``. The counts belong to the state.
         """
         return None
+
+    def record_usage(self) -> None:
+        """Add its work to `OperatorContext.usage`, once all operators that may share it have processed a batch."""
+        return
 
     def list_counters(self) -> list[tuple[MetricSpec, tuple[str, ...]]]:
         """Return the metrics and label values of its `StageOutput.counts`, so that these start at 0."""

@@ -21,6 +21,7 @@ from fluvial.errors import (
 from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId
 from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, CheckpointStore, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
+from fluvial.stream_apps.usage import USAGE
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.app import BatchApp
 from fluvial.transport.clients import Clients
@@ -194,6 +195,8 @@ class CheckpointWriter:
                 snapshot["topic_id"] = state.topic_id
                 snapshot["partitions"] = self.partitions[state.stage.plan.topic]
                 snapshot[NEWEST_MS] = state.stage.newest_ms
+                if state.stage.usage.meters and not self.clients.is_simulated:  # a seed must decide all bytes
+                    snapshot[USAGE] = state.stage.usage.report()
                 stalled = time.perf_counter() - since
                 covered = set(state.unfinished)
             if covered:

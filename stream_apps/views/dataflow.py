@@ -11,7 +11,8 @@ import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.spare_thread import run_both
+from fluvial.stream_apps.spare_thread import read_cpu_seconds, run_both
+from fluvial.stream_apps.usage import Usage
 from fluvial.stream_apps.views.backfill import Backfill, UnorderedBackfill
 from fluvial.stream_apps.views.erase.state import Purges
 from fluvial.stream_apps.views.nodes.accumulating import Accumulator
@@ -146,6 +147,8 @@ class Dataflow:
         self.clock_filters = [runner for runner in self.stateful.values() if isinstance(runner, ClockFilterRunner)]
         # The oversized rows of nodes that do not notice when such a row is removed.
         self._untracked_oversized = 0
+        #: What its nodes have done, by their numbers, until a view records it.
+        self.unrecorded_usage = defaultdict[int, Usage](Usage)
 
     def _open_mapper(self, node: Map) -> Mapper:
         return (RememberingMapper if find_functions(node) else Mapper)(node, self._view.types, self._workspace)
@@ -354,6 +357,7 @@ class Dataflow:
                 refreshed.exchanged[number] = inputs[0]
             if node.traits.place != self._place:
                 continue
+            started = read_cpu_seconds()
             if isinstance(node, Recompute):
                 changes = self._refresh_node(number, inputs, refreshed.failures, is_backlog=is_backlog)
             elif isinstance(node, Exchange | ViewScan):
@@ -368,7 +372,10 @@ class Dataflow:
                 changes = self._maps[number].refresh(inputs[0], refreshed.failures)
             else:
                 changes = _unite(inputs)
+            usage = self.unrecorded_usage[number]
+            usage.cpu_seconds += read_cpu_seconds() - started
             if changes is not None and len(changes):
+                usage.changed_rows += len(changes)
                 outputs[node] = changes
         refreshed.last_changes = outputs.get(view.nodes[-1])
         return refreshed

@@ -8,6 +8,7 @@ from fluvial.diagnostics import metrics
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, Flow, OperatorContext, ResultChanges
 from fluvial.stream_apps.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.usage import PartitionUsage
 from fluvial.stream_apps.views.operator import ViewOperator
 from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.transport.dead_letters import DeadLetter
@@ -28,7 +29,7 @@ class _FormerChanges(ResultChanges):
 
 
 class FormerViewOperator(ViewOperator):
-    """Publishes what the view would have published. Ledgers and gauges only describe the new version."""
+    """Publishes what the view would have published. Ledgers, gauges and costs only describe the new version."""
 
     lag_metric = None  # type: ignore[assignment]
 
@@ -39,7 +40,8 @@ class FormerViewOperator(ViewOperator):
         former = {
             name.removeprefix(FORMER_PREFIX): one for name, one in rebuilds.items() if name.startswith(FORMER_PREFIX)
         }
-        return cls(step, replace(context, deployment=replace(context.deployment, rebuilds={**rebuilds, **former})))
+        deployment = replace(context.deployment, rebuilds={**rebuilds, **former})
+        return cls(step, replace(context, deployment=deployment, usage=PartitionUsage()))
 
     def process(self, flow: Flow) -> None:
         changes = flow.output.changes

@@ -26,13 +26,15 @@ from fluvial.stream_apps.operators.batch import EVENT, FILTERED
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput
 from fluvial.stream_apps.shared_state import SOURCE, SOURCE_HISTORY
+from fluvial.stream_apps.spare_thread import read_cpu_seconds
+from fluvial.stream_apps.usage import Usage, ViewMeter
 from fluvial.stream_apps.views.epochs.numbers import time_of
 from fluvial.stream_apps.views.epochs.progress import ViewProgress
 from fluvial.stream_apps.views.lost_files import naming_lost_files
 from fluvial.stream_apps.views.marks import AlertMark, add_mark, refresh_mark, with_memory_limit
 from fluvial.stream_apps.views.outputs import ViewOutputs
 from fluvial.stream_apps.views.parts.part import PartOutcome, ViewPart
-from fluvial.stream_apps.views.parts.sharing import SharedBatch
+from fluvial.stream_apps.views.parts.sharing import RunPart, SharedBatch
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -86,7 +88,11 @@ class ViewOperator(Operator):
         #: Each follows those that it scans, so its own is the last. Other operators may hold them too.
         self.parts = [self._new_part(part) for part in view.parts if step.place in part.topics]
         self._generations = {part.name: context.deployment.generation(part.name) for part in view.parts}
-        self._outputs = ViewOutputs(step, context)
+        steps = {number: Usage() for number, node in enumerate(view.nodes) if node.traits.place == step.place}
+        self._meter = context.usage.meters.setdefault(view.name, ViewMeter(view.digest, context.generation, steps))
+        # Its CPU time outside of the parts.
+        self._unrecorded_seconds = 0.0
+        self._outputs = ViewOutputs(step, context, self._meter.total)
         self._counts = Counter[str]()
         self._newest_event_ms = 0
         self._timer = Flush(FlushReason.TIMER, -np.inf)
@@ -175,6 +181,7 @@ class ViewOperator(Operator):
         Raises:
             ViewResourceError, ViewMemoryError: the disk or the memory does not suffice.
         """
+        started = read_cpu_seconds()
         try:
             with self._naming_lost_files():
                 self._process(flow)
@@ -185,6 +192,8 @@ class ViewOperator(Operator):
             raise ViewResourceError(self._locate(error), hint=error.hint) from None
         except ViewMemoryError as error:
             raise ViewMemoryError(self._locate(error), hint=error.hint, view=self.name) from None
+        finally:
+            self._unrecorded_seconds += read_cpu_seconds() - started
 
     def _locate(self, error: FluvialError) -> str:
         return (
@@ -218,9 +227,20 @@ class ViewOperator(Operator):
             flow.report_progress()
         can_share = self.shares is not None and self.view.has_shared_shuffle
         batch = SharedBatch.of(flow, self._place) if can_share else SharedBatch(flow.batch, self._place)
-        return batch.run_parts(
-            self._recipient, self.parts, lambda part, scanned: part.process_updates(flow, updates, scanned)
-        )
+        return self._run_parts(batch, lambda part, scanned: part.process_updates(flow, updates, scanned))
+
+    def _run_parts(self, batch: SharedBatch, run: RunPart) -> dict[str, PartOutcome]:
+        def run_measured(part: ViewPart, scanned: Mapping[str, PartOutcome]) -> PartOutcome:
+            started = read_cpu_seconds()
+            try:
+                return run(part, scanned)
+            finally:
+                # The first view that needs a part runs it, but it may count for another.
+                seconds = read_cpu_seconds() - started
+                part.unrecorded_seconds += seconds
+                self._unrecorded_seconds -= seconds
+
+        return batch.run_parts(self._recipient, self.parts, run_measured)
 
     def _follow_table(self, flow: Flow, updates: Sequence[TableUpdate]) -> Iterator[TableUpdate]:
         """Yield the updates of the shared table. At an erasure that the view ignores, continue with a fork instead."""
@@ -259,9 +279,8 @@ class ViewOperator(Operator):
         if self.view.has_shared_shuffle:
             shared = SharedBatch.of(flow, SHUFFLE)
             rows = {part.name: np.array(shared.list_rows(self._recipient, part), np.int64) for part in self.view.parts}
-            outcomes = shared.run_parts(
-                self._recipient,
-                self.parts,
+            outcomes = self._run_parts(
+                shared,
                 lambda part, scanned: part.process_shuffled(flow, rows[part.view.name], scanned),
             )
         else:
@@ -375,10 +394,38 @@ class ViewOperator(Operator):
     def list_counters(self) -> list[tuple[metrics.MetricSpec, tuple[str, ...]]]:
         return self._outputs.list_counters()
 
+    def _pays_for(self, part: ViewPart) -> bool:
+        """A shared part counts once: for the view whose own it is, or without that, for one of its holders."""
+        if part is self.parts[-1]:
+            return True
+        owner = name_recipient(part.view.name, self._generations[part.view.name])
+        return owner not in part.holders and min(part.holders, default=self._recipient) == self._recipient
+
+    def record_usage(self) -> None:
+        meter = self._meter
+        meter.total.cpu_seconds += self._unrecorded_seconds
+        self._unrecorded_seconds = 0.0
+        for number, usage in self.parts[-1].dataflow.unrecorded_usage.items():
+            meter.steps[number].cpu_seconds += usage.cpu_seconds
+            meter.steps[number].changed_rows += usage.changed_rows
+        for part in filter(self._pays_for, self.parts):
+            meter.total.cpu_seconds += part.unrecorded_seconds
+            part.unrecorded_seconds = 0.0
+            part.dataflow.unrecorded_usage.clear()
+
+    def _record_sizes(self) -> None:
+        self._meter.total.state_bytes = self._measure_stores()
+        dataflow = self.parts[-1].dataflow
+        for number, stores in dataflow.stores.items():
+            frozen_stores = dataflow.frozen[number].runner.stores if number in dataflow.frozen else ()
+            self._meter.steps[number].state_bytes = sum(store.size_bytes for store in (*stores, *frozen_stores))
+
+    def _measure_stores(self) -> int:
+        return sum(store.size_bytes for store in self._list_stores(list(filter(self._pays_for, self.parts))))
+
     def gauges(self) -> Mapping[metrics.MetricSpec, float]:
-        """Return the size of its stored rows. A shared part counts for the view whose own it is."""
-        parts = [part for part in self.parts if part is self.parts[-1] or len(part.holders) == 1]
-        return {metrics.VIEW_BYTES: sum(store.size_bytes for store in self._list_stores(parts))}
+        """Return the size of its stored rows."""
+        return {metrics.VIEW_BYTES: self._measure_stores()}
 
     def state_bytes(self) -> int:
         """Return the size of what every checkpoint reads. Large segments are uploaded once, and never copied."""
@@ -395,6 +442,7 @@ class ViewOperator(Operator):
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return the state. Its segments never change, so they are not copied."""
+        self._record_sizes()
         *scanned, own = self.parts
         counts = [own.schedule.unrefreshed_bytes, *(self._counts[outcome] for outcome in _OUTCOMES)]
         state: State = {"counts": np.array(counts, np.int64), **own.state(), **self._fork_state()}

@@ -6,6 +6,7 @@ import pyarrow as pa
 
 from fluvial.diagnostics import metrics
 from fluvial.stream_apps.operators.protocol import OperatorContext, StageOutput
+from fluvial.stream_apps.usage import Usage
 from fluvial.stream_apps.views.dataflow import name_results
 from fluvial.stream_apps.views.expiry.frozen_rows import drop_frozen
 from fluvial.stream_apps.views.parts.part import PartOutcome, PartRefresh
@@ -32,7 +33,8 @@ _CHANGE_SIGNS = {"added": 1, "removed": -1}
 class ViewOutputs:
     """Those of one view in one partition. It has no state."""
 
-    def __init__(self, step: ViewStep, context: OperatorContext) -> None:
+    def __init__(self, step: ViewStep, context: OperatorContext, usage: Usage) -> None:
+        self._usage = usage
         self._view = step.view
         self._declared_table = step.view.tables.get(step.place)
         self._place = step.place
@@ -64,7 +66,10 @@ class ViewOutputs:
         for change, sign in _CHANGE_SIGNS.items():
             output.counts.append((metrics.VIEW_CHANGES, (self._view.name, change), int((signs == sign).sum())))
         rows = name_results(self._view, last_changes)
-        output.changes.append(ViewChanges(self._view, rows, context.generation, context.partition, offset, time_ms))
+        self._usage.changed_rows += len(rows)
+        output.changes.append(
+            ViewChanges(self._view, rows, context.generation, context.partition, offset, time_ms, self._usage)
+        )
 
     def _add_shuffled(
         self, output: StageOutput, part: PlannedView, refresh: PartRefresh, recipients: Sequence[str]

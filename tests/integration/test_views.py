@@ -57,6 +57,12 @@ def test_a_view_follows_its_select_through_repartitions_and_a_restart(cluster_se
         assert views.differences() == {}
         assert set(views.read("best")["item"].to_pylist()) == {None, ""}
 
+        [cost] = json.loads(views.commands.run("status", "--format", "json", code=None).out)["view_costs"]
+        assert cost["steps"]["1"]["changed_rows"] == 5  # of both runs and both partitions
+        assert cost["total"]["state_bytes"] > 0
+        explained = views.commands.run("explain", "best", "--analyze").out
+        assert f"{cost['total']['cpu_seconds']:,.2f}" in explained.partition("whole view")[2].splitlines()[0]
+
 
 @pytest.mark.extended
 def test_values_of_all_types_and_any_key_reach_cassandra(cluster_settings, tmp_path):
@@ -142,6 +148,7 @@ def test_live_views_survive_a_kill_beside_pipelines(cluster_settings, tmp_path):
                 until(lambda port=port: scrape(port).value("fluvial_view_lag_seconds", view="heating") == 0, 60)
                 metrics = scrape(port)
                 assert metrics.value("fluvial_view_changes_total", view="heating", change="added") >= 2
+                assert metrics.value("fluvial_view_cpu_seconds_total", view="heating") > 0
                 assert metrics.value("fluvial_view_cache_bytes", view="heating") > 0
                 assert metrics.value("fluvial_view_failures_total") == 0
                 assert not undocumented_metrics(one for one in metrics.samples if "_view_" in one.name)

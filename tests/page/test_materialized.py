@@ -91,10 +91,13 @@ def test_graph_has_the_rows_of_tables_and_the_views_that_views_read(opened: Open
     status = pipeline_view()
     status["topics"].append(status["topics"][0] | {"name": "bans", "records": 6, "per_second": 0})
     status["stored_tables"] = [{"name": "sales", "rows": 1_200}, {"name": "bans", "rows": 1}]
+    total = {"cpu_seconds": 12.5, "recent_cores": 0.25, "changed_rows": 3_000, "state_bytes": 3 << 19}
+    status["view_costs"] = [{"view": "hours", "total": total}]
     opened.page.route("**/v1/pipeline", lambda route: route.fulfill(json=status))
     page = opened.go("/?view=pipeline")
     expect(page.locator("[data-name=bans] .figures")).to_have_text("1 row")
     expect(page.locator("[data-name=best] .inputs")).to_have_text("reads hours and bans")
+    expect(page.locator(".costs tbody tr > *")).to_have_text(["hours", "25.0", "12.50", "3,000", "1.50"])
     expect(page.locator(".stored tbody tr").last.locator("> *")).to_have_text(
         ["sales", "1,200", "events by shop, sold", "hours"]
     )

@@ -29,17 +29,22 @@ def explain(
         ),
     ] = None,
     output: TextOrJsonOption = "text",
+    analyze: Annotated[
+        bool,
+        typer.Option("--analyze", help="Add the CPU time, changed rows and state size of each step of a running view."),
+    ] = False,
 ) -> None:
     """Check the declarations and show what follows from them.
 
     Prints each event topic with its record key, and below it the pipelines that read it: their repartitions, windows and
-    tables. Then each view follows, with its steps, what a change costs, and a CQL statement that reads it. No server is needed.
+    tables. Then each view follows, with its steps, what a change costs, and a CQL statement that reads it. Only
+    --analyze needs a server: Kafka.
 
     Example: fluvial explain building_day
     """
 
     from fluvial.cli.explain_saved import describe_saved, format_saved
-    from fluvial.cli.explain_views import describe_view, format_view
+    from fluvial.cli.explain_views import analyze_views, describe_view, format_view
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
@@ -56,7 +61,11 @@ def explain(
     if names or not pipelines:
         graph = describe_graph(catalog, catalog.select(names), [table.topic for table in catalog.select_tables(names)])
         keyspace = settings.cassandra.keyspace
-        described = [describe_view(view, settings.worker, keyspace) for view in catalog.select_views(names)]
+        views = catalog.select_views(names)
+        if analyze:
+            described = analyze_views(views, settings)
+        else:
+            described = [describe_view(view, settings.worker, keyspace) for view in views]
     if output == "json":
         typer.echo(json.dumps([*graph, *described, *saved], indent=2))
     else:

@@ -1,10 +1,13 @@
 """What ``fluvial explain`` says about a view."""
 
+from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Any
 
+from fluvial.cli.cost_tables import format_costs
 from fluvial.declare.durations import format_duration
 from fluvial.serving.output.text_tables import aligned_lines
-from fluvial.settings import WorkerSettings
+from fluvial.settings import Settings, WorkerSettings
 from fluvial.stream_apps.views.plan.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
 from fluvial.stream_apps.views.plan.nodes import Exchange
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -64,6 +67,29 @@ def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "
     }
 
 
+def analyze_views(views: Sequence[PlannedView], settings: Settings) -> list[dict[str, Any]]:
+    """Like `describe_view`, for the deployed versions of the plans, with what workers have ``measured``. Blocking.
+
+    Raises:
+        FluvialError: Kafka does not answer.
+    """
+    from fluvial.operations.monitoring.servers import require
+    from fluvial.operations.monitoring.view_costs import find_view_costs
+    from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
+
+    require(settings, ["kafka"])
+    manifests = read_newest_manifests(settings)
+    costs = {cost.view: cost for cost in find_view_costs(manifests, [view.name for view in views])}
+    descriptions = []
+    for view in views:
+        cost = costs.get(view.name)
+        deployed = view if cost is None else view.as_deployed([cost.digest])
+        measured = asdict(cost) if cost is not None and deployed.matches(cost.digest) else None
+        description = describe_view(deployed, settings.worker, settings.cassandra.keyspace)
+        descriptions.append(description | {"measured": measured})
+    return descriptions
+
+
 def _describe_growth(cost: Cost) -> str:
     return cost.grows_with + (", however old" if cost.grows_with_history else "")
 
@@ -84,6 +110,7 @@ def format_view(view: dict[str, Any]) -> list[str]:
         "columns": [", ".join(view["columns"])],
         "includes": [", ".join(view["includes"])] if view["includes"] else [],
         "steps": [line for step in view["steps"] for line in _format_step(step)],
+        "measured": _format_measured(view) if "measured" in view else [],
         "repartitions": [f"{view['repartitions']}, in {view['shuffle_topic']}" if view["repartitions"] else "none"],
         "cost grows with": view["grows_with"] or ["the changed rows only"],
         "memory": [f"what a change reads must fit into {view['memory_mb']:,} MB (worker.view_memory_mb)"],
@@ -98,6 +125,13 @@ def format_view(view: dict[str, Any]) -> list[str]:
     }
     rows = [("" if index else name, line) for name, lines in facts.items() for index, line in enumerate(lines)]
     return [f"view {view['view']}", *(f"   {line}" for line in aligned_lines(rows))]
+
+
+def _format_measured(view: dict[str, Any]) -> list[str]:
+    if (measured := view["measured"]) is None:
+        return ["nothing yet: run `fluvial apply` if the view is new or edited, and wait for a worker's checkpoint"]
+    steps = {f"{number}. {view['steps'][number - 1]['strategy']}": cost for number, cost in measured["steps"].items()}
+    return format_costs("STEP", steps | {"whole view": measured["total"]})
 
 
 def _format_retention(view: dict[str, Any]) -> str:

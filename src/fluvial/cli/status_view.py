@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, TypeVar
 
 from fluvial.cli.console import columns
+from fluvial.cli.cost_tables import format_costs
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
 from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from fluvial.operations.monitoring.paused_views import PausedView
     from fluvial.operations.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
     from fluvial.operations.monitoring.stored_tables import StoredTableStatus
+    from fluvial.operations.monitoring.view_costs import ViewCost
     from fluvial.settings import Settings
     from fluvial.stream_apps.pipelines.audit.repairs import RepairCounts
     from fluvial.stream_apps.views.audit.incomplete import IncompleteView
@@ -60,6 +62,7 @@ class SqlStatus:
     stored_tables: "Sequence[StoredTableStatus]" = ()
     freshness: "Sequence[ViewFreshness]" = ()
     paused_views: "Sequence[PausedView]" = ()
+    view_costs: "Sequence[ViewCost]" = ()
 
 
 _WITHOUT_SQL = SqlStatus()
@@ -69,9 +72,11 @@ def read_sql_status(settings: "Settings", status: Status) -> SqlStatus:
     """Return the state of tables and views. Loading the declarations takes a while, so only if tables are deployed."""
     if not _has_stored_tables(settings, status):
         return _WITHOUT_SQL
-    from fluvial.operations.monitoring.paused_views import read_paused_views
+    from fluvial.operations.monitoring.paused_views import find_paused_views
     from fluvial.operations.monitoring.stored_tables import summarize_tables
+    from fluvial.operations.monitoring.view_costs import find_view_costs
     from fluvial.serving.freshness import read_freshness
+    from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
     from fluvial.stream_apps.views.deployed import read_deployed_catalog
@@ -79,11 +84,13 @@ def read_sql_status(settings: "Settings", status: Status) -> SqlStatus:
     try:
         catalog = load_catalog(settings)
         incomplete_views = find_incomplete_views(settings, read_deployed_catalog(settings, catalog).views)
+        manifests = read_newest_manifests(settings)
         return SqlStatus(
             incomplete_views,
             summarize_tables(settings, catalog),
             read_freshness(settings, catalog),
-            read_paused_views(settings),
+            find_paused_views(manifests),
+            find_view_costs(manifests, [view.name for view in catalog.views]),
         )
     except FluvialError as e:
         sys.stderr.write(f"Tables and views are not shown: {e.message}\n")
@@ -100,6 +107,7 @@ def status_as_json(
     parts = {"servers": [asdict(s) for s in servers], **asdict(status), "repairs": [asdict(r) for r in repairs]}
     parts["incomplete_views"] = [asdict(view) for view in sql.incomplete_views]
     parts["paused_views"] = [asdict(view) for view in sql.paused_views]
+    parts["view_costs"] = [asdict(cost) for cost in sql.view_costs]
     parts["stored_tables"] = [asdict(table) for table in sql.stored_tables]
     parts["freshness"] = [asdict(one) | {"complete_through": _format_complete_through(one)} for one in sql.freshness]
     return json.dumps(parts, indent=2, default=str)
@@ -118,6 +126,7 @@ def status_as_text(
     parts.append(_describe("Cassandra", status.cassandra, _cassandra))
     parts += _format_stored_tables(sql.stored_tables)
     parts += _format_freshness(sql.freshness)
+    parts += _format_view_costs(sql.view_costs)
     parts += _repairs([(r.pipeline, (r.repaired, r.pending, r.unrepairable)) for r in repairs])
     parts += [f"Warning: {view.problem}: {view.reason}." for view in sql.paused_views]
     parts += [f"Warning: {view.problem}.\n{view.hint}." for view in sql.incomplete_views]
@@ -133,6 +142,11 @@ def _format_stored_tables(tables: "Sequence[StoredTableStatus]") -> list[str]:
 def _format_freshness(views: "Sequence[ViewFreshness]") -> list[str]:
     rows = [(one.view, _format_complete_through(one) or "unknown", one.waiting_for or "") for one in views]
     return [columns(("VIEW", "COMPLETE THROUGH", "WAITING FOR"), rows)] if rows else []
+
+
+def _format_view_costs(costs: "Sequence[ViewCost]") -> list[str]:
+    totals = {cost.view: asdict(cost.total) for cost in costs}
+    return ["\n".join(format_costs("COST OF VIEW", totals))] if totals else []
 
 
 def _format_complete_through(freshness: "ViewFreshness") -> str | None:
@@ -310,6 +324,7 @@ def _parts(view: "PipelineView") -> Iterator[str]:
         yield columns(heads, rows)
     yield from _format_stored_tables(view.stored_tables)
     yield from _format_freshness(view.freshness)
+    yield from _format_view_costs(view.view_costs)
     if view.ledger:
         filtered = any(x.filtered for x in view.ledger)
         rows = [

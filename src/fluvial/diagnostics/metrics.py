@@ -94,6 +94,7 @@ REPAIRS = _metric("fluvial_repair_events_total", "counter", "records", "worker",
 REPAIR_PENDING = _metric("fluvial_repair_pending_events", "gauge", "records", "worker", "Late events and corrections of upstream rows that are not in their rows yet.", "pipeline")
 OPEN_WINDOWS = _metric("fluvial_worker_open_windows", "gauge", "windows", "worker", "Open windows in this process.", "pipeline")
 JOIN_EVENTS = _metric("fluvial_join_waiting_events", "gauge", "records", "worker", "Events of both sides of a join that this process keeps in memory.", "pipeline")
+VIEW_CPU = _metric("fluvial_view_cpu_seconds_total", "counter", "seconds", "worker", "CPU time of a view in this process. Work that views share counts once.", "view")
 VIEW_CHANGES = _metric("fluvial_view_changes_total", "counter", "rows", "worker", "Rows that were added to a view or removed from it. An update counts as both.", "view change")
 VIEW_FAILURES = _metric("fluvial_view_failures_total", "counter", "rows", "worker", "Reports of rows and groups that a view leaves out, because an expression fails or the row is too large.", "view")
 LEFT_OUT = _metric("fluvial_worker_left_out_offsets", "gauge", "offsets", "worker", "Offsets by which a view or pipeline is behind that has a state, but does not run.", "pipeline")

@@ -80,6 +80,7 @@ class ViewPart:
         holders: the recipients that run it.
         published_before: while it is dirty, all that follows from the records before this offset is published.
         awaits_mark: whether this process has written a mark for it, at the time ``marked_at``, and has not read it yet.
+        unrecorded_seconds: its CPU time, until one of its holders records it.
     """
 
     def __init__(
@@ -110,6 +111,7 @@ class ViewPart:
         self.dirty_since_ms: int | None = None
         self.awaits_mark = False
         self.marked_at = -math.inf
+        self.unrecorded_seconds = 0.0
         self._statement_seconds = 0.0
 
     def copy(self) -> "ViewPart":

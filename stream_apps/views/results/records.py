@@ -1,7 +1,7 @@
 """Turns the changes of a view into the upserts and deletions of its result topic."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -17,6 +17,8 @@ from fluvial.formats.columnar.records import I64, Mask, Spans, take_columns
 from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.encoding import as_deletions
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, ResultChanges, TopicColumns
+from fluvial.stream_apps.spare_thread import read_cpu_seconds
+from fluvial.stream_apps.usage import Usage
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT, ROW_ID, SHARD, ViewLayout
@@ -45,12 +47,16 @@ class ViewChanges(ResultChanges):
     offset: int
     # Kafka's timestamp of the record at that offset.
     time_ms: int = 0
+    # That of the view, for which encoding counts.
+    usage: Usage = field(default_factory=Usage, compare=False, repr=False)
 
     def encode(
         self, encoders: Mapping[str, Encoder], source_topic: str, failures: list[DeadLetter]
     ) -> Iterator[EncodedColumns | EncodedRecords]:
         topic = self.view.result_topic
+        started = read_cpu_seconds()
         keys, values, is_deletion = encode_changes(self, encoders[topic], source_topic, failures)
+        self.usage.cpu_seconds += read_cpu_seconds() - started
         if is_deletion.any():
             yield as_deletions(topic, keys.take(is_deletion), values.take(is_deletion))
         if not is_deletion.all():

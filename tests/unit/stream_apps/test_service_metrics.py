@@ -18,6 +18,7 @@ from fluvial.sinks.sink_metrics import NO_TIME, SinkMetrics, row_ages
 from fluvial.sinks.writer import WriterCounts
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
+from fluvial.stream_apps.usage import PartitionUsage
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.lag import PartitionStatus as Position
@@ -48,6 +49,7 @@ class Stage:
         self.skipped = 0
         self.next_offset = 0
         self.gauges = list
+        self.usage = PartitionUsage()
         self.repairs = {"p": None}
         self.branches: list[Any] = []
         self.outcomes = {"records": 0, "ticks": 0, "aggregated": 0, "duplicates": 0, "late": 0, "dead_lettered": 0}

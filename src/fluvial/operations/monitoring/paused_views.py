@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
+from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
 
 
@@ -45,5 +45,4 @@ def read_paused_views(settings: Settings) -> tuple[PausedView, ...]:
     Raises:
         TransportError, CheckpointError: Kafka does not answer.
     """
-    current = (one for one in read_all_checkpoints(settings) if one.place.generation == settings.worker.generation)
-    return find_paused_views({stored.place: newest.manifest for stored in current for newest in stored.complete()[:1]})
+    return find_paused_views(read_newest_manifests(settings))

@@ -22,6 +22,7 @@ from fluvial.operations.audit.ledger import LedgerLine
 from fluvial.operations.monitoring.paused_views import PausedView, find_paused_views
 from fluvial.operations.monitoring.servers import unreachable
 from fluvial.operations.monitoring.stored_tables import StoredTableStatus, summarize_table
+from fluvial.operations.monitoring.view_costs import ViewCost, find_view_costs
 from fluvial.plan.copy_names import copier_id, letter_topic
 from fluvial.plan.graph import Catalog
 from fluvial.serving.freshness import FreshnessObserver
@@ -180,6 +181,7 @@ class PipelineView:
     stored_tables: tuple[StoredTableStatus, ...] = ()
     freshness: tuple[ViewFreshness, ...] = ()
     paused_views: tuple[PausedView, ...] = ()
+    view_costs: tuple[ViewCost, ...] = ()
 
     @property
     def adds_up(self) -> bool:
@@ -480,6 +482,7 @@ class PipelineObserver:
             tuple(side_topic_counts(facts, self._side_topics)), self._tables, self._incomplete_views,
             tuple(summarize_table(step, self._kept, ends) for plan in self._plans.values() for step in plan.tables),
             self._freshness, find_paused_views(self._kept),
+            find_view_costs(self._kept, [view.name for view in self._views]),
         )  # fmt: skip
 
     def _topic(self, facts: KafkaState, name: str, rates: "PipelineRates | None") -> TopicView:

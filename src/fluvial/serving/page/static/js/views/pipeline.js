@@ -3,7 +3,7 @@
 import { getJson } from "../api.js";
 import { columnHead, dataTable } from "../cells.js";
 import { h, refresh, replace } from "../dom.js";
-import { integer, plural, short } from "../format.js";
+import { fixed, integer, plural, short } from "../format.js";
 import { failed, loading } from "../states.js";
 import { declaration } from "../tables.js";
 import { clockTime, duration, instant, millis, zone } from "../time.js";
@@ -74,7 +74,7 @@ export function mount(root) {
     mark(true, `${clockTime(millis(view.at))} ${zone()}${seconds ? `, rates of the last ${duration(seconds * 1000)}` : ""}`);
     refresh(summary, verdict(view), servers(view));
     const legend = h("p", { class: "facts" }, "What happened to each record, as of the latest checkpoints: records = ticks + aggregated + duplicates + late + dead-lettered");
-    refresh(accounts, storedTables(view, graph.nodes), freshness(view), h("section", {}, h("h2", {}, "Ledger"), legend, ledgerTable(view)), watermarks(view));
+    refresh(accounts, storedTables(view, graph.nodes), freshness(view), viewCosts(view), h("section", {}, h("h2", {}, "Ledger"), legend, ledgerTable(view)), watermarks(view));
     graph.show(view);
   }
 
@@ -153,6 +153,17 @@ function freshness(view) {
     h("p", { class: "facts" }, "All that was acknowledged before this time is in the table of the view"),
     h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, titles)), h("tbody", {}, view.freshness.map(row)))),
   );
+}
+
+function viewCosts(view) {
+  if (!view.view_costs?.length) return null;
+  const row = ({ view: name, total }) => {
+    const figures = [fixed(100 * total.recent_cores, 1), fixed(total.cpu_seconds, 2), integer(total.changed_rows), fixed(total.state_bytes / 2 ** 20, 2)];
+    return h("tr", {}, h("th", { scope: "row" }, name), figures.map((text) => h("td", { class: "n" }, text)));
+  };
+  const titles = [columnHead("View"), ...["% of a core", "CPU seconds", "Changed rows", "State, MiB"].map((text) => columnHead(text, "integer"))];
+  const legend = h("p", { class: "facts" }, "The load of the last minute, and totals since each view was built. For its steps, run fluvial explain --analyze");
+  return h("section", {}, h("h2", {}, "Costs"), legend, dataTable("costs", "Costs of views", titles, view.view_costs.map(row)));
 }
 
 function watermarks(view) {
