@@ -97,6 +97,9 @@ class Sizes:
         join_events: the orders and payments of the stream join.
         json_orders: the records of the JSON topic.
         view_records: the events or rows of views on servers. Their other cases have multiples.
+        social_likes: the history of the social feed. Its other cases have a tenth, and ten times as much.
+        fleet_devices: the devices of the large fleet. The small one has a hundredth.
+        traffic_seconds: the duration of the live traffic of both.
         flink_slots: the numbers of slots that Flink tries. Live traffic only uses the last.
     """
 
@@ -111,6 +114,9 @@ class Sizes:
     join_events: int = 10_000_000
     json_orders: int = 5_000_000
     view_records: int = 10_000_000
+    social_likes: int = 3_000_000
+    fleet_devices: int = 200_000
+    traffic_seconds: int = 200
     flink_slots: tuple[int, ...] = (1, 2)
 
 

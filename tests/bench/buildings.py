@@ -1,22 +1,31 @@
 """A whole application, ``buildings.sql``: what it stores, and which costs grow with its history. DuckDB checks all rows."""
 
 import asyncio
+import statistics
 import time
 from contextlib import ExitStack
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 
+import processes
+import pyarrow as pa
+from application import Application, Setup, open_application
+from application_live import EVENTS_PER_SECOND, SECONDS, Traffic
 from bench import Bench, Result
-from buildings_application import DECLARATIONS, Application, Setup, open_application
-from buildings_input import DEVICES
-from buildings_live import EVENTS_PER_SECOND, SECONDS
+from buildings_input import DEVICES, INTERVAL_US, BuildingsInput
 from buildings_variants import declare_variants
 from deployments import change_settings
 from stored_bytes import measure_checkpoints
 
+from fluvial import Fluvial
 from fluvial.serving.freshness import wait_for_views
 from fluvial.stream_apps.loading import load_catalog
 
+INPUT = BuildingsInput()
+QUERY_RUNS = 7
+LATE_EVENTS = 1_000
+EVENTS_PER_DAY = DEVICES * 86_400_000_000 // INTERVAL_US
 WORKERS = 3
 # With those of the file, these are 100.
 ADDED_VIEWS = 88
@@ -56,22 +65,22 @@ def measure_four_partitions(bench: Bench) -> Result:
 
 def measure_one_view(bench: Bench) -> Result:
     """With only the first view."""
-    tables, first_view, *_ = DECLARATIONS.read_text().split(VIEW_KEYWORDS)
+    tables, first_view, *_ = INPUT.declarations.read_text().split(VIEW_KEYWORDS)
     return _run_live(bench, Setup(LIVE_HISTORY, tables + VIEW_KEYWORDS + first_view))
 
 
 def measure_many_views(bench: Bench) -> Result:
     """With 100 different views."""
-    return _run_live(bench, Setup(LIVE_HISTORY, DECLARATIONS.read_text() + declare_variants(ADDED_VIEWS)))
+    return _run_live(bench, Setup(LIVE_HISTORY, INPUT.declarations.read_text() + declare_variants(ADDED_VIEWS)))
 
 
 def _run_live(bench: Bench, setup: Setup, events_per_second: int = EVENTS_PER_SECOND) -> Result:
     # Above the devices' own rate, the readings would otherwise run ahead of the clock.
     with open_application(bench, replace(setup, events=setup.events + SECONDS * events_per_second)) as application:
-        application.publish_devices()
+        application.publish_initial_rows()
         application.publish_until(setup.events)
         backfill = application.catch_up()
-        figures = application.measure_live(events_per_second)
+        figures = application.run_live(Traffic(events_per_second)).summarize()
         application.catch_up()
         check = f"all {asyncio.run(application.check()):,} rows equal SQL"
     return Result("", setup.events, backfill.seconds, backfill.cpu_seconds, backfill.peak_mb, check, figures=figures)
@@ -84,7 +93,7 @@ def _run_with_kills(application: Application, events: int) -> Result:
     sink_group = deployment.settings.kafka.id(deployment.settings.sink.group)
     settings = change_settings(deployment.settings, {"sink": {"group": sink_group}})
     wait_for_all = partial(wait_for_views, settings, catalog, [view.name for view in catalog.views], 120)
-    application.publish_devices()
+    application.publish_initial_rows()
     with ExitStack() as services:
         services.enter_context(deployment.start("sink"))
         workers = [services.enter_context(deployment.start("worker")) for _ in range(WORKERS)]
@@ -92,7 +101,7 @@ def _run_with_kills(application: Application, events: int) -> Result:
         began = time.monotonic()
         for second in range(WORKERS * SECONDS):
             time.sleep(max(began + second - time.monotonic(), 0))
-            application.publish_until(application.readings + EVENTS_PER_SECOND)
+            application.publish_until(application.events + EVENTS_PER_SECOND)
             if second % SECONDS == SECONDS // 2:
                 workers.pop(0).child.kill()
                 workers.append(services.enter_context(deployment.start("worker")))
@@ -117,15 +126,15 @@ def _run(bench: Bench, setup: Setup) -> Result:
 
 
 def _run_in_steps(application: Application, events: int) -> Result:
-    application.publish_devices()
+    application.publish_initial_rows()
     figures = {}
     backfills = []
     for history in (events // 10, events):
         application.publish_until(history)
         backfills.append(application.catch_up())
-        costs = application.measure_costs() | application.measure_live()
+        costs = _measure_costs(application) | application.run_live(Traffic()).summarize()
         figures |= {f"{name}, after {history:,} events": value for name, value in costs.items()}
-    application.publish_late()
+    _publish_late(application)
     late = application.catch_up()
     figures["seconds for late events of the first day"] = late.seconds
     figures["peak bytes per event on the worker's disk"] = application.peak_disk_bytes / events
@@ -143,3 +152,38 @@ def _run_in_steps(application: Application, events: int) -> Result:
         f"all {row_count:,} rows equal SQL",
         figures=figures,
     )
+
+
+def _publish_late(application: Application) -> None:
+    """Publish readings between those of the first day, and repetitions of these."""
+    end = min(application.events, EVENTS_PER_DAY)
+    start_us = INPUT.find_start_us(application.history)
+    rows = INPUT.draw_readings(range(0, end, end // LATE_EVENTS + 1), start_us + INTERVAL_US // 2)
+    application.publish("readings", pa.concat_tables([rows, rows]))
+
+
+def _measure_costs(application: Application) -> dict[str, float]:
+    """Return the seconds of a takeover without a disk, which finds one new reading, and those of a query."""
+    application.clear_cache()
+    application.publish_until(application.events + 1)
+    takeover = application.catch_up()
+    return {
+        "seconds until a takeover reads the log": takeover.start_seconds,
+        "seconds until it has updated all views and ended": takeover.seconds,
+        "seconds for the SELECT of one device and hour": statistics.median(asyncio.run(_time_queries(application))),
+    }
+
+
+async def _time_queries(application: Application) -> list[float]:
+    start_us = INPUT.find_start_us(application.history)
+    start = f"TIMESTAMPTZ '{datetime.fromtimestamp(start_us / 1e6, UTC).isoformat()}'"
+    hour = f"event_time >= {start} AND event_time < {start} + INTERVAL 1 HOUR"
+    seconds = []
+    async with Fluvial(settings=application.deployment.settings) as app:
+        for number in range(QUERY_RUNS):
+            began = time.perf_counter()
+            rows = await app.sql(f"FROM readings WHERE device = 'device-{100 + number:04}' AND {hour}")
+            seconds.append(time.perf_counter() - began)
+            if len(rows) != min(360, application.events // DEVICES):
+                raise processes.MeasuredFailedError(f"the SELECT has returned {len(rows)} rows")
+    return seconds

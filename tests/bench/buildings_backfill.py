@@ -6,8 +6,8 @@ import re
 import flink_sql
 import load
 import nexmark_rows
+from application import Setup, open_application
 from bench import Bench, Result
-from buildings_application import Setup, open_application
 from buildings_flink_queries import FLINK_QUERIES
 from expected_rows import WrongRowsError
 

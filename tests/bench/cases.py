@@ -22,6 +22,7 @@ import jvm
 import live
 import load
 import lookup_versions
+import many_keys
 import nexmark
 import processes
 import replay
@@ -380,6 +381,14 @@ SLOW_VIEWS["buildings-100-views"] = Case(buildings.measure_many_views, "building
 SLOW_VIEWS["buildings-four-partitions"] = Case(buildings.measure_four_partitions, "buildings")
 SLOW_VIEWS["buildings-kills"] = Case(buildings.measure_kills, "buildings")
 
+MANY_KEYS_CASES = {
+    "social-small": Case(partial(many_keys.measure_social, 0.1), "social", BACKFILL_RUNS),
+    "social": Case(partial(many_keys.measure_social, 1), "social", BACKFILL_RUNS),
+    "social-large": Case(partial(many_keys.measure_social, 10), "social"),
+    "fleet-small": Case(partial(many_keys.measure_fleet, 0.01), "fleet", BACKFILL_RUNS),
+    "fleet": Case(partial(many_keys.measure_fleet, 1), "fleet", BACKFILL_RUNS),
+}
+
 SUITES: Mapping[str, Mapping[str, Case]] = {
     "headline": HEADLINE,
     "pipelines": PIPELINES,
@@ -392,5 +401,6 @@ SUITES: Mapping[str, Mapping[str, Case]] = {
     "json": JSON_TOPICS,
     "views": VIEWS,
     "slow-views": SLOW_VIEWS,
+    "many-keys": MANY_KEYS_CASES,
 }
 CASES: Mapping[str, Case] = {name: case for suite in SUITES.values() for name, case in suite.items()}

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 
+import application_live
 import backfill
-import buildings_live
 import live
 import worker_start
 from bench import Result, Results
@@ -39,12 +39,12 @@ TABLES: Sequence[tuple[Mapping[str, str], Columns]] = (
             "buildings-100-views": "100 views",
         },
         {
-            "median without a repartition, ms": _figure(buildings_live.name_median("device_hour")),
-            "with repartitions": _figure(buildings_live.name_median("building_day")),
-            "longest": _figure(buildings_live.LONGEST_DELAY),
-            "% of a core": lambda result: 100 * result.figures[buildings_live.BUSY_CORES],
-            "when idle": lambda result: 100 * result.figures[buildings_live.IDLE_CORES],
-            "peak MB": _figure(buildings_live.PEAK_MB),
+            "median without a repartition, ms": _figure(application_live.name_median("device_hour")),
+            "with repartitions": _figure(application_live.name_median("building_day")),
+            "longest": _figure(application_live.LONGEST_DELAY),
+            "% of a core": lambda result: 100 * result.figures[application_live.BUSY_CORES],
+            "when idle": lambda result: 100 * result.figures[application_live.IDLE_CORES],
+            "peak MB": _figure(application_live.PEAK_MB),
         },
     ),
     (

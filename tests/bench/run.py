@@ -34,6 +34,9 @@ QUICK = Sizes(
     join_events=1_000_000,
     json_orders=1_000_000,
     view_records=1_000_000,
+    social_likes=100_000,
+    fleet_devices=20_000,
+    traffic_seconds=20,
 )
 
 
@@ -138,6 +141,9 @@ def _options() -> argparse.Namespace:
         type=_positive,
         help=f"events or rows of views ({usual.view_records:,}); view-memory has 10 times",
     )
+    add("--social-likes", type=_positive, help=f"history of the social feed ({usual.social_likes:,})")
+    add("--fleet-devices", type=_positive, help=f"devices of the large fleet ({usual.fleet_devices:,})")
+    add("--traffic-seconds", type=_positive, help=f"live traffic of both ({usual.traffic_seconds})")
     add("--flink-slots", type=_numbers, metavar="N,N", help="slots that Flink tries; the faster counts (1,2)")
     return parser.parse_args()
 

@@ -2,7 +2,9 @@
 
 import subprocess
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import jvm
 from bench import Bench
@@ -45,15 +47,25 @@ def table_bytes(cluster: LocalCluster, keyspace: str, table: str) -> int:
     return sum(file.stat().st_size for file in folder.glob(f"{table}-*/*.db"))
 
 
-def measure_checkpoints(settings: Settings) -> Counter[str]:
-    """Return the compressed size of the newest checkpoints and their files, by table or view."""
-    sizes = Counter[str]()
+def _list_checkpoint_parts(settings: Settings) -> Iterator[tuple[str, Any]]:
     places = [stored.place for stored in read_all_checkpoints(settings)]
     for snapshot in open_checkpoints(settings).load(places).values():
         for name, component in snapshot["components"].items():
-            for part in component["arrays"].values():
-                if isinstance(part, Immutable):
-                    sizes[name] += part.stored_file.stored_bytes
-                elif part.size:
-                    sizes[name] += len(pack_block(part, shuffled=False))
+            yield from ((name, part) for part in component["arrays"].values())
+
+
+def measure_needed_files(settings: Settings) -> int:
+    """Return the compressed size of the files of the newest checkpoints. Those that views share count once."""
+    files = (part.stored_file for _, part in _list_checkpoint_parts(settings) if isinstance(part, Immutable))
+    return sum({file.name: file.stored_bytes for file in files}.values())
+
+
+def measure_checkpoints(settings: Settings) -> Counter[str]:
+    """Return the compressed size of the newest checkpoints and their files, by table or view."""
+    sizes = Counter[str]()
+    for name, part in _list_checkpoint_parts(settings):
+        if isinstance(part, Immutable):
+            sizes[name] += part.stored_file.stored_bytes
+        elif part.size:
+            sizes[name] += len(pack_block(part, shuffled=False))
     return sizes

@@ -5,10 +5,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import geometric_mean
 
+import application_live
 import buildings_backfill
-import buildings_live
 import clock
 import live
+import many_keys
 import worker_start
 from bench import Result, Results
 from nexmark_results import ALL_CASES, compare_memory, compare_rates
@@ -65,8 +66,17 @@ def _slower_than_duckdb(text: str, seconds: Callable[[Result], float], duckdb_fi
 
 def _list_live_targets(name: str, local_ms: float, repartitioned_ms: float) -> tuple[Target, Target]:
     return (
-        _at_most(name, buildings_live.name_median("device_hour"), local_ms),
-        _at_most(name, buildings_live.name_median("building_day"), repartitioned_ms),
+        _at_most(name, application_live.name_median("device_hour"), local_ms),
+        _at_most(name, application_live.name_median("building_day"), repartitioned_ms),
+    )
+
+
+def _grows_at_most(name: str, base: str, figure: str, times: float, base_figure: str | None = None) -> Target:
+    return Target(
+        f"{name} ÷ {base}, {figure}",
+        (name, base),
+        lambda results: results[name].figures[figure] / results[base].figures[base_figure or figure],
+        at_most=times,
     )
 
 
@@ -95,14 +105,26 @@ TARGETS = (
     ),
     _faster("application", "flink-application", 2),
     *_list_live_targets("application-live", 1_000, 2_000),
-    _at_most("application-live", buildings_live.BUSY_CORES, 0.5),
-    _at_most("application-live", buildings_live.IDLE_CORES, 0.05),
+    _at_most("application-live", application_live.BUSY_CORES, 0.5),
+    _at_most("application-live", application_live.IDLE_CORES, 0.05),
     *_list_live_targets("application-live-5000", 2_000, 2_000),
-    _at_most("application-live-5000", buildings_live.LONGEST_DELAY, 5_000),
-    _at_most("one-view-live", buildings_live.name_median("device_hour"), 250),
-    _at_most("one-view-live", buildings_live.BUSY_CORES, 0.25),
+    _at_most("application-live-5000", application_live.LONGEST_DELAY, 5_000),
+    _at_most("one-view-live", application_live.name_median("device_hour"), 250),
+    _at_most("one-view-live", application_live.BUSY_CORES, 0.25),
     *_list_live_targets("buildings-100-views", 5_000, 5_000),
-    _at_most("buildings-100-views", buildings_live.PEAK_MB, 1_500),
+    _at_most("buildings-100-views", application_live.PEAK_MB, 1_500),
+    _grows_at_most("social", "social-small", many_keys.DELAY, 1.3),
+    _grows_at_most("social", "social-small", many_keys.CPU_PER_EVENT, 1.3),
+    _grows_at_most("social-large", "social-small", many_keys.DELAY, 2),
+    _grows_at_most("social-large", "social-small", many_keys.CPU_PER_EVENT, 2),
+    _at_most("social-large", application_live.PEAK_MB, 1_500),
+    _grows_at_most("social", "social-small", many_keys.SMALL_CACHE_DELAY, 3, many_keys.DELAY),
+    _grows_at_most("social", "social-small", many_keys.RESTART_DELAY, 3, many_keys.DELAY),
+    _grows_at_most("fleet", "fleet-small", many_keys.DELAY, 1.3),
+    _grows_at_most("fleet", "fleet-small", many_keys.RESTART_DELAY, 1.3),
+    _at_most("social", many_keys.BACKFILL_RATIO, 12),
+    _at_most("fleet", many_keys.BACKFILL_RATIO, 12),
+    _at_most("social", many_keys.STORAGE_RATIO, 4),
     _faster("backfill", "flink-backfill", 2),
     _faster("backfill", "clickhouse-backfill", 1.2),
     _faster("backfill-disorder", "backfill", 0.8),
