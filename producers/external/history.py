@@ -9,6 +9,7 @@ from typing import Any, Self
 from fluvial.declare.external import External
 from fluvial.declare.topics import Topic
 from fluvial.formats.avro.change_fields import CHANGE_TYPES
+from fluvial.formats.avro.sql_types import SQL_DEFAULT, SQL_TABLE, SQL_TYPE
 
 # So many replaced declarations are recognised as outdated.
 RETIRED_DIGESTS = 20
@@ -58,6 +59,14 @@ class CopyDeclaration:
     def digest(self) -> str:
         """Equal for declarations that give the same events."""
         return hashlib.sha256(_as_text(self.describe()).encode(errors="surrogatepass")).hexdigest()[:16]
+
+    def differs_only_in_defaults(self, later: Self) -> bool:
+        """Return whether both are of a SQL table, and the later one would give the same events but for their defaults."""
+        if SQL_TABLE not in self.schema or self.schema[SQL_TABLE] != later.schema.get(SQL_TABLE):
+            return False
+        # The first default of a NOT NULL column makes events of records that were dead letters.
+        admits_records = bool(_list_needed_fields(self.schema) - _list_needed_fields(later.schema))
+        return not admits_records and _without_defaults(self).digest == _without_defaults(later).digest
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +135,17 @@ class CopyHistory:
         if self.is_being_replaced:
             return "`fluvial apply` has begun a new copy"
         return "another declaration is deployed" if declared.digest in self.retired else None
+
+
+def _list_needed_fields(schema: Mapping[str, Any]) -> set[str]:
+    """Return the columns without which a record is a dead letter."""
+    return set(schema[SQL_TABLE]["not_null"]) - {field["name"] for field in schema["fields"] if SQL_DEFAULT in field}
+
+
+def _without_defaults(declared: CopyDeclaration) -> CopyDeclaration:
+    # Avro's type depends on the default, which decides the order of a union.
+    columns = [{"name": one["name"], "type": one.get(SQL_TYPE, one["type"])} for one in declared.schema["fields"]]
+    return replace(declared, schema={**declared.schema, "fields": columns})
 
 
 def _count_fields(declared: CopyDeclaration) -> int:

@@ -13,18 +13,21 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.diagnostics import failpoints
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.monitoring.doctor import check_views
-from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild import ChangeError, UnfinishedError
 from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.run.applying import Application
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER
 from fluvial.stream_apps.views.marks import mark_record
 from fluvial.stream_apps.views.tables.reader import TableReader
+from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import Publisher
 from support.commands import Commands, environment
+from support.deployment import configured
 from support.other_systems import source_topic
 from support.table_edits import EditedTable
 from support.view_deployments import ViewDeployment, deployed_views
+from support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -142,6 +145,64 @@ def test_edits_can_be_undone_and_overtaken_and_interrupted(cluster_settings, tmp
         assert editor.read("t") == [{"id": 1, "cents": -5}]
 
 
+@pytest.mark.extended
+def test_no_null_outlasts_a_new_not_null_beside_a_worker_with_the_former_declaration(cluster_settings, tmp_path):
+    sql = "CREATE TABLE t (id INT PRIMARY KEY, cents INT);"
+    with deployed_views(cluster_settings, tmp_path, sql) as views, views.commands.started("worker") as worker:
+        editor = Editor(views)
+        topic = views.catalog.tables["t"].topic
+        edited_path = tmp_path / "edited.sql"
+        edited_path.write_text(sql.replace("cents INT", "cents INT NOT NULL"))
+        settings = configured(views.settings, worker={"declarations": str(edited_path)})
+        run_edited = Commands(environment(settings), tmp_path).run
+        catalog = load_catalog(settings)
+        progress = GroupProgress(settings.kafka)
+
+        def store(key, cents):
+            editor.publish(t=[{"id": key, "cents": cents}])
+            until(lambda: progress.lag(settings.worker.group, [topic]) == 0, 180)
+
+        store(1, 5)
+        plan = plan_changes(settings, catalog)
+        store(2, None)
+        with pytest.raises(UnfinishedError, match="rows that break cents NOT NULL since the plan was made"):
+            Application(settings, catalog, plan).start()
+        assert "1 of its 2 stored rows, for breaking cents NOT NULL" in run_edited("apply", code=1).out
+
+        store(2, 7)
+        assert "rebuild" not in run_edited("apply").out
+        store(3, None)
+        assert "MissingField" in editor.run("dead-letters", "list", topic).out
+
+        editor.run("apply")  # undoes the edit
+        store(4, None)
+        worker.terminate()
+        assert worker.wait(120) == 0
+        assert {row["id"]: row["cents"] for row in editor.read("t")} == {1: 5, 2: 7, 4: None}
+
+
+def test_workers_refuse_only_the_unapplied_edits_that_lose_values(cluster_settings, tmp_path):
+    sql = "CREATE TABLE t (id INT NOT NULL, note TEXT, unused TEXT, large BIGINT, small BIGINT);"
+    with deployed_views(cluster_settings, tmp_path, sql) as views:
+        editor = Editor(views)
+        editor.publish(t=[{"id": 1, "note": "a", "large": 2**53 + 1, "small": 1}])
+        views.catch_up()
+        views.expire([views.catalog.tables["t"].topic])
+        editor.publish(t=[{"id": 2, "note": "b"}])
+
+        editor.path.write_text(sql.replace("note TEXT, ", "").replace("BIGINT", "DOUBLE"))
+        refusal = editor.run("run", "--until-caught-up", code=1).err
+        assert "the exact value of large in 1 of its 2 stored rows" in refusal
+        assert "the values of column note in 2 of its 2 stored rows" in refusal
+
+        editor.path.write_text(sql.replace("unused", "added").replace("small BIGINT", "small DOUBLE"))
+        views.catch_up()
+        assert [(row["note"], row["large"]) for row in editor.read("t")] == [("a", 2**53 + 1), ("b", None)]
+
+        editor.replace("note TEXT, ", "")
+        assert "the values of column note" in editor.run("run", "--until-caught-up", code=1).err
+
+
 @pytest.mark.parametrize(
     ("seed", "steps"), [pytest.param(0, 4, marks=pytest.mark.extended), pytest.param(10, 12, marks=pytest.mark.soak)]
 )
@@ -215,7 +276,7 @@ def test_frozen_rows_and_totals_follow_renames_and_their_losses_are_counted(clus
 
 
 @pytest.mark.extended
-def test_new_copy_finds_a_renamed_column_and_asks_about_defaults(cluster_settings, tmp_path):
+def test_another_default_keeps_the_copy_and_a_new_copy_asks_about_it(cluster_settings, tmp_path):
     with source_topic(cluster_settings.kafka, 1) as source:
         producer = source.producer()
         for record in ({"id": 1, "net": 100}, {"id": 2, "net": 200, "vat": 7}):
@@ -226,7 +287,14 @@ def test_new_copy_finds_a_renamed_column_and_asks_about_defaults(cluster_setting
         with deployed_views(cluster_settings, tmp_path, sql) as views:
             editor = Editor(views)
             views.catch_up()
-            editor.replace("net INT, vat INT DEFAULT 19", "price INT, vat INT DEFAULT 21")
+            editor.replace("DEFAULT 19", "DEFAULT 21")
+            editor.run("apply")
+            producer.produce(source.name, json.dumps({"id": 3, "net": 300}), "3")
+            assert producer.flush(60) == 0
+            views.catch_up()
+            assert [row["vat"] for row in editor.read("t")] == [19, 7, 21]
+
+            editor.replace("net INT", "price INT")
             editor.replace("WITH (", "WITH (renamed_from = {'price': 'net'}, ")
             assert "the former default of vat in up to 1 stored row," in editor.run("apply", "--yes").out
-            assert [row["price"] for row in editor.read("t")] == [100, 200]
+            assert [row["price"] for row in editor.read("t")] == [100, 200, 300]

@@ -155,6 +155,7 @@ def test_a_table_keeps_its_rows_until_it_is_dropped(shop):
 def test_a_column_that_workers_have_not_stored_is_read_again(shop):
     shop.sell()
     shop.declare(SQL.replace(", pieces INTEGER", ""))
+    shop.run("apply --yes")
     shop.views.catch_up()
     shop.declare(SQL + TOTAL)
     assert "older values of sales.pieces" in shop.run("apply")

@@ -19,7 +19,7 @@ from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.table_subjects import register_as_latest
 from fluvial.operations.provision.tables import DDL_SECONDS
 from fluvial.operations.provision.topics import delete_topics, ensure_topics, topic_specs
-from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild import ChangeError, UnfinishedError
 from fluvial.operations.rebuild.changes import ChangePlan
 from fluvial.operations.rebuild.deployed import Deployed, delete_checkpoints, delete_unused_seeds, read_deployed
 from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
@@ -95,7 +95,7 @@ class Application:
         """Alter tables and topics, read the archive, and let the workers begin.
 
         Raises:
-            UnfinishedError: a service does not stop.
+            UnfinishedError: a service does not stop, or a new row breaks a new NOT NULL.
             FluvialError: a server or the archive fails, or another run has changed the deployment.
         """
         self._plan.require_applicable()
@@ -108,8 +108,10 @@ class Application:
             if change.new_copy is None:
                 keep_copy(self._settings, self._catalog, change.topic)
         removes_anything = self._plan.dropped_tables or self._plan.lost_topics or self._removed_tables
-        if self._names_with_status("paused") or removes_anything:
+        if self._names_with_status("paused") or removes_anything or self._plan.tables_to_validate:
             self._pause()
+            for table in self._plan.tables_to_validate:
+                self._validate_rows(table)
             self._alter()
             self._fill_new_copies()
             self._advance("paused", "archive")
@@ -178,6 +180,21 @@ class Application:
         s = self._settings
         ensure_topics(self._admin, topic_specs(self._catalog, s.kafka, s.worker.group))  # they may be lost
         self._deployment = store_seeds(s, self._catalog, self._plan, self._report)
+
+    def _validate_rows(self, table: str) -> None:
+        """Check a new NOT NULL again, now that all workers enforce it."""
+        from fluvial.stream_apps.views.rebuild.edits.recount import recount_edit  # loads DuckDB
+
+        catalog = self._catalog
+        self._report(ProgressStep(TABLE_PREFIX + table, "checking its rows"))
+        with Registry(self._settings.registry) as registry:
+            _, counts = recount_edit(self._settings, catalog, registry, self._deployment, catalog.tables[table])
+        if counts.invalid_rows:
+            raise UnfinishedError(
+                f"table {table} has got rows that break {', '.join(counts.invalid_rows)} since the plan was made",
+                hint="run `fluvial apply` again: it asks before it removes them. To keep them, first undo the edit",
+            )
+        self._report(ProgressStep(TABLE_PREFIX + table, "ready: its rows fit the declaration"))
 
     def _clean_up(self) -> None:
         """Delete unused seeds, and the files of dropped tables. Each run does so, in case another was interrupted."""

@@ -44,6 +44,8 @@ from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
 from fluvial.stream_apps.views.former import add_former_encoders, add_former_views
+from fluvial.stream_apps.views.rebuild.edits.required_columns import add_required_columns
+from fluvial.stream_apps.views.rebuild.edits.unapplied import UnappliedEdits
 from fluvial.stream_apps.views.rebuild.plan_versions import settle_versions
 from fluvial.stream_apps.views.shuffle_starts import settle_shuffle_starts
 from fluvial.stream_apps.views.tasks import ViewTasks
@@ -104,6 +106,7 @@ def build_worker(
     Raises:
         ProvisioningError: a topic is missing.
         SchemaError: a schema is not registered.
+        ChangeError: a declaration needs `fluvial apply`.
         PipelineError: the settings name an unknown pipeline.
     """
     with building_worker(settings, catalog, registry, from_available, traces) as worker:
@@ -126,6 +129,7 @@ def building_worker(
     )
     has_files = any(plan.erasing_steps for plan in plans.values())
     checkpoints = open_checkpoints_for_writing(settings) if has_files else open_checkpoints(settings)
+    UnappliedEdits(settings, catalog, registry, deployment).check_start()
     with ThreadPoolExecutor(1, "fluvial-warm-up") as pool:
         warming_up = pool.submit(warm_up, catalog, plans, settings.worker)
         retentions = required_retentions(catalog, settings.kafka, settings.worker.group)
@@ -180,6 +184,7 @@ async def reload_worker(worker: Worker, registry: Registry, revision: Revision) 
 def _prepare_reload(worker: Worker, registry: Registry, revision: Revision) -> tuple[StageFactory, TopicEncoders]:
     settings, catalog, deployment = revision
     running = worker.factory
+    UnappliedEdits(settings, catalog, registry, deployment).check_reload(running.plans.values())
     catalog = settle_versions(settings, catalog, deployment)
     # Their operators stay, so the new plans must have the same objects.
     pipelines = [pipeline for plan in running.plans.values() for pipeline in plan.pipelines]
@@ -207,7 +212,7 @@ def _new_factory(
     return StageFactory(
         settings.worker,
         plans,
-        {topic: Decoder(catalog.schema_of(topic), registry) for topic in plans},
+        {topic: Decoder(add_required_columns(catalog.schema_of(topic), deployment), registry) for topic in plans},
         partitions,
         deployment,
         key_fields=key_fields(catalog, plans),

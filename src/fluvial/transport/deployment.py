@@ -18,7 +18,8 @@ from fluvial.transport.control import ControlTopic
 FORMAT = 1
 # Of a record with seeds. Version 0.3 must refuse it: its workers would start these views without the rows of their tables.
 SEEDED_FORMAT = 2
-# Of a record with edits of tables. Version 0.4 must refuse it: it would read their old records under the new declarations.
+# Of a record with edits of tables. Version 0.4 must refuse it: it would read their old records under the new declarations,
+# and would store nulls in required columns.
 EDITED_FORMAT = 3
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 _KEY = "deployment"
@@ -194,6 +195,7 @@ class DeploymentRecord:
         live_former_views: the held views whose former versions go on updating their tables.
         is_altering: the topics, schemas and tables of the new declarations may not exist yet.
         retentions: those of tables that the user has accepted, in ms by name. 0 is unlimited.
+        required_columns: those that edits have made NOT NULL, by table. Workers with older declarations enforce them too.
     """
 
     worker_generation: int = 0
@@ -204,6 +206,7 @@ class DeploymentRecord:
     live_former_views: tuple[str, ...] = ()
     is_altering: bool = False
     retentions: Mapping[str, int] = field(default_factory=dict)
+    required_columns: Mapping[str, list[str]] = field(default_factory=dict)
 
     def can_reload_from(self, earlier: "DeploymentRecord") -> bool:
         """Return whether only views and the columns of tables have changed since an earlier record."""
@@ -272,7 +275,9 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
             del rebuild["frozen_rows"]
         if not rebuild["tables"]:  # version 0.2 rejects attributes that it does not know
             del rebuild["tables"]
-    if any(rebuild.edits for rebuild in deployment.rebuilds.values()):
+    if not deployment.required_columns:
+        del stored["required_columns"]
+    if deployment.required_columns or any(rebuild.edits for rebuild in deployment.rebuilds.values()):
         stored["format"] = EDITED_FORMAT
     return json.dumps(stored, separators=(",", ":")).encode()
 
@@ -296,6 +301,7 @@ def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
         tuple(stored.get("live_former_views", ())),
         stored.get("is_altering", False),
         stored.get("retentions", {}),
+        stored.get("required_columns", {}),
     )
 
 

@@ -13,8 +13,9 @@ from fluvial.operations.rebuild.copies import NewCopy, PlanSources
 from fluvial.operations.rebuild.rebuilds import EARLIER_DIGESTS
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
-from fluvial.stream_apps.views.rebuild.edits.counts import EditCounts, describe_replaced_defaults
+from fluvial.stream_apps.views.rebuild.edits.counts import EditCounts
 from fluvial.stream_apps.views.rebuild.edits.declarations import rename_words
+from fluvial.stream_apps.views.rebuild.edits.defaults import describe_replaced_defaults, list_replaced_defaults
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerTable
 from fluvial.stream_apps.views.rebuild.plan import ALL_RECORDS, Damage
@@ -114,9 +115,29 @@ class TablePlanner:
         losses = list(self._counts.describe_losses(self._edit))
         if self._has_lost_files:
             losses.append("any rows and values that do not fit its declaration. A lost file prevents counting them")
-        elif self._new_copy is not None and self._edit.changes_defaults:
-            losses += describe_replaced_defaults(self._edit, self._former_rows.unedited)
+        elif self._new_copy is not None and (defaults := list_replaced_defaults(self._edit, self._last.edits)):
+            try:
+                losses += describe_replaced_defaults(defaults, self._former_rows.unedited)
+            except LostFileError:
+                losses.append("any former defaults in its rows. A lost file prevents counting them")
         return losses
+
+    def list_required_columns(self) -> list[str]:
+        """Return its entry in `DeploymentRecord.required_columns` after the change."""
+        names = {*self._deployment.required_columns.get(self._table.name, ()), *self._newly_required_names}
+        return sorted(
+            one.name for one in self._table.columns if not one.is_nullable and not names.isdisjoint(one.names)
+        )
+
+    @property
+    def needs_validation(self) -> bool:
+        """Whether workers may store a null that the plan has not counted. A rebuild discards what they store meanwhile."""
+        return bool(self._newly_required_names) and not self.reasons and not self._has_lost_files
+
+    @property
+    def _newly_required_names(self) -> set[str]:
+        """With another digest, workers that have the former declaration leave the table out anyway."""
+        return self._edit.newly_required_names if TableStep(self._edit.former).digest == self.step.digest else set()
 
     def describe_lacks(self) -> list[str]:
         """Return what it lacks after the change; see `TableLacks.describe`."""

@@ -81,6 +81,7 @@ class ChangePlan:
         incomplete_tables: what each stored table lacks afterwards, if anything.
         dropped_topics: those of the views among ``dropped_tables``.
         left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
+        tables_to_validate: those that get a NOT NULL without a rebuild; see `views.rebuild.edits.required_columns`.
     """
 
     changes: tuple[Change, ...] = ()
@@ -94,6 +95,7 @@ class ChangePlan:
     incomplete_tables: Mapping[str, list[str]] = field(default_factory=dict)
     dropped_topics: tuple[str, ...] = ()
     left_out_tables: Mapping[str, int] = field(default_factory=dict)
+    tables_to_validate: tuple[str, ...] = ()
 
     @property
     def has_losses(self) -> bool:

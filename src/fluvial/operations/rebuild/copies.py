@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from uuid import UUID
 
 from fluvial.declare.durations import DAY_MS
@@ -112,6 +112,18 @@ class CopyPlanner:
         reasons += [INTERRUPTED] if self._history.is_being_replaced else []
         return list(dict.fromkeys(reasons))
 
+    @cached_property
+    def changes_only_defaults(self) -> bool:
+        """Whether a SQL table only gets other defaults, which must not reach the events that are copied already."""
+        differing = self._history.differing_from(self._declared)
+        if not differing or not self._has_copy or self._history.is_being_replaced:
+            return False
+        if not all(former.differs_only_in_defaults(self._declared) for former in differing):
+            return False
+        schema = self._sources.catalog.schema_of(self._topic.name)
+        comparison = self._sources.registry.compare_with_latest(f"{self._topic.name}-value", schema)
+        return comparison is not None and comparison[1]  # events that are older than a column may need its default
+
     def plan_kept_copy(self) -> CopyChange:
         """Return the change that leaves the present events as they are.
 
@@ -126,7 +138,7 @@ class CopyPlanner:
         self._new_converter(self._declared)  # fails if the declaration cannot work
         effect = f"keep its events, and copy further records of {self._external.topic} by the new declaration"
         loss = "the change for all events that are copied already: in them and in their rows, a new field is null or its default"
-        return CopyChange(self._topic, (effect,), (loss,))
+        return CopyChange(self._topic, (effect,), () if self.changes_only_defaults else (loss,))
 
     def plan_new_copy(self) -> CopyChange:
         """Return the change that replaces the copy. It reads the copy and its source.

@@ -1,7 +1,7 @@
 """The plan of `fluvial plan` and `fluvial apply`: what happens to each pipeline, and why."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -161,6 +161,9 @@ class _ChangePlanner:
             rebuilds[name] = replace(before.as_removed(), raised_by=before.raised_by + (name not in irreplaceable))
             removal = self._describe_removal(name, [*dropped, *discarded])
             changes.append(replace(removal, losses=(*removal.losses, *list_frozen_losses(name, self._deployed))))
+        required_columns = dict(self._deployment.required_columns)
+        required_columns |= {name: table.list_required_columns() for name, table in tables.items()}
+        changes += self._describe_required_columns(required_columns, changes)
         changed = {change.name for change in changes}
         abandoned_topics = find_abandoned_topics(self._catalog, self._deployed, changed)
         if not self._options.drop_removed:
@@ -179,6 +182,7 @@ class _ChangePlanner:
                 rebuilds=rebuilds,
                 recorded_generation=self._settings.worker.generation,
                 retentions={**self._deployment.retentions, **retentions},
+                required_columns={table: names for table, names in required_columns.items() if names},
             ),
             tuple(name for name in (*self._tables, *self._views) if name not in changed),
             (*rule_notes(self._plans, self._catalog.alerts, self._deployed), *view_notes),
@@ -189,6 +193,7 @@ class _ChangePlanner:
             {name: lacks for name, table in tables.items() if (lacks := table.describe_lacks())},
             tuple(topic for name in dropped for topic in self._list_view_topics(name)),
             left_out_tables,
+            tuple(name for name, table in tables.items() if table.needs_validation),
         )
 
     # --- reasons
@@ -240,7 +245,10 @@ class _ChangePlanner:
                 reasons.append(INTERRUPTED)
             if not reasons:
                 continue
-            copy = planner.plan_kept_copy() if self._options.keep_copies and not is_named else planner.plan_new_copy()
+            keeps_copy = self._options.keep_copies or (
+                planner.changes_only_defaults and not self._awaits_new_copy(name)
+            )
+            copy = planner.plan_kept_copy() if keeps_copy and not is_named else planner.plan_new_copy()
             self._copies.append(copy)
             changes.append(Change(name, "copy", 0, tuple(reasons), copy.effects, losses=copy.losses))
             if copy.new_copy is not None:
@@ -595,6 +603,15 @@ class _ChangePlanner:
         if earliest is None:
             earliest = self._rebuilds.earliest_event_ms(topic, self._rebuilds.reach(step, topic).archive, first_end - 1)
         return sum(int((part <= earliest).sum()) for part in ends)
+
+    def _describe_required_columns(self, columns: Mapping[str, list[str]], changes: Sequence[Change]) -> list[Change]:
+        """Return the changes that no comparison of schemas has shown, such as those of external tables."""
+        altered_tables = {change.name for change in changes if change.action == "alter"}
+        return [
+            Change(table, "alter", 0, ("its NOT NULL constraints have changed",), ("let the workers follow them",))
+            for table, names in columns.items()
+            if names != self._deployment.required_columns.get(table, []) and table not in altered_tables
+        ]
 
     def _describe_unfinished(self, name: str, rebuild: Rebuild) -> Change:
         pending = {

@@ -15,6 +15,7 @@ from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps, with_depende
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.rebuild.edits.required_columns import list_missing_columns
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, deployment_topic, read_deployment
 from fluvial.transport.reading import LogReader
@@ -34,7 +35,8 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
         ChangeError: a declaration is neither the deployed one nor an earlier one.
         CheckpointError: a view is deployed with another version of DuckDB.
     """
-    if deployment.worker_generation > deployment.recorded_generation or not deployment.rebuilds:
+    has_changes = deployment.rebuilds or deployment.required_columns
+    if deployment.worker_generation > deployment.recorded_generation or not has_changes:
         return {}  # everything is computed anew, or checkpoints decide
     steps = plan_steps(catalog.select(settings.worker.pipelines))
     reasons = {
@@ -50,12 +52,18 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
         *map(TableStep, catalog.select_tables(selection)),
         *catalog.select_views(selection),
     ]
-    return pipelines | {
+    tables_without_columns = {
+        TableStep(table).name: f"it is deployed with the column {columns[0]} NOT NULL"
+        for table in catalog.select_tables(selection)
+        if (columns := list_missing_columns(table, deployment))
+    }
+    mismatches = {
         one.name: reason
         for one in of_sql
         if one.name in deployment.rebuilds
         and (reason := _mismatch(one.name, one, catalog, deployment.rebuilds[one.name]))
     }
+    return pipelines | tables_without_columns | mismatches
 
 
 def require_deployed(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:

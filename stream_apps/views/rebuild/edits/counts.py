@@ -10,7 +10,7 @@ import pyarrow as pa
 from fluvial.diagnostics.counts import count_of
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.declare.renames import format_rename, guess_renames
-from fluvial.stream_apps.views.rebuild.edits.conversion import RowConversion, has_always_stored, read_default
+from fluvial.stream_apps.views.rebuild.edits.conversion import RowConversion, has_always_stored
 from fluvial.stream_apps.views.rebuild.edits.declarations import TableEdit
 from fluvial.stream_apps.views.storage.hashing import fingerprint_rows
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -96,21 +96,6 @@ def count_differences(edit: TableEdit, before: Sequence[StoredTable], after: Seq
     actual_counts = actual.searchsorted(hashes, "right") - actual.searchsorted(hashes, "left")
     common_rows = int(np.minimum(expected_counts, actual_counts).sum())
     return len(expected) - common_rows, len(actual) - common_rows
-
-
-def describe_replaced_defaults(edit: TableEdit, partitions: Sequence[StoredTable]) -> Iterator[str]:
-    """Yield what a new copy of an external topic alters, because it gives old records the new defaults."""
-    for old, new in edit.column_pairs:
-        if old.default == new.default:
-            continue
-        count = 0
-        for rows in (rows for table in partitions for rows in table.scan() if old.name in rows.schema.names):
-            default = (read_default(old) if old.default else pa.nulls(1)).cast(rows[old.name].type)
-            [default_hash] = fingerprint_rows(pa.table({old.name: default}), [old.name])
-            count += int((fingerprint_rows(rows, [old.name]) == default_hash).sum())
-        if count:
-            affected_rows = f"up to {count_of(count, 'stored row')}, if their source records lack it"
-            yield f"the former default of {new.name} in {affected_rows}. --keep-copies leaves them as they are"
 
 
 def _hash_parts(parts: Iterable[pa.Table], columns: Sequence[str]) -> I64:

@@ -8,13 +8,13 @@ from functools import cached_property
 from typing import Any
 
 from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.avro.sql_types import SQL_DEFAULT, SQL_TYPE, TableCheck
+from fluvial.formats.avro.sql_types import SQL_DEFAULT, SQL_TYPE, TableCheck, parse_sql_type
 from fluvial.formats.avro.tables import TableRules
 from fluvial.stream_apps.views.declare.definitions import ColumnDefault, SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.tables.completeness import was_absent
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
-from fluvial.stream_apps.views.tables.widening import find_type_conflicts, keeps_all_values
+from fluvial.stream_apps.views.tables.widening import can_widen, find_type_conflicts, keeps_all_values
 
 _TEXT_OR_WORD = re.compile(r"'[^']*'|\w+")
 
@@ -60,6 +60,12 @@ class TableEdit:
         }
 
     @property
+    def newly_required_names(self) -> set[str]:
+        """The columns that only the new declaration has as NOT NULL."""
+        was_required = {column.name for column in self._renamed.columns if not column.is_nullable}
+        return {column.name for column in self.declared.columns if not column.is_nullable} - was_required
+
+    @property
     def changes_defaults(self) -> bool:
         """Whether an existing column gets another default."""
         return any(old.default != new.default for old, new in self.column_pairs)
@@ -80,9 +86,7 @@ class TableEdit:
     @property
     def may_lose_values(self) -> bool:
         """Whether only the rows can tell that it loses nothing."""
-        was_required = {column.name for column in self._renamed.columns if not column.is_nullable}
-        adds_not_null = any(not one.is_nullable and one.name not in was_required for one in self.declared.columns)
-        return bool(adds_not_null or self.dropped_columns or self.converted_names or not self.keeps_events)
+        return bool(self.newly_required_names or self.dropped_columns or self.converted_names or not self.keeps_events)
 
     @property
     def keeps_events(self) -> bool:
@@ -128,7 +132,7 @@ def find_edit(
         return all(component["fingerprint"] == TableStep(table).digest for component in components)
 
     for schema in schemas:
-        former = _drop_unusable_options(_read_schema(declared, schema, description))
+        former = _adopt_wider_types(_drop_unusable_options(_read_schema(declared, schema, description)), histories)
         has_conflicts = any(any(find_type_conflicts(former, history)) for history in histories)
         if not has_conflicts and has_stored_rules(former):
             return TableEdit(former, declared)
@@ -187,6 +191,20 @@ def _read_schema(declared: SqlTable, schema: Mapping[str, Any], description: Map
         deleted=rules.deleted,
         checks=tuple(rules.checks),
     )
+
+
+def _adopt_wider_types(table: SqlTable, histories: Sequence[TableHistory]) -> SqlTable:
+    """Return a registered table with the types that workers have widened without `fluvial apply`."""
+
+    def widen(column: SqlColumn) -> SqlColumn:
+        for history in histories:
+            is_stored = any(column.name in period.columns for period in history.periods)
+            stored_type = history.types[column.name] if is_stored else column.type
+            if can_widen(parse_sql_type(column.type), parse_sql_type(stored_type)):
+                column = replace(column, type=stored_type)
+        return column
+
+    return replace(table, columns=tuple(map(widen, table.columns)))
 
 
 def _read_field(field: Mapping[str, Any], rules: TableRules) -> SqlColumn:

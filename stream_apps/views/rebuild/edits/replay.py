@@ -48,13 +48,14 @@ def _pack_column(column: SqlColumn) -> dict[str, Any]:
 
 def _undo_edit(table: SqlTable, edit: RecordedEdit) -> SqlTable:
     """Return a table with its present columns and keys, but with the types, defaults and constraints before an edit."""
-    columns = tuple(_undo_column_edit(column, edit) for column in table.columns)
+    columns = tuple(undo_column_edit(column, edit) for column in table.columns)
     names = {name for column in columns for name in column.names}
     checks = [TableCheck(condition, tuple(read_names)) for condition, read_names in edit.checks.items()]
     return replace(table, columns=columns, checks=tuple(check for check in checks if names.issuperset(check.columns)))
 
 
-def _undo_column_edit(column: SqlColumn, edit: RecordedEdit) -> SqlColumn:
+def undo_column_edit(column: SqlColumn, edit: RecordedEdit) -> SqlColumn:
+    """Return a column with its present name, as it was declared before an edit."""
     former = next((edit.columns[name] for name in column.names if name in edit.columns), None)
     if former is None:
         return column

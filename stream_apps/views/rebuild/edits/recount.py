@@ -1,0 +1,36 @@
+"""Counts what the edit of one table does to its present rows, outside of a plan."""
+
+from fluvial.errors import LostFileError
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.rebuild import ChangeError
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.rebuild.edits.counts import EditCounts
+from fluvial.stream_apps.views.rebuild.edits.declarations import TableEdit
+from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerTable
+from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
+from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
+from fluvial.stream_apps.views.rebuild.table_rows import TableRows
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
+
+
+def recount_edit(
+    settings: Settings, catalog: Catalog, registry: Registry, deployment: DeploymentRecord, table: SqlTable
+) -> tuple[TableEdit, EditCounts]:
+    """Return the edit, and its counts with all acknowledged records. Blocking.
+
+    Raises:
+        ChangeError: a file of the table is lost.
+        FluvialError: Kafka, the registry or the store does not answer.
+    """
+    step = TableStep(table)
+    plan = catalog.plans()[table.topic]
+    former = FormerTable(FormerCheckpoints(settings, deployment), plan, step, registry)
+    last_rebuild = deployment.rebuilds.get(step.name, Rebuild("", 0))
+    inputs = TableInputs(settings, registry, catalog.schema_of(table.topic), former, last_rebuild, TableRecipe(step))
+    try:
+        return former.edit, TableRows(inputs, plan, deployment.generation(step.name) + 1).count_conversion()
+    except LostFileError as error:
+        raise ChangeError(f"cannot check the edit of table {table.name}: {error.message}", hint=APPLY_HINT) from None
