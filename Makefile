@@ -86,7 +86,7 @@ $(VENV)/.compiled: $(VENV)/.wheel
 	$(BIN)/fluvial compile & $(BIN)/pytest -qq --collect-only >/dev/null; $(BIN)/pytest -qq $(OTHER_KERNELS) >/dev/null; wait
 	@touch $@
 
-test: ## every feature, on real servers that the tests start themselves. PROCESSES=1: one by one; SUITE=all: as in CI
+test: ## unit tests, and the main paths on real servers that the tests start themselves. PROCESSES=1: one by one; SUITE=all: as in CI
 	@echo "The default suite takes about 14 minutes on two cores, and a first run some minutes more to install and compile."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
 	$(BIN)/pytest -n $(PROCESSES) --suite $(SUITE) $(if $(filter default,$(SUITE)),,--hypothesis-profile extended) --durations-folder=build/durations/$(SUITE)

@@ -100,7 +100,7 @@ class BlockIndex:
         leaves = list(range(header.leaves)) if columns is None else sorted({header.scope_leaf, header.position_leaf})
         # The dictionary comes first.
         page_numbers = np.append(0, blocks + 1)
-        selection = np.ix_(leaves, page_numbers)
+        selection = np.ix_(np.array(leaves), page_numbers)
         begins = self._bounds[selection].ravel().tolist()
         ends = self._bounds[:, 1:][selection].ravel().tolist()
         pages = file.read_ranges(list(zip(begins, ends, strict=True)))
