@@ -13,7 +13,7 @@ from fluvial.errors import CheckpointError
 from fluvial.plan.copy_names import position_topic
 from fluvial.producers.external.history import CopyHistory
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import existing_topics
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.control import ControlTopic
 from fluvial.transport.publisher import ProducerRecord
 
@@ -53,7 +53,7 @@ async def read_position(kafka: KafkaSettings, topic: str) -> Position | None:
 
 def read_positions(kafka: KafkaSettings, topics: Collection[str]) -> dict[str, Position]:
     """Return the positions of those event topics that have one. Blocking; see `read_position`."""
-    existing = existing_topics(kafka) if topics else frozenset()
+    existing = KafkaAdmin.connect(kafka).find_partition_counts(set(map(position_topic, topics))) if topics else {}
     found = {topic: asyncio.run(read_position(kafka, topic)) for topic in topics if position_topic(topic) in existing}
     return {topic: position for topic, position in found.items() if position is not None}
 

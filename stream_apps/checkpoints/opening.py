@@ -13,7 +13,7 @@ from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS
 from fluvial.stream_apps.checkpoints.storage import FileStorage, escape_name
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.admin import KafkaAdmin, count_partitions
 from fluvial.transport.publisher import Publisher
 
 
@@ -56,7 +56,7 @@ def choose_grace_seconds(settings: Settings) -> float:
 def lease_files(settings: Settings) -> AbstractContextManager[None]:
     """Return a context that keeps the files of all checkpoints that are loaded in it."""
     topic = _name_topic(settings)
-    partitions = KafkaAdmin.connect(settings.kafka).partition_counts().get(topic)
+    partitions = count_partitions(settings.kafka, topic)
     return hold_lease(settings.kafka, topic, partitions) if partitions else nullcontext()
 
 

@@ -29,7 +29,7 @@ from fluvial.stream_apps.checkpoints.keys import MANIFEST, StateId, checkpoint_t
 from fluvial.stream_apps.checkpoints.links import LINKS, link_key, released_link_key
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
 from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS, Immutable
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.admin import count_partitions
 from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 
 log = logging.getLogger(__name__)
@@ -327,7 +327,7 @@ def read_all_checkpoints(settings: Settings) -> list[StoredCheckpoints]:
         TransportError, CheckpointError: Kafka does not answer.
     """
     name = settings.kafka.topic(checkpoint_topic(settings.worker.group))
-    partitions = range(KafkaAdmin.connect(settings.kafka).partition_counts().get(name, 0))
+    partitions = range(count_partitions(settings.kafka, name))
     return group_by_place(read_topic(settings.kafka, name, dict.fromkeys(partitions, (0, None))))
 
 

@@ -9,7 +9,7 @@ from fluvial.declare.digest_suffixes import remove_suffixes
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.transport.admin import existing_topics
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import DeploymentRecord, open_worker_records, read_deployment
 
 
@@ -25,7 +25,8 @@ def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: Depl
     digests = read_recorded_digests(settings, views, deployment or read_deployment(settings))
     # Such a view is new, edited, of another worker group, or still run by 0.3.
     if unknown_views := [view for view in views if digests.get(view.name) not in view.digests]:
-        topics = existing_topics(settings.kafka)
+        own_topics = {view.original.shuffle_topic for view in unknown_views}
+        topics = KafkaAdmin.connect(settings.kafka).find_partition_counts(own_topics)
         digests |= {view.name: view.original.digest for view in unknown_views if view.original.shuffle_topic in topics}
     return catalog.with_versions(digests)
 

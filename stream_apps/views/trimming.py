@@ -81,14 +81,13 @@ def _list_needed_offsets(
         raise TransportError(
             f"cannot list all consumer groups: {groups.problems[0]}", hint="check Kafka with `fluvial status`"
         )
-    existing_topics = admin.partition_counts()
     topic_ids = admin.topic_ids({topic for topic, _ in places})
     yield from _list_stored_offsets(settings, places, topic_ids)
     for group in groups.states.keys() - {settings.worker.group}:
         with closing(CommittedOffsets(settings.kafka, group)) as committed:
             commits = committed.read(places, ANSWER_SECONDS)
         yield from commits.items()
-        if commits and settings.kafka.topic(checkpoint_topic(group)) in existing_topics:
+        if commits and admin.find_partition_counts([settings.kafka.topic(checkpoint_topic(group))]):
             read_topics = {topic for topic, _ in commits}
             other = settings.model_copy(update={"worker": settings.worker.model_copy(update={"group": group})})
             yield from _list_stored_offsets(other, [place for place in places if place[0] in read_topics], topic_ids)

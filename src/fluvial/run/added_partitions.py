@@ -37,10 +37,8 @@ class PartitionWatch:
 
 
 def _count_partitions(revision: Revision) -> dict[str, int]:
-    counts = KafkaAdmin.connect(revision.settings.kafka).partition_counts()
-    return {
-        topic: counts[topic] for topic in revision.catalog.plans(revision.settings.worker.pipelines) if topic in counts
-    }
+    topics = revision.catalog.plans(revision.settings.worker.pipelines).keys()
+    return KafkaAdmin.connect(revision.settings.kafka).find_partition_counts(topics)
 
 
 def announce_waiting_workers(settings: Settings, revision: int) -> None:

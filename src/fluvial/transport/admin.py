@@ -39,6 +39,9 @@ from fluvial.transport.group_members import GroupDescription, request_descriptio
 from fluvial.transport.offsets import PartitionId, list_offsets
 
 ANSWER_SECONDS = 30.0
+# The list of all topics grows with the cluster, so fewer than these are requested one by one. `describe_topics` would take
+# several at once, but it only asks the broker that the metadata names as controller, which may be down.
+MANY_TOPICS = 10
 
 RIGHTS_HINT = "`fluvial init --rights show` lists the permissions of each service"
 
@@ -49,6 +52,8 @@ _NO_COORDINATOR = (
     KafkaError._TRANSPORT,
     KafkaError._TIMED_OUT,
 )
+# The answers for a topic that the list of all topics would leave out.
+_NOT_LISTED = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.TOPIC_EXCEPTION)
 _COORDINATOR_POLL_SECONDS = 0.1
 _FIRST_COORDINATOR_SECONDS = 2.0
 _MAX_STEPS_AFTER_FAILURE = 3
@@ -131,16 +136,31 @@ class KafkaAdmin:
         with kafka_errors(f"reach Kafka at {self.brokers}"):
             return self.client.list_topics(timeout=self.timeout_seconds)
 
-    def partition_counts(self, required: Iterable[str] = ()) -> dict[str, int]:
-        """Return the number of partitions of each topic that the user may see.
+    def find_partition_counts(self, topics: Collection[str]) -> dict[str, int]:
+        """Return the number of partitions of those topics that exist and that the user may see."""
+        if len(topics) >= MANY_TOPICS:
+            descriptions = self.metadata().topics
+        else:
+            descriptions = {}
+            with kafka_errors(f"reach Kafka at {self.brokers}"):
+                for topic in sorted(topics):
+                    descriptions |= self.client.list_topics(topic, timeout=self.timeout_seconds).topics
+        return {
+            topic: len(description.partitions)
+            for topic, description in descriptions.items()
+            if topic in topics and (description.error is None or description.error.code() not in _NOT_LISTED)
+        }
+
+    def partition_counts(self, topics: Collection[str]) -> dict[str, int]:
+        """Return the number of partitions of topics that must exist.
 
         Raises:
-            ProvisioningError: a ``required`` topic is not among them.
+            ProvisioningError: one of them is missing, or the user may not see it.
         """
-        counts = {name: len(topic.partitions) for name, topic in self.metadata().topics.items()}
-        if missing := set(required) - counts.keys():
+        counts = self.find_partition_counts(topics)
+        if missing := set(topics) - counts.keys():
             raise self.explain_missing(min(missing))
-        return counts
+        return {topic: counts[topic] for topic in topics}
 
     def explain_missing(self, topic: str) -> ProvisioningError:
         """Return the error for a topic that is not listed: it does not exist, or the user may not see it."""
@@ -275,7 +295,7 @@ def verify_topics(config: Mapping[str, Any], expected: Mapping[str, int | None])
         TransportError: Kafka is unavailable.
     """
     admin = KafkaAdmin(AdminClient(dict(config)), config["bootstrap.servers"])
-    counts = admin.partition_counts(required=expected)
+    counts = admin.partition_counts(expected)
     for name, partitions in sorted(expected.items()):
         if partitions is not None and counts[name] != partitions:
             raise ProvisioningError(
@@ -288,8 +308,12 @@ def verify_topics(config: Mapping[str, Any], expected: Mapping[str, int | None])
 
 def partition_counts(kafka: KafkaSettings, topics: set[str]) -> dict[str, int]:
     """Return the number of partitions of topics that must exist; see `KafkaAdmin.partition_counts`."""
-    counts = KafkaAdmin.connect(kafka).partition_counts(required=topics)
-    return {topic: counts[topic] for topic in topics}
+    return KafkaAdmin.connect(kafka).partition_counts(topics)
+
+
+def count_partitions(kafka: KafkaSettings, topic: str) -> int:
+    """Return the number of partitions of a topic; 0 if it is missing, or the user may not see it."""
+    return KafkaAdmin.connect(kafka).find_partition_counts([topic]).get(topic, 0)
 
 
 def existing_topics(kafka: KafkaSettings) -> frozenset[str]:

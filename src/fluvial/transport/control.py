@@ -64,7 +64,7 @@ class ControlTopic(Generic[T]):
 
     def _read_records(self) -> Iterator[tuple[str, bytes | None]]:
         admin = KafkaAdmin.connect(self.kafka)
-        partitions = admin.partition_counts().get(self.name, 0)
+        partitions = admin.find_partition_counts([self.name]).get(self.name, 0)
         if self.is_required and not partitions:
             admin.topic_shapes([self.name])  # fails if the user may not see it
             partitions = 1  # the reader waits for a topic that has just been created

@@ -292,7 +292,7 @@ def _read_entries(kafka: KafkaSettings, topics: Iterable[str] | None) -> list[di
     if not selected:
         return []
     admin = KafkaAdmin.connect(kafka)
-    selected &= admin.partition_counts().keys()
+    selected &= admin.find_partition_counts(selected).keys()
     # A topic that was deleted and created again has other records at these offsets.
     ids = admin.topic_ids(selected)
     return [

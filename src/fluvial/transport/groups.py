@@ -160,7 +160,7 @@ class GroupProgress:
         return bool((await asyncio.to_thread(self._admin.describe_group, group)).members)
 
     def _read_positions(self, group: str, topics: list[str]) -> list[GroupPosition]:
-        counts = self._admin.partition_counts()
+        counts = self._admin.find_partition_counts(topics)
         places = partitions_of({topic: counts.get(topic, 0) for topic in topics})
         firsts = self._admin.first_offsets(places)
         ends = self._admin.end_offsets(places)

@@ -193,9 +193,9 @@ class GroupMetrics:
             return "it is waiting for an unavailable server, which the log names"
         if app.standing_seconds > STALLED_SHARE * app.stall_seconds:
             return f"a partition with waiting records has made no progress for {app.standing_seconds:.0f} s"
-        return self._unreachable()
+        return self._unreachable(min(assigned).topic)
 
-    def _unreachable(self) -> str | None:
+    def _unreachable(self, topic: str) -> str | None:
         with self._probing:
             checked_at, reason = self._reached
             if time.monotonic() - checked_at < CACHE_SECONDS:
@@ -203,7 +203,7 @@ class GroupMetrics:
             if self._admin is None:
                 self._admin = AdminClient({**self._app.admin_config, "log_level": 0})
             try:
-                self._admin.list_topics(timeout=PROBE_SECONDS)
+                self._admin.list_topics(topic, timeout=PROBE_SECONDS)
                 reason = None
             except KafkaException as e:
                 reason = f"Kafka does not answer: {e.args[0].str()}"

@@ -59,12 +59,11 @@ def find_incomplete_views(
         return ()
     deployment = read_deployment(settings)
     admin = KafkaAdmin.connect(settings.kafka)
-    partition_counts = admin.partition_counts()
-    partitions = partitions_of(
-        {topic: partition_counts.get(topic, 0) for view in views for topic in view.topics.values()}
-    )
-    first_offsets = admin.first_offsets(partitions) if partitions else {}
     checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    topics = [topic for view in views for topic in view.topics.values()]
+    partition_counts = admin.find_partition_counts({*topics, checkpoints})
+    partitions = partitions_of({topic: partition_counts.get(topic, 0) for topic in topics})
+    first_offsets = admin.first_offsets(partitions) if partitions else {}
     if manifests is None and checkpoints in partition_counts:
         places = [StateId(topic, partition, deployment.recorded_generation) for topic, partition in partitions]
         manifests = CheckpointFollower(settings.kafka, checkpoints, partition_counts[checkpoints], places).poll()

@@ -67,7 +67,8 @@ class FormerCheckpoints:
         self.deployment = deployment
         self._topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
         admin = KafkaAdmin.connect(settings.kafka)
-        self._partitions = admin.partition_counts().get(self._topic, 1)  # it may be lost, or not created yet
+        counts = admin.find_partition_counts([self._topic])
+        self._partitions = counts.get(self._topic, 1)  # it may be lost, or not created yet
         self._checkpoints = read_all_checkpoints(settings)
         self.store = CheckpointStore(
             settings.kafka, self._topic, self._partitions, storage=open_storage(settings, admin)

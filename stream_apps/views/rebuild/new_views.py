@@ -53,5 +53,5 @@ def require_whole_logs(view: PlannedView, deployed: Deployed) -> None:
 
 def _has_shortened_log(settings: Settings, topics: set[str]) -> bool:
     admin = KafkaAdmin.connect(settings.kafka)
-    partition_counts = {topic: count for topic, count in admin.partition_counts().items() if topic in topics}
+    partition_counts = admin.find_partition_counts(topics)
     return any(admin.first_offsets(partitions_of(partition_counts)).values())

@@ -242,6 +242,8 @@ class SimulatedDeployment(Simulation):
                     patch.setattr(module, name, replacement)
             for service in (Worker, Sink):
                 patch.setitem(service.__init__.__kwdefaults__, "clients", clients)
+            # Each request draws a delay. With one for any number of topics, the course of a seed does not depend on this limit.
+            patch.setattr("fluvial.transport.admin.MANY_TOPICS", 0)
             patch.setattr(asyncio, "run", blocking.wait_for)
             yield
 

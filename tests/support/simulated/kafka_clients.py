@@ -95,7 +95,8 @@ class SimulatedAdmin:
 
     def list_topics(self, topic=None, timeout=None):
         self._brokers.wait_for_answer()
-        return SimpleNamespace(topics={name: self._describe(name) for name in self._brokers.topic_ids})
+        names = [name for name in self._brokers.topic_ids if topic in (None, name)]
+        return SimpleNamespace(topics={name: self._describe(name) for name in names})
 
     def describe_topics(self, topics, **options):
         return self._answer_each(topics.topic_names, self._describe)
@@ -140,7 +141,7 @@ class SimulatedAdmin:
         if topic not in self._brokers.topic_ids:
             raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
         partitions = dict.fromkeys(range(len(self._brokers.kafka.topics[topic])), SimpleNamespace(replicas=[1]))
-        return SimpleNamespace(topic_id=self._brokers.topic_ids[topic], partitions=partitions)
+        return SimpleNamespace(topic_id=self._brokers.topic_ids[topic], partitions=partitions, error=None)
 
     def _answer_each(self, subjects, answer):
         self._brokers.wait_for_answer()

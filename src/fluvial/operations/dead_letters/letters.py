@@ -314,9 +314,9 @@ class DeadLetterLog:
             DeadLetterError: a topic has no dead-letter topic.
             TransportError: Kafka does not answer.
         """
-        known = self._admin.partition_counts()
+        known = self._admin.metadata().topics
         own = [name for name in sorted(known) if name.startswith(self._kafka.topic_prefix) and name.endswith(SUFFIX)]
-        counts = {name.removesuffix(SUFFIX): known[name] for name in own}
+        counts = {name.removesuffix(SUFFIX): len(known[name].partitions) for name in own}
         names = [self._kafka.topic(n.removesuffix(SUFFIX)) for n in only]
         for name in names:
             if name not in counts:

@@ -268,8 +268,7 @@ def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:
 
 def _future(settings: Settings, admin: KafkaAdmin, topics: list[str]) -> Iterator[Advice]:
     """Check for records with timestamps in the future, which mean that the clock of a broker or producer is ahead."""
-    counts = admin.partition_counts()
-    places = partitions_of({topic: counts[topic] for topic in topics})
+    places = partitions_of(admin.find_partition_counts(topics))
     newest = max(admin.newest_timestamps(places).values(), default=-1)
     ahead = newest / 1000 - time.time()
     if ahead > SKEW_SECONDS:

@@ -80,7 +80,7 @@ def _source(admin: KafkaAdmin, topic: Topic, catalog: Catalog) -> Finding:
 
 
 def _has_had_records(admin: KafkaAdmin, topic: str) -> bool:
-    partition_count = admin.partition_counts().get(topic, 0)
+    partition_count = admin.find_partition_counts([topic]).get(topic, 0)
     return partition_count > 0 and any(admin.end_offsets(partitions_of({topic: partition_count})).values())
 
 

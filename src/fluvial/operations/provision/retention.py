@@ -44,9 +44,9 @@ def find_short_retentions(admin: KafkaAdmin, requirements: Mapping[str, Required
     Raises:
         TransportError: Kafka does not list its topics.
     """
-    existing_topics = admin.partition_counts() if requirements else {}
+    existing_topics = admin.find_partition_counts(requirements) if requirements else {}
     short_retentions = []
-    for topic in sorted(requirements.keys() & existing_topics.keys()):
+    for topic in sorted(existing_topics):
         required = requirements[topic]
         try:
             actual = admin.topic_config(topic)

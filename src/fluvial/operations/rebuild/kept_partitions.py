@@ -17,7 +17,7 @@ def with_kept_partitions(settings: Settings, catalog: Catalog) -> Settings:
     topics = {table.topic for table in catalog.tables.values() if kafka.find_chosen_partitions(table.topic) is None}
     if not topics:
         return settings
-    counts = KafkaAdmin.connect(kafka).partition_counts()
+    counts = KafkaAdmin.connect(kafka).find_partition_counts(topics)
     if topics - counts.keys():
         counts = {**_read_checkpointed_counts(settings), **counts}
     entries = [f"{topic}={counts[topic]}" for topic in topics if counts.get(topic)]

@@ -22,7 +22,7 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.rebuild.new_views import require_whole_logs
 from fluvial.stream_apps.views.rebuild.removals import refuse_to_discard_rows
-from fluvial.transport.admin import existing_topics
+from fluvial.transport.admin import count_partitions
 from fluvial.transport.deployment import (
     APPLY_HINT,
     DeploymentRecord,
@@ -62,7 +62,7 @@ def record_raised_generation(
         }
         with ThreadPoolExecutor(1) as pool:  # planning runs event loops, and the caller may be inside one
             rebuilds |= pool.submit(_plan_reprocessing, settings, catalog, registry, deployed).result()
-    has_topic = settings.kafka.topic(deployment_topic(settings.worker.group)) in existing_topics(settings.kafka)
+    has_topic = count_partitions(settings.kafka, settings.kafka.topic(deployment_topic(settings.worker.group))) > 0
     if not has_topic and not any(rebuild.horizon for rebuild in rebuilds.values()):
         return deployment
     if read_deployment(settings) == deployment:  # unless another worker was quicker

@@ -17,7 +17,7 @@ def delete_old_records(settings: Settings, catalog: Catalog) -> int:
     Records stay until a checkpoint or a sink has passed them: a real retention is longer than any outage.
     """
     admin = KafkaAdmin.connect(settings.kafka)
-    topics = admin.partition_counts().keys()
+    topics = admin.metadata().topics.keys()
     passed_offsets = {
         (place.topic, place.partition): manifest.next_offset
         for place, manifest in read_deployed(settings, topics).manifests.items()

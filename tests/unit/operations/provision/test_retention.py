@@ -24,8 +24,8 @@ class OneTopic:
     config: dict[str, str]
     denied: str = ""
 
-    def partition_counts(self):
-        return {"topic": 1}
+    def find_partition_counts(self, topics):
+        return {"topic": 1} if "topic" in topics else {}
 
     def topic_config(self, topic):
         if self.denied == "DescribeConfigs":

@@ -36,6 +36,7 @@ class Brokers:
         self.offsets_partition = SimpleNamespace(id=7, leader=1)
         self.requests = {
             "partition_counts": Mock(side_effect=self._count_partitions),
+            "find_partition_counts": Mock(side_effect=self._count_partitions),
             "first_offsets": Mock(return_value={PLACE: 0}),
             "end_offsets": Mock(return_value={PLACE: 100}),
             "first_since": Mock(return_value={PLACE: (80, 0)}),
@@ -53,8 +54,8 @@ class Brokers:
             self.requests[name] = Mock(side_effect=read)
             monkeypatch.setattr(trimming, name, self.requests[name])
 
-    def _count_partitions(self, required=()):
-        return dict.fromkeys(["meters", *map(checkpoint_topic, self.checkpoints)], 1)
+    def _count_partitions(self, topics):
+        return dict.fromkeys({"meters", *map(checkpoint_topic, self.checkpoints)}.intersection(topics), 1)
 
     def _list_groups(self):
         client = Mock()
@@ -122,6 +123,7 @@ def test_workers_of_other_topics_keep_nothing(brokers):
 
 
 def test_nothing_is_deleted_if_any_request_fails(brokers, monkeypatch):
+    brokers.commits["reader"] = {PLACE: 100}
     for name, request in brokers.requests.items():
         with monkeypatch.context() as patch:
             patch.setattr(request, "side_effect", TransportError(name))
