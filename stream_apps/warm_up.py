@@ -200,6 +200,7 @@ def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: W
         restarted.restore(snapshot)
 
 
+@cache
 def compile_views(settings: WorkerSettings | None = None) -> None:
     """Fill the cache with the kernels of a refresh, which are the same for all views.
 
