@@ -41,7 +41,7 @@ from fluvial.transport.offsets import PartitionId, list_offsets
 ANSWER_SECONDS = 30.0
 # The list of all topics grows with the cluster, so fewer than these are requested one by one. `describe_topics` would take
 # several at once, but it only asks the broker that the metadata names as controller, which may be down.
-MANY_TOPICS = 10
+MANY_TOPICS = 5
 
 RIGHTS_HINT = "`fluvial init --rights show` lists the permissions of each service"
 
