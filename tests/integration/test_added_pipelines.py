@@ -1,7 +1,6 @@
 """Pipelines per site and for the whole fleet are added to a running deployment, and all tables equal SQL."""
 
 import json
-import signal
 
 import pyarrow.csv
 import pytest
@@ -9,7 +8,7 @@ import pytest
 from fluvial.operations.audit.ledger import read_ledger
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
-from support.commands import Commands, environment
+from support.commands import Commands, environment, stop
 from support.deployment import configured, separate_deployment
 from support.real_data import microclimate
 from support.sql import differences, query, table_sql
@@ -56,10 +55,6 @@ def test_all_tables_equal_sql(settings, tmp_path):
     events = query(READINGS, file=pyarrow.csv.read_csv(microclimate()))
     (tmp_path / "events.ndjson").write_text("".join(json.dumps(event) + "\n" for event in [*events, *events[-50:]]))
     commands.run("init")
-
-    def stop(process):
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(120) == 0
 
     with commands.started("run") as running:
         # The history follows ticks of the present.

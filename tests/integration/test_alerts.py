@@ -119,7 +119,7 @@ def deployed(settings: Settings, folder: Path) -> Iterator[Deployment]:
         "FLUVIAL_CASSANDRA__KEYSPACE": name, "FLUVIAL_WORKER__GROUP": f"{name}-worker", "FLUVIAL_SINK__GROUP": f"{name}-sink",
         "FLUVIAL_ALERTS__GROUP": f"{name}-notify", "FLUVIAL_ALERTS__MAX_DELAY_SECONDS": "1",
         "FLUVIAL_WORKER__PIPELINES": name, "FLUVIAL_WORKER__DECLARATIONS": str(folder / "declared.py"),
-        "FLUVIAL_WORKER__CHECKPOINT_SECONDS": "0.2", "FLUVIAL_KAFKA__SESSION_SECONDS": "6",
+        "FLUVIAL_WORKER__CHECKPOINT_SECONDS": "0.2", "FLUVIAL_KAFKA__SESSION_SECONDS": "6", "FLUVIAL_WORKER__SHIPPED": "false",
     }  # fmt: skip
     d = Deployment(settings, name, Commands(environment(settings, **overrides), folder))
     (folder / "declared.py").write_text(DECLARATION_TEMPLATE.format(name=d.name))

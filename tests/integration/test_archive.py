@@ -165,6 +165,7 @@ async def test_killed_and_stopped_service_archives_every_record_once(kafka: Kafk
                     produce(kafka, topic, [b"x" * 100] * 2, partition=0)
                     produce(kafka, topic, [b"y" * 100], partition=1)
                     total += 2
+                    await asyncio.sleep(0.1)
                 process.send_signal(stop_signal)
                 assert await asyncio.to_thread(process.wait, 120) == exit_status
                 leftovers = unfinished(tmp_path)

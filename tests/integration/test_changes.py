@@ -391,6 +391,8 @@ def test_running_services_follow_a_change_and_outdated_ones_continue_with_the_re
         with commands.started("worker"):
             site.run("apply")
             assert site.differences("fine", 15, "sensor_id", more=", max(value) AS peak") == []
+            sink.terminate()  # or the next change would wait for it again
+            sink.wait(120)
             site.declare(minutes=30, more=ADDED)
             site.run("apply")
             assert site.differences("fine", 30, "sensor_id") == site.differences("hours", 60) == []

@@ -123,10 +123,11 @@ def test_views_keep_only_their_current_rows(cluster_settings, tmp_path):
         assert [(kind, row["names"]) for kind, row in streams["best"] if kind != "gap"] == [("row", "bob bob")]
         assert sorted((kind, row.get("region")) for kind, row in streams["regions"]) == [("gap", None), ("row", "Fife")]
 
+        current_rows = {name: select_rows(views, name, "named") for name in NAMES}
         for archive in ("named", "unnamed", "later"):
             run("archive", *results, "--to", archive)
             for name in NAMES:
-                assert select_rows(views, f"archived_{name}", archive) == select_rows(views, name, archive)
+                assert select_rows(views, f"archived_{name}", archive) == current_rows[name]
         assert not find_secrets([read_files(views, "named"), read_files(views, "later")])
         run("archive", "fluvial.regions", "--to", "raw")
         run("archive", "fluvial.regions", "--to", "raw", "--verify")

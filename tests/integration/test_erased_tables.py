@@ -16,6 +16,7 @@ from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.transport.admin import admin_client
+from support.commands import stop
 from support.deployment import configured
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -84,16 +85,18 @@ def erase(views: ViewDeployment, option: str = "--yes") -> str:
 
 def test_a_column_that_no_view_reads_is_erased_from_all_files(cluster_settings, tmp_path):
     settings = configured(
-        cluster_settings, storage={"url": str(tmp_path / "storage")}, worker={"view_cache_dir": str(tmp_path / "cache")}
+        cluster_settings,
+        storage={"url": str(tmp_path / "storage")},
+        worker={"view_cache_dir": str(tmp_path / "cache"), "checkpoint_seconds": 2.0},
     )
     (tmp_path / "cache").mkdir()
     with deployed_views(settings, tmp_path, ORDERS + CALLS + VIEWS) as views:
         run = views.commands.run
-        with views.commands.started("run"):
+        with views.commands.started("run") as services:
             for table in ("orders", "calls"):
                 views.publish(table, ROWS * 2)
+            until(lambda: not views.differences(), 300)
             until(lambda: erase(views, "--dry-run").count("stored rows 3") == 2, 300)
-            until(lambda: not views.differences(), 120)
             expire(views, "orders")
             expire(views, "calls")
             assert find_places(views, ERASED) == {"storage", "cache"}
@@ -111,6 +114,7 @@ def test_a_column_that_no_view_reads_is_erased_from_all_files(cluster_settings, 
             assert "5 rows of views are equal" in run("audit", "--recompute", "--wait", "120").out
             views.session.execute("TRUNCATE notes")  # `apply` rebuilds it below
             assert "missing: n=1" in run("audit", "notes", "--recompute", "--wait", "120", code=1).out
+            stop(services)
 
         expire(views, "calls")
         declare(views, ORDERS + CALLS + VIEWS + "CREATE MATERIALIZED VIEW callers AS SELECT DISTINCT email FROM calls")

@@ -96,7 +96,9 @@ class Deployment:
         names = {
             topic
             for topic in self.topics()
-            if any(needle in (m.key() or b"") + (m.value() or b"") for m in read_to_end(kafka, topic, 1))
+            if any(
+                needle in (m.key() or b"") + (m.value() or b"") for m in read_to_end(kafka, topic, 1, first_offset=0)
+            )
         }
         return names | ({self.checkpoints} if self.checkpoints_have(text) else set())
 

@@ -18,6 +18,7 @@ from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
 from fluvial.transport.admin import admin_client
+from support.commands import stop
 from support.other_systems import source_topic
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -127,8 +128,9 @@ def test_a_gap_of_a_sink_is_reported_until_a_rebuild(views):
     topic = views.settings.kafka.topic("fluvial.counts")
     written_log = read_logs(views.settings, [topic])
     views.publish("sales", SALES)
-    with views.commands.started("worker"):
+    with views.commands.started("worker") as worker:
         until(lambda: read_logs(views.settings, [topic]) != written_log, 120)
+        stop(worker)
     expire(views, topic)
     views.catch_up("--from-available", "all")
     assert list_incomplete(views) == {"counts"}

@@ -20,6 +20,7 @@ from fluvial.transport.publisher import Publisher
 from support.kafka_oracle import read_partition
 from support.kafka_oracle import registry as schemas_by_id
 from support.transport import ends, fresh_topic
+from support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -65,8 +66,8 @@ def test_ctrl_c_ends_a_simulation_and_everything_sent_is_acknowledged(settings: 
             [sys.executable, "-c", code], env=environment, stdout=subprocess.PIPE, text=True
         ) as process:
             try:
-                while not sum(ends(settings.kafka, topic, PARTITIONS)):
-                    assert process.poll() is None
+                until(lambda: process.poll() is not None or sum(ends(settings.kafka, topic, PARTITIONS)), 300)
+                assert process.poll() is None
                 process.send_signal(signal.SIGINT)
                 output, _ = process.communicate(timeout=120)
             finally:

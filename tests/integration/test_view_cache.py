@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import httpx
 import pytest
 
+from support.commands import stop
 from support.deployment import configured
 from support.metrics_port import free_port, scrape
 from support.view_deployments import deployed_views
@@ -47,10 +48,6 @@ def test_small_cache_changes_no_row(cluster_settings, tmp_path):
         def wait_for_rows(process):
             until(lambda: process.poll() is not None or not views.differences(), 180)
             assert views.differences() == {}
-
-        def stop(process):
-            process.terminate()
-            assert process.wait(120) == 0
 
         views.publish("sales", list_sales(range(0, 4_000, 2)))
         views.catch_up()

@@ -240,7 +240,7 @@ def test_a_second_worker_group_begins_in_a_shortened_shuffle_topic(cluster_setti
 
 @pytest.mark.extended
 @pytest.mark.parametrize("shop", [sql_of(items=ITEMS, days=DAYS)], indirect=True, ids=["two views"])
-def test_another_duckdb_neither_continues_nor_discards_views(shop, monkeypatch):
+def test_another_duckdb_neither_continues_nor_discards_views_until_apply_rebuilds_them(shop, monkeypatch):
     shop.expire("sales")
     shop.sell([("b", "rum", 16)])
     remedy = f"duckdb=={duckdb.__version__}"
@@ -252,9 +252,6 @@ def test_another_duckdb_neither_continues_nor_discards_views(shop, monkeypatch):
     shop.views.catch_up()
     assert shop.views.differences() == {}
 
-
-@pytest.mark.extended
-def test_apply_rebuilds_views_for_another_duckdb(shop, monkeypatch):
     shop.expire("sales")
     monkeypatch.setattr(duckdb, "__version__", "2.0.98")
     shop.sell([("b", "rum", 16)])

@@ -81,6 +81,12 @@ class Commands:
             process.wait()
 
 
+def stop(service: Process) -> None:
+    """Let a service leave its groups. After a kill, the next command would wait for its session to end, and for its return."""
+    service.terminate()
+    assert service.wait(120) == 0
+
+
 @contextmanager
 def restored_logging() -> Iterator[None]:
     """Undo the logging configuration that a command applies to the whole process."""

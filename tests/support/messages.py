@@ -8,13 +8,19 @@ from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_config
 
 
-def read_to_end(kafka: KafkaSettings, topic: str, partitions: int) -> list[Message]:
-    """Return the committed records of the first partitions of a topic."""
+def read_to_end(
+    kafka: KafkaSettings, topic: str, partitions: int, first_offset: int = OFFSET_BEGINNING
+) -> list[Message]:
+    """Return the committed records of the first partitions of a topic.
+
+    Without ``first_offset``, or if that is deleted, the client takes half a second to look up where they begin.
+    """
     options = {"enable.auto.commit": False, "enable.partition.eof": True, "fetch.wait.max.ms": 20}
+    options["auto.offset.reset"] = "earliest"
     messages = []
     unfinished = set(range(partitions))
     with closing(Consumer(librdkafka_config(kafka) | options | {"group.id": kafka.id("fluvial-reader")})) as consumer:
-        consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING) for partition in unfinished])
+        consumer.assign([TopicPartition(topic, partition, first_offset) for partition in unfinished])
         while unfinished:
             message = consumer.poll(60)
             assert message is not None, f"no answer for {topic}"

@@ -18,13 +18,16 @@ from cassandra.metadata import protect_name
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewPartitions
 
-from fluvial import Fluvial
+from fluvial.library.publishing import EventPublisher
 from fluvial.operations.provision.tables import stored_table
+from fluvial.plan.graph import Catalog
+from fluvial.run.lifecycle import digest_files
 from fluvial.serving.query.cells import decoded, execute_raw
 from fluvial.settings import Settings
+from fluvial.settings.loading import settings_from
 from fluvial.storage.cassandra import connected
 from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.loading import list_python_files, list_sql_files, load_catalog
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.results.layout import ViewLayout, carrier_type
@@ -46,15 +49,29 @@ class ViewDeployment:
         self.commands = commands
         self.session = session
         self.catalog = load_catalog(settings)
+        self._catalogs = {self._digest_declarations(): self.catalog}
         views = {one.name: one for view in self.catalog.views for one in (*view.upstream, view.declared)}.values()
         self.reference = ViewReference(open_database(1 << 28), self.catalog.tables.values(), views)
+
+    def _digest_declarations(self) -> bytes:
+        return digest_files([*list_sql_files(self.settings), *list_python_files(self.settings)])
+
+    def _load_current_catalog(self) -> Catalog:
+        """Tests edit the declarations. Only then are their views planned again."""
+        digest = self._digest_declarations()
+        if digest not in self._catalogs:
+            self._catalogs[digest] = load_catalog(self.settings)
+        return self._catalogs[digest]
 
     def publish(self, table: str, rows: Sequence[Mapping[str, Any]]) -> None:
         """Publish rows, which all have the same columns."""
 
         async def publish() -> None:
-            async with Fluvial(settings=self.settings) as app:
-                await app.publish(self.catalog.tables[table].topic, rows)
+            publisher = EventPublisher(settings_from(self.settings), self._load_current_catalog())
+            try:
+                await publisher.publish(self.catalog.tables[table].topic, rows)
+            finally:
+                await publisher.close()
 
         asyncio.run(publish())
         self.reference.add_records(table, pa.Table.from_pylist(rows))
