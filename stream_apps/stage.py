@@ -297,7 +297,9 @@ class PartitionStage:
 
     def snapshot_buffer(self) -> SnapshotBuffer:
         """Return memory for a snapshot. Safe to call while records are processed."""
-        return SnapshotBuffer(int(1.05 * self.state_bytes()) + (1 << 20))
+        state_bytes = self.state_bytes()
+        reserve_bytes = min(state_bytes, 1 << 20)  # touching a megabyte takes longer than copying a small state
+        return SnapshotBuffer(int(1.05 * state_bytes) + reserve_bytes)
 
     def state(self, buffer: SnapshotBuffer | None = None) -> dict[str, Any]:
         """Return a snapshot, allocated from ``buffer``: plain values, and arrays by operator under ``"components"``."""

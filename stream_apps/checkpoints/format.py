@@ -18,7 +18,7 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from math import prod
-from typing import Any
+from typing import Any, NamedTuple
 
 import cramjam
 import numpy as np
@@ -42,8 +42,7 @@ _TABLES_NOTICE = " with stored tables: upgrade this worker"
 _HINT = "no action needed: an older checkpoint or the log is used instead"
 
 
-@dataclass(frozen=True, slots=True)
-class StoredBlock:
+class StoredBlock(NamedTuple):
     """Some rows of an array, stored in the writer's chunks ``chunk`` … ``chunk + pieces - 1``."""
 
     rows: int
@@ -57,8 +56,7 @@ class StoredBlock:
         return range(self.chunk, self.chunk + self.pieces)
 
 
-@dataclass(frozen=True, slots=True)
-class StoredArray:
+class StoredArray(NamedTuple):
     """The description of an array in a manifest."""
 
     dtype: str
@@ -173,7 +171,7 @@ def unpack_manifest(data: bytes, location: str = "the checkpoint topic") -> Mani
         values["topic"] = values["topic"].removesuffix(_TABLES_NOTICE)
     arrays = {
         name: {
-            n: StoredArray(dtype, tuple(shape), shuffled, tuple(StoredBlock(*b) for b in blocks))
+            n: StoredArray(dtype, tuple(shape), shuffled, tuple(map(StoredBlock._make, blocks)))
             for n, (dtype, shape, shuffled, blocks) in stored.items()
         }
         for name, stored in components.items()

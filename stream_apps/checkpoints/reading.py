@@ -353,6 +353,8 @@ class CheckpointFollower:
         self._at = {place: place.partition % partitions for place in places}
         self._by_place = {place: StoredCheckpoints(place) for place in self._at}
         self._next: dict[int, int] = {}
+        self._newest: dict[StateId, Manifest] = {}
+        self._has_new_records = False
 
     def poll(self) -> dict[StateId, Manifest]:
         """Return the newest complete manifest of each place that has one.
@@ -361,11 +363,15 @@ class CheckpointFollower:
             CheckpointError: the topic cannot be read.
         """
         scan(self._read_new, self._at, self._by_place)
-        newest = {place: f.complete()[:1] for place, f in self._by_place.items()}
-        return {place: complete[0].manifest for place, complete in newest.items() if complete}
+        if self._has_new_records:
+            complete = {place: stored.complete() for place, stored in self._by_place.items()}
+            self._newest = {place: manifests[0].manifest for place, manifests in complete.items() if manifests}
+            self._has_new_records = False
+        return dict(self._newest)
 
     def _read_new(self, spans: Mapping[int, tuple[int, int | None]]) -> Iterator[StoredRecord]:
         for record in self._read({p: (self._next.get(p, 0), None) for p in spans}):
+            self._has_new_records = True
             yield record
             self._next[record.partition] = record.offset + 1
 

@@ -1,6 +1,7 @@
 """The steps of pipelines."""
 
 from dataclasses import dataclass
+from functools import cached_property
 
 from fluvial.plan.steps import Step
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
@@ -33,6 +34,11 @@ class WindowStep(Step):
         return (f"rekey:{self.pipeline.repartition_topic}",)
 
     def describe(self) -> dict[str, str]:
+        return dict(self._description)
+
+    @cached_property
+    def _description(self) -> dict[str, str]:
+        """Every checkpoint of every partition stores it."""
         return describe_pipeline(self.pipeline)
 
     @property
