@@ -8,15 +8,16 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from types import ModuleType
+from typing import Literal
 
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import REPARTITION_SUFFIX
 from fluvial.errors import PipelineError, SettingsError
 from fluvial.plan.graph import Catalog
-from fluvial.settings import Settings
+from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.deployed_subjects import DeployedSubjects, HasSubject
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of
@@ -117,18 +118,27 @@ def _build_catalog(
     has_shipped = bool(settings.worker.shipped)
     if settings.worker.shipped == "auto" and names and not given and all(map(_is_for_sql, names, declarations)):
         has_shipped = needs_shipped(settings, declarations, has_subject)
+    late: Literal["declared", "drop"] = "declared" if settings.worker.repair else "drop"
+    if has_shipped and not declarations:
+        return _plan_shipped(settings.kafka, settings.sink.retention_days, late)
     catalog = Catalog(
         [DECLARATION, *declarations] if has_shipped else declarations,
         settings.kafka,
         settings.sink.retention_days,
         partial(_is_deployed, settings, has_subject),
-        late="declared" if settings.worker.repair else "drop",
+        late=late,
     )
     if not catalog.pipelines and not catalog.views and not catalog.event_topics:
         if names:
             raise SettingsError(f"nothing is declared in {', '.join(names)}", hint="add a table and a view")
         raise SettingsError("worker.shipped is false, and no other pipeline is declared", hint=_HINT)
     return catalog
+
+
+@lru_cache(maxsize=16)
+def _plan_shipped(kafka: KafkaSettings, retention_days: int, late: Literal["declared", "drop"]) -> Catalog:
+    """The shipped pipelines agree on their record keys, so their plan does not depend on what is deployed."""
+    return Catalog([DECLARATION], kafka, retention_days, late=late)
 
 
 def try_user_code(catalog: Catalog) -> None:

@@ -44,6 +44,8 @@ def canonical(declared: Any, note_definitions: Callable[[list[str]], None] = lam
 
     ``note_definitions`` gets those that each of its functions uses.
     """
+    if declared is None or isinstance(declared, str | int):
+        return declared
     if isinstance(declared, Pipeline):
         declared = _without_early_sessions(declared)
     if dataclasses.is_dataclass(declared) and not isinstance(declared, type):

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fluvial import __version__
-from fluvial.compiling.kernel_cache import kernel_digest, kernel_sources
+from fluvial.compiling.kernel_cache import kernel_digest, kernel_sources, loaded_digest
 from fluvial.declare.durations import DAY_MS
 from fluvial.errors import PipelineError
 from fluvial.formats.parsing.timestamps import iso_from_ms
@@ -151,7 +151,7 @@ def plan_replay(
 
 def fingerprint(plan: ReplayPlan) -> str:
     """Return a digest of everything besides the log that determines the rows: the declaration and the program."""
-    program = __version__, kernel_digest(kernel_sources())
+    program = __version__, loaded_digest() or kernel_digest(kernel_sources())
     return digest_of((plan.pipeline, plan.lateness, plan.across_partitions, program))
 
 

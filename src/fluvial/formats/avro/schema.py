@@ -20,6 +20,7 @@ from fluvial.formats.avro.sql_types import SQL_TYPE
 
 MAX_DEPTH = 64
 MAX_CHARACTERS = 1_000_000
+MAX_CACHED_CHARACTERS = 20_000
 MAX_WIDTH = 1 << 40
 PRIMITIVES = frozenset({"null", "boolean", "int", "long", "float", "double", "bytes", "string"})
 
@@ -81,11 +82,19 @@ def parse_type(schema: Schema) -> AvroType:
     text = json.dumps(schema)
     if len(text) > MAX_CHARACTERS:
         raise SchemaError(f"a schema of {len(text):,} characters", hint=f"schemas are limited to {MAX_CHARACTERS:,}")
+    return _parse_repeated(text) if len(text) <= MAX_CACHED_CHARACTERS else _parse_text(text)
+
+
+def _parse_text(text: str) -> AvroType:
     try:
         parsed = fastavro.parse_schema(json.loads(text))
     except (fastavro.schema.SchemaParseException, fastavro.schema.UnknownType, KeyError, TypeError, ValueError) as e:
         raise SchemaError(f"invalid Avro schema: {type(e).__name__}: {e}", hint="correct the schema") from None
     return _build(parsed, {}, 0)
+
+
+# The planner, and each encoder and decoder of a topic, parse the same schema.
+_parse_repeated = lru_cache(maxsize=256)(_parse_text)
 
 
 def writer_schema(schema: Schema) -> Any:

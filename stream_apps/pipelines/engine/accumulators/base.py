@@ -353,8 +353,14 @@ def texts_of(ids: I64, texts: Interner) -> Spans:
     return Spans(spans.buffer[ranges(spans.start, spans.length)], np.cumsum(spans.length) - spans.length, spans.length)
 
 
+@cache
+def _find_used_names(*methods: Any) -> frozenset[str]:
+    """Like their kernels, methods are read once per process. Each repair creates accumulators."""
+    return frozenset(names_used_by(*methods))
+
+
 def _used_parameters(aggregate: Aggregate, *methods: Any) -> dict[str, float | int]:
-    names = names_used_by(*methods)
+    names = _find_used_names(*methods)
     return {name: value for name, value in aggregate.parameters().items() if name in names}
 
 
