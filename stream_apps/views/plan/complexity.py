@@ -19,6 +19,7 @@ from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nes
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
 from fluvial.stream_apps.views.plan.references import locate, path_of
 from fluvial.stream_apps.views.plan.refusals import check_deterministic
+from fluvial.stream_apps.views.plan.refused_views import ViewTooLargeError
 from fluvial.stream_apps.views.plan.syntax import (
     PlanTooLargeError,
     Tree,
@@ -177,4 +178,4 @@ def _count_macro_mentions() -> dict[str, list[int]]:
 
 
 def _refuse(view: View, culprit: Any, problem: str, hint: str) -> NoReturn:
-    locate(view, culprit).refuse(f"view {view.name} is too large: {problem}", hint)
+    raise ViewTooLargeError(f"{locate(view, culprit)}: view {view.name} is too large: {problem}", hint=hint)

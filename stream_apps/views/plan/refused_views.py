@@ -12,6 +12,10 @@ from fluvial.stream_apps.views.declare.tokens import tokenize
 Outcome = TypeVar("Outcome")
 
 
+class ViewTooLargeError(PipelineError):
+    """It ends the planning: the views that such a view reads may be just within the limits, and take long to plan."""
+
+
 class RefusedViews:
     """The invalid ones among all views, and their ``problems``. Views that may read one are left out, without an error."""
 
@@ -36,6 +40,8 @@ class RefusedViews:
                 outcomes[view.name] = step(view)
             except PipelineError as error:
                 self._refuse(view, error)
+                if isinstance(error, ViewTooLargeError):
+                    self.problems.raise_all()
                 step = start()
         return outcomes
 

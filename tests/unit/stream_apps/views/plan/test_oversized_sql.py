@@ -43,7 +43,8 @@ def test_refusal_has_position_and_reason(case):
         plan_view(select)
 
 
-def test_views_that_double_are_refused_before_any_is_planned():
+def test_views_that_double_are_refused_before_any_is_planned(monkeypatch):
+    monkeypatch.setattr("fluvial.stream_apps.views.plan.planner.plan_view", lambda view, *_: pytest.fail(view.name))
     views = "".join(f"CREATE MATERIALIZED VIEW v{n + 1} AS {SELF_JOIN.format(n)};\n" for n in range(20))
     with pytest.raises(PipelineError, match=r":12:\d+: view v11 is too large"):
         Catalog([Declaration.from_sql(TABLE + views)])
