@@ -11,7 +11,7 @@ from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.checks import Checks
 from fluvial.testing.simulation import Simulation
 from support.simulated.planted_bugs import PLANTS
-from support.simulated.runs import Plan, draw_plan, run_plan, simulated
+from support.simulated.runs import Outcome, Plan, draw_plan, run_plan, simulated
 
 pytestmark = pytest.mark.extended
 
@@ -44,14 +44,22 @@ def triggering_plans(name: str) -> Iterator[Plan]:
     return itertools.islice((p for p in plans if p is not None), MAX_RUNS)
 
 
+@pytest.fixture(scope="module")
+def clean_outcomes() -> dict[str, Outcome]:
+    """The runs without a bug, by the repr of their plans. Many bugs show in the same plan."""
+    return {}
+
+
 @pytest.mark.parametrize("name", PLANTS)
-def test_planted_bug_is_found(name: str) -> None:
+def test_planted_bug_is_found(name: str, clean_outcomes: dict[str, Outcome]) -> None:
     plans = sorted(triggering_plans(name), key=lambda plan: plan.seed != FIRST_TRIED_SEEDS.get(name))
     for run, plan in enumerate(plans, 1):
         violations = run_plan(plan, bug=PLANTS[name].planted).violations
         if violations:
             print(f"{name}: detected in run {run}, seed {plan.seed}: {violations[0]}")
-            without_bug = run_plan(plan)
+            if repr(plan) not in clean_outcomes:
+                clean_outcomes[repr(plan)] = run_plan(plan)
+            without_bug = clean_outcomes[repr(plan)]
             assert not without_bug.violations, f"violations without the bug: {without_bug}"
             return
     pytest.fail(f"{MAX_RUNS} runs did not detect the bug")

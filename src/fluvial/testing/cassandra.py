@@ -219,11 +219,17 @@ class SimulatedCassandra:
 
     def read(self, table: str, replicas: Sequence[Replica]) -> dict[Key, RowCells]:
         """Return the merged live rows of some replicas, and repair outdated ones, as a quorum read does."""
-        found = self.merged(table, replicas)
+        return self.live(self._merge_and_repair(table, replicas))
+
+    def _merge_and_repair(self, table: str, replicas: Sequence[Replica]) -> Mapping[Key, RowCells]:
+        first, *others = (replica.rows.get(table, {}) for replica in replicas)
+        if all(other == first for other in others):
+            return first
+        rows = self.merged(table, replicas)
         for replica in replicas:
-            for key, cells in found.items():
+            for key, cells in rows.items():
                 replica.merge(table, key, cells)
-        return self.live(found)
+        return rows
 
     def views(self, readers: int) -> dict[str, dict[str, dict[Key, RowCells]]]:
         """Return the live rows of all tables for each choice of ``readers`` replicas, without repairing any."""

@@ -6,6 +6,7 @@ transit belong to no process: they can arrive after their sender was killed.
 
 import asyncio
 import random
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -32,6 +33,10 @@ class Log:
     records: list[PlainRecord] = field(default_factory=list)
     end: int = 0
     start: int = 0
+
+    def read_from(self, offset: int) -> list[PlainRecord]:
+        """Return the present records at and after an offset."""
+        return self.records[bisect_left(self.records, offset, key=lambda record: record.offset) :]
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,16 +138,14 @@ class SimulatedKafka:
     def fetch(self, topic: str, partition: int, offset: int, limit: int) -> tuple[list[PlainRecord], int]:
         """Return up to ``limit`` records from an offset, and the next offset to fetch."""
         log = self.topics[topic][partition]
-        first = next((i for i, r in enumerate(log.records) if r.offset >= offset), len(log.records))
-        found = log.records[first : first + limit]
-        rest = first + limit < len(log.records)
-        return found, (found[-1].offset + 1 if rest else log.end)
+        records = log.read_from(offset)
+        return records[:limit], (records[limit - 1].offset + 1 if len(records) > limit else log.end)
 
     def read(self, topic: str, spans: Mapping[int, tuple[int, int | None]]) -> Iterator[StoredRecord]:
         """Yield the records of partitions, each from a first through a last offset (None: the end)."""
         for partition, (first, last) in spans.items():
-            for r in list(self.topics[topic][partition].records):
-                if r.offset >= first and (last is None or r.offset <= last):
+            for r in self.topics[topic][partition].read_from(first):
+                if last is None or r.offset <= last:
                     yield StoredRecord(partition, r.offset, r.key or b"", r.value)
 
     def bounds(self, topic: str, partition: int) -> tuple[int, int]:

@@ -2,7 +2,8 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from functools import cache
+from typing import Any, NamedTuple
 
 import duckdb
 import numpy as np
@@ -16,6 +17,7 @@ from fluvial.stream_apps.views.epochs.numbers import MAX_AHEAD_MS, time_of
 from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER, compute_horizon
 from fluvial.stream_apps.views.marks import EPOCH_HEADER, REFRESH_HEADER
 from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -36,6 +38,12 @@ class Prefix(NamedTuple):
 
     ends: Mapping[Place, int]
     clock_ms: int = 0
+
+
+@cache
+def _open_shared_database() -> Any:
+    """Opening a database takes longer than most queries. A reference only creates temporary objects."""
+    return open_database(REFERENCE_BYTES)
 
 
 class PrefixQuery:
@@ -61,11 +69,11 @@ class PrefixQuery:
             for place, batch in self._batches.items()
         }
         self.whole_logs = Prefix(ends, time_of(max(self.list_epochs(0), default=0)))
-        self._database = open_database(REFERENCE_BYTES)
+        self._database = install_functions(_open_shared_database()).cursor()
         self._results: dict[tuple[int, ...], list[Row]] = {}
 
     def close(self) -> None:
-        """Free the database."""
+        """Close the connection."""
         self._database.close()
 
     def compute(self, prefix: Prefix) -> list[Row]:

@@ -27,6 +27,8 @@ COMPARISONS = {
 }
 TABLE = r"(?:\w+\.)?(?P<table>\w+)"
 Row = dict[str, Any]
+# Its argument has the columns of the primary key.
+Condition = Callable[[Row], bool]
 
 
 @dataclass(frozen=True)
@@ -60,9 +62,21 @@ def decode(data: bytes, cql_type: str) -> Any:
     return driver_type(cql_type).from_binary(data, PROTOCOL)
 
 
+@functools.lru_cache(maxsize=10_000)
+def _decode_key(key: Key, types: tuple[tuple[str, str], ...]) -> Row:
+    return {name: decode(data, cql_type) for (name, cql_type), data in zip(types, key, strict=True)}
+
+
 @functools.cache
 def _row_class(names: tuple[str, ...]) -> type:
     return namedtuple("Row", names, rename=True)
+
+
+@functools.cache
+def _normalize(query: str) -> str:
+    """Names lose their quotes. Texts, such as the JSON in the comment of a view's table, stay as they are."""
+    unquoted = re.sub(r"('[^']*')|\"", r"\1", query)
+    return " ".join(unquoted.replace("%s", "?").split())
 
 
 def _key_columns(table: TableSpec) -> tuple[str, ...]:
@@ -74,15 +88,13 @@ class CqlCassandra(SimulatedCassandra):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._tombstones: dict[str, list[tuple[Callable[[Row], bool], int]]] = defaultdict(list)
+        self._tombstones: dict[str, list[tuple[Condition, int]]] = defaultdict(list)
         self._dropped_at: dict[str, dict[str, int]] = defaultdict(dict)
         self._last_timestamp = 0
 
     def execute(self, query: str, parameters: Any = ()) -> Result | None:
         """Execute a statement at once, and return the rows of a SELECT or the outcome of a conditional write."""
-        # Names lose their quotes. Texts, such as the JSON in the comment of a view's table, stay as they are.
-        unquoted = re.sub(r"('[^']*')|\"", r"\1", query)
-        text = " ".join(unquoted.replace("%s", "?").split())
+        text = _normalize(query)
         if text.startswith(("USE ", "CREATE KEYSPACE ")):
             return None
         handlers = {
@@ -104,13 +116,16 @@ class CqlCassandra(SimulatedCassandra):
                 return handler(iter(parameters or ()), **match.groupdict())
         raise AssertionError(f"the simulation does not know this statement: {text}")
 
-    def read(self, table: str, replicas: Any) -> dict[Key, RowCells]:
+    def read(self, table: str, replicas: Any, is_selected: Condition = lambda key: True) -> dict[Key, RowCells]:
         """Return the live rows, without the cells that statements have deleted or dropped."""
         spec = self.tables[table]
         dropped_at = self._dropped_at[table]
+        key_types = tuple((name, spec.columns[name]) for name in _key_columns(spec))
+        stored = self._merge_and_repair(table, replicas)
+        selected = {key: cells for key, cells in stored.items() if is_selected(_decode_key(key, key_types))}
         rows = {}
-        for key, cells in super().read(table, replicas).items():
-            named = {name: decode(data, spec.columns[name]) for name, data in zip(_key_columns(spec), key, strict=True)}
+        for key, cells in self.live(selected).items():
+            named = _decode_key(key, key_types)
             deleted_at = max((at for covers, at in self._tombstones[table] if covers(named)), default=-(1 << 63))
             live = {
                 name: cell
@@ -125,7 +140,7 @@ class CqlCassandra(SimulatedCassandra):
 
     def _select(self, parameters, *, distinct, columns, table, where, order, limit) -> Result:
         spec = self._find_table(table)
-        rows = list(filter(self._parse_conditions(spec, where, parameters), self._read_in_order(spec)))
+        rows = self._read_in_order(spec, self._parse_conditions(spec, where, parameters))
         if order and order.lower() != spec.clustering[0][1]:
             rows.reverse()
         names = [column.split(" AS ")[0] for column in columns.split(", ")]
@@ -140,11 +155,11 @@ class CqlCassandra(SimulatedCassandra):
         types = [spec.columns.get(name, "bigint") for name in names]
         return Result(selected, dict(zip(aliases, types, strict=True)))
 
-    def _read_in_order(self, spec: TableSpec) -> list[Row]:
+    def _read_in_order(self, spec: TableSpec, is_selected: Condition) -> list[Row]:
         rows = [
             {name: decode(cell.value, spec.columns[name]) for name, cell in cells.items()}
             | {f"WRITETIME({name})": cell.written for name, cell in cells.items()}
-            for cells in self.read(spec.name, self._draw_quorum()).values()
+            for cells in self.read(spec.name, self._draw_quorum(), is_selected).values()
         ]
         for name in reversed(_key_columns(spec)):
             rows.sort(key=operator.itemgetter(name), reverse=(name, "desc") in spec.clustering)
@@ -191,7 +206,7 @@ class CqlCassandra(SimulatedCassandra):
     def _encode_key(self, spec: TableSpec, row: Row) -> Key:
         return tuple(encode(row[name], spec.columns[name]) for name in _key_columns(spec))
 
-    def _parse_conditions(self, spec: TableSpec, where: str | None, parameters) -> Callable[[Row], bool]:
+    def _parse_conditions(self, spec: TableSpec, where: str | None, parameters) -> Condition:
         def as_stored(value, name):
             return decode(encode(value, spec.columns[name]), spec.columns[name])
 

@@ -168,7 +168,7 @@ class SimulatedConsumer:
         messages = []
         for place in places:
             log = self._brokers.log(place.topic, place.partition)
-            messages += [_Message(place, record) for record in log.records if record.offset >= place.offset]
+            messages += [_Message(place, record) for record in log.read_from(place.offset)]
             end = PlainRecord(log.end, 0, None, None)
             messages.append(_Message(place, end, KafkaError(KafkaError._PARTITION_EOF)))
         self._messages = iter(messages)
