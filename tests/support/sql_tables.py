@@ -138,13 +138,18 @@ class MemoryStore:
     columns: set[str] = field(default_factory=set)
     listings: list[SeriesFilter] = field(default_factory=list)
     rows_read: int = 0
+    # By table. Its rows must not change after the first request.
+    _catalogues: dict[str, list[Row]] = field(default_factory=dict)
+    _buckets: dict[str, dict[date | None, list[Row]]] = field(default_factory=dict)
 
     def tables(self) -> Sequence[QueryTable]:
         return list(self.definitions.values())
 
     def series(self, table: QueryTable, selection: SeriesFilter) -> Iterator[pa.Table]:
         self.listings.append(selection)
-        entries = catalogue_of(table, self.rows[table.name])
+        if table.name not in self._catalogues:
+            self._catalogues[table.name] = catalogue_of(table, self.rows[table.name])
+        entries = self._catalogues[table.name]
         if selection.keys is not None:
             yield pa.Table.from_pylist([e for e in entries if e["key"] in selection.keys], SERIES_SCHEMA)
             return
@@ -174,14 +179,21 @@ class MemoryStore:
         """Forget the requests so far."""
         self.partitions, self.columns, self.listings, self.rows_read = [], set(), [], 0
 
+    def _group_by_bucket(self, table: QueryTable) -> dict[date | None, list[Row]]:
+        if table.name not in self._buckets:
+            buckets: dict[date | None, list[Row]] = {}
+            for row in self.rows[table.name]:
+                buckets.setdefault(bucket_of(table, row), []).append(row)
+            self._buckets[table.name] = buckets
+        return self._buckets[table.name]
+
     def _rows(self, table: QueryTable, group: Partitions) -> list[Row]:
         keys = set(group.keys)
         assert len({(*key[: group.varying], *key[group.varying + 1 :]) for key in keys}) == 1
         return [
             row
-            for row in self.rows[table.name]
-            if bucket_of(table, row) == group.bucket
-            and tuple(row[name] for name, _ in table.key) in keys
+            for row in self._group_by_bucket(table).get(group.bucket, ())
+            if tuple(row[name] for name, _ in table.key) in keys
             and (table.bucket is None or group.begin <= ms_from_datetime(row[table.time]) < group.end)
         ]
 
