@@ -24,6 +24,9 @@ _SPREAD_FILES = {
 # Its services fall behind their traffic beside other tests, and then work for much longer. At the end, it runs alone.
 _LAST_FILE = "tests/faults/test_year.py"
 
+# These only compute. One process begins with them, and so uses the time in which the others wait for servers.
+_COMPUTING_FOLDERS = ("tests/simulation/", "tests/unit/stream_apps/pipelines/", "tests/unit/stream_apps/views/")
+
 
 class Scheduling(LoadFileScheduling):
     """Runs all tests of a file, or of files that share a resource, in the same process."""
@@ -31,6 +34,12 @@ class Scheduling(LoadFileScheduling):
     def _split_scope(self, nodeid: str) -> str:
         file = super()._split_scope(nodeid)
         return nodeid if file in _SPREAD_FILES else _GROUPS.get(file, file)
+
+    def _assign_work_unit(self, node: Any) -> None:
+        computing_scopes = (scope for scope in self.workqueue if scope.startswith(_COMPUTING_FOLDERS))
+        if node is self.nodes[-1] and (scope := next(computing_scopes, None)):
+            self.workqueue.move_to_end(scope, last=False)
+        super()._assign_work_unit(node)
 
 
 @pytest.hookimpl(optionalhook=True)
