@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from fluvial.producers.gateway.grpc_service import BATCH_BYTES, _batch_check
-from fluvial.producers.gateway.ingest import BatchRejectedError
+from fluvial.producers.gateway.ingest import MEDIUM_BATCH_EVENTS, BatchRejectedError
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
 from fluvial.serving.web.keys import Grant
@@ -131,6 +131,7 @@ async def test_batch_after_its_deadline_is_not_published(monkeypatch: pytest.Mon
         )
 
         def slowly(*arguments: Any, **options: Any) -> Any:
+            assert threading.current_thread() is not threading.main_thread()
             begun = time.monotonic()
             passed.wait(60)
             # The gateway's deadline is later than the client's by the latency of the call.
@@ -141,7 +142,8 @@ async def test_batch_after_its_deadline_is_not_published(monkeypatch: pytest.Mon
         stub = ingest_pb2_grpc.IngestStub(c)
         with monkeypatch.context() as patched:
             patched.setattr(served.ingest_service.topics["iot.readings"], "from_columns", slowly)
-            late = stub.Publish(batch(60), metadata=KEY, timeout=2)  # a batch of this size is checked in a thread
+            # A batch of this size is checked in a thread.
+            late = stub.Publish(batch(MEDIUM_BATCH_EVENTS + 1), metadata=KEY, timeout=2)
             assert (await code_of(late))[0] == grpc.StatusCode.DEADLINE_EXCEEDED
             passed.set()
             await eventually(done.is_set)
