@@ -87,7 +87,7 @@ $(VENV)/.compiled: $(VENV)/.wheel
 	@touch $@
 
 test: ## unit tests, and the main paths on real servers that the tests start themselves. PROCESSES=1: one by one; SUITE=all: as in CI
-	@echo "The default suite takes about 14 minutes on two cores, and a first run some minutes more to install and compile."
+	@echo "The default suite takes about 7 minutes on two cores, and longer on slow ones."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
 	$(BIN)/pytest -n $(PROCESSES) --suite $(SUITE) $(if $(filter default,$(SUITE)),,--hypothesis-profile extended) --durations-folder=build/durations/$(SUITE)
 
