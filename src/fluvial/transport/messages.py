@@ -8,6 +8,7 @@ from confluent_kafka import Producer
 
 from fluvial.errors import TransportError
 from fluvial.formats.columnar.records import RecordColumns, Spans
+from fluvial.formats.varints import encode_zigzag
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_producer_config
 
@@ -59,23 +60,18 @@ def columns_of(topic: str, partition: int, records: Iterable[PlainRecord], next_
             at += [len(buffer), -1 if part is None else len(part)]
             buffer += part or b""
         positions.append([*at, len(buffer)])
-        buffer += _varint(len(r.headers))
+        buffer += encode_zigzag(len(r.headers))
         for name, content in r.headers:
             text = name.encode()
-            buffer += _varint(len(text)) + text + _varint(-1 if content is None else len(content)) + (content or b"")
+            buffer += (
+                encode_zigzag(len(text))
+                + text
+                + encode_zigzag(-1 if content is None else len(content))
+                + (content or b"")
+            )
     data = np.frombuffer(bytes(buffer), np.uint8)
     offset, timestamp, key, key_length, value, value_length, headers = (
         np.array(positions, np.int64).reshape(-1, 7).T.copy()
     )
     keys, values = Spans(data, key, key_length), Spans(data, value, value_length)
     return RecordColumns(topic, partition, offset, timestamp, keys, values, headers, next_offset)
-
-
-def _varint(n: int) -> bytes:
-    z = 2 * n if n >= 0 else -2 * n - 1
-    out = bytearray()
-    while z >= 0x80:
-        out.append(z & 0x7F | 0x80)
-        z >>= 7
-    out.append(z)
-    return bytes(out)

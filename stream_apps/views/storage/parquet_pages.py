@@ -66,7 +66,10 @@ class Leaf(NamedTuple):
         count, _ = reader.read_list_header()
         varints = decode_varints(file[reader.position : self.offset_index.stop])
         locations = varints[: count * _LOCATION_VARINTS].reshape(count, _LOCATION_VARINTS)
-        offsets, sizes, first_rows = locations[:, 1::2].T // 2
+        # Each value follows the header of its field, and zigzag encoding has doubled it.
+        offsets = locations[:, 1] // 2
+        sizes = locations[:, 3] // 2
+        first_rows = locations[:, 5] // 2
         return np.concatenate([[self.dictionary_offset or offsets[0], offsets[0]], offsets + sizes]), first_rows
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from fluvial.formats.columnar.records import I64
+from fluvial.formats.varints import encode_varint, encode_zigzag
 
 TRUE = 1
 FALSE = 2
@@ -102,20 +103,11 @@ def encode_field(kind: int, step: int = 1) -> bytes:
 
 def encode_size(size: int, step: int = 1) -> bytes:
     """Return a field with a 64-bit integer that is not negative."""
-    return encode_field(INT64, step) + _encode_varint(2 * size)
+    return encode_field(INT64, step) + encode_zigzag(size)
 
 
 def encode_structs(structs: list[bytes]) -> bytes:
     """Return a field with a list of encoded structs."""
     header = bytes([min(len(structs), _LONG_LIST) << 4 | STRUCT])
-    length = _encode_varint(len(structs)) if len(structs) >= _LONG_LIST else b""
+    length = encode_varint(len(structs)) if len(structs) >= _LONG_LIST else b""
     return b"".join((encode_field(LIST), header, length, *structs))
-
-
-def _encode_varint(number: int) -> bytes:
-    codes = bytearray()
-    while number >= 0x80:
-        codes.append(number & 0x7F | 0x80)
-        number >>= 7
-    codes.append(number)
-    return bytes(codes)
