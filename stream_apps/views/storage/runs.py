@@ -1,9 +1,8 @@
-"""Runs: changes in the order of their keys, cut into segments. They are merged one range of keys at a time."""
+"""The pages of a run: segments with changes in the order of their keys, and their statistics."""
 
 import math
 import struct
 from collections.abc import Sequence
-from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -14,8 +13,8 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.cache import Budget
-from fluvial.stream_apps.views.storage.changes import REMOVED, consolidate, keys_of, numbers_of, starts_of, take_rows
-from fluvial.stream_apps.views.storage.kernels import Keys, mark_slots, search_keys
+from fluvial.stream_apps.views.storage.changes import REMOVED, keys_of, numbers_of, starts_of
+from fluvial.stream_apps.views.storage.kernels import Keys, mark_slots
 from fluvial.stream_apps.views.storage.page_format import PageFormat, match_positions
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.segments import Segment
@@ -30,7 +29,7 @@ _SLOT_BITS = 26
 _SLOTS = 4096
 # In checkpoints: rows, value bytes, removals, least and greatest position, first and last key, and the slots.
 _STATISTICS = struct.Struct(f"<11q{_SLOTS // 8}s")
-_SORT_COLUMNS = (SCOPE, POSITION, ID)
+SORT_COLUMNS = (SCOPE, POSITION, ID)
 # A page gets an index if it has so many rows for each pair of scope and position.
 INDEXED_GROUP_ROWS = 32
 # A page that is looked up gets a copy in memory if it has at most so many times the size of a small segment.
@@ -117,7 +116,7 @@ class Page:
         if columns is None:
             return self._format.deserialize(self.segment.read())
         adapt = self._format.adapt
-        if adapt is match_positions and not set(columns) <= set(_SORT_COLUMNS):
+        if adapt is match_positions and not set(columns) <= set(SORT_COLUMNS):
             return adapt(self.segment.open_once(), self._format.schema).select(columns)
         names = {SIGN, *columns}  # it may have none of the others
         schema = pa.schema(field for field in self._format.schema if field.name in names)
@@ -191,45 +190,6 @@ class Page:
         return (begin is None or self.last_key >= begin) and (end is None or self.first_key < end)
 
 
-class Run:
-    """Its sizes do not depend on where it is cut."""
-
-    def __init__(self, pages: Sequence[Page]) -> None:
-        self.pages = pages
-        self.rows = sum(page.rows for page in pages)
-        self.removals = sum(page.removals for page in pages)
-        self.value_bytes = sum(page.value_bytes for page in pages)
-
-
-class RunSize(NamedTuple):
-    """What decides the merges of changes that are no `Run` yet."""
-
-    rows: int
-    removals: int
-    value_bytes: int
-    least_scope: int
-
-
-class RunTotals(NamedTuple):
-    """Sums over a run and all older ones, so that no batch has to visit the whole history."""
-
-    rows: int = 0
-    removals: int = 0
-    value_bytes: int = 0
-    size_bytes: int = 0
-    greatest_position: int = -(1 << 63)
-
-    def add(self, run: Run) -> "RunTotals":
-        """Return the totals through the next run."""
-        return RunTotals(
-            self.rows + run.rows,
-            self.removals + run.removals,
-            self.value_bytes + run.value_bytes,
-            self.size_bytes + sum(page.segment.size_bytes for page in run.pages),
-            max(self.greatest_position, *(page.greatest_position for page in run.pages)),
-        )
-
-
 def find_slots(firsts: I64, lasts: I64) -> int:
     """Return a bit for each slot that some ranges of positions touch. Ranges without a common bit do not overlap.
 
@@ -248,43 +208,3 @@ def find_extent(firsts: I64, lasts: I64) -> Extent:
     for doubling in range((width - 1).bit_length()):
         slots |= slots << (1 << doubling)
     return Extent(least, greatest, slots | slots >> _SLOTS)
-
-
-def divide_keys(pages: Sequence[Page], part_bytes: int, keys: KeyRange = (None, None)) -> list[KeyRange]:
-    """Divide a range into parts of which some pages have about so many bytes, by a sample."""
-    begin, end = keys
-    if sum(page.segment.size_bytes for page in pages) <= part_bytes:
-        return [keys]
-    samples_per_part = min(max(16, len(pages) // 4), 64)
-    samples: list[Key] = []
-    for number, page in enumerate(pages):
-        if count := page.segment.size_bytes * samples_per_part // part_bytes:
-            # Pages with similar keys are sampled at different places.
-            rows = ((np.arange(count) + (number + 0.5) / len(pages)) * page.rows / count).astype(np.int64)
-            samples += zip(*(part[rows].tolist() for part in keys_of(page.open(_SORT_COLUMNS))), strict=True)
-    inside = [key for key in sorted(samples) if (begin is None or key > begin) and (end is None or key < end)]
-    return list(pairwise([begin, *inside[samples_per_part::samples_per_part], end]))
-
-
-def merge_range(pages: Sequence[Page], keys: KeyRange, empty: pa.Table) -> pa.Table:
-    """Return the net changes of a range in their order. Older runs come first in ``pages``."""
-    parts = [empty]
-    pages = [page for page in pages if page.overlaps(keys)]
-    for page in pages:
-        rows = page.open()
-        begin = _find_key(rows, keys[0], 0)
-        end = _find_key(rows, keys[1], len(rows))
-        if end < len(rows):  # the next range needs it too
-            page.segment.promote()
-        else:
-            page.segment.demote()
-        # A slice keeps the file mapped, with more memory than the slice has. That adds up over many pages.
-        parts.append(rows[begin:end] if 8 * (end - begin) > len(rows) else take_rows(rows, np.arange(begin, end)))
-    return consolidate(pa.concat_tables(parts))
-
-
-def _find_key(rows: pa.Table, key: Key | None, default: int) -> int:
-    if key is None:
-        return default
-    scope, position, row_id = (np.array([part], np.int64) for part in key)
-    return int(search_keys(keys_of(rows), (scope, position, row_id))[0])

@@ -6,11 +6,9 @@ left as they are instead: most reads skip them by their range of positions. The 
 """
 
 import copy
-from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import accumulate
 
 import numpy as np
 import pyarrow as pa
@@ -20,36 +18,28 @@ from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.spare_thread import run_jobs
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
-from fluvial.stream_apps.views.storage import segments
+from fluvial.stream_apps.views.storage import lookups
 from fluvial.stream_apps.views.storage.cache import FREQUENT_SHARE
 from fluvial.stream_apps.views.storage.changes import (
-    ADDED,
     REMOVED,
     consolidate,
-    keys_of,
     numbers_of,
-    starts_of,
     take_rows,
 )
 from fluvial.stream_apps.views.storage.hashing import hash_contents
-from fluvial.stream_apps.views.storage.kernels import expand_ranges, sort_net_changes
+from fluvial.stream_apps.views.storage.kernels import sort_net_changes
 from fluvial.stream_apps.views.storage.page_format import Adapt, PageFormat, match_positions
+from fluvial.stream_apps.views.storage.page_writer import PageWriter
 from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.run_list import Run, RunList, RunSize, list_pages
 from fluvial.stream_apps.views.storage.runs import (
     Key,
     KeyedRows,
     KeyRange,
     Page,
-    Run,
-    RunSize,
-    RunTotals,
-    choose_block_rows,
-    compute_statistics,
-    divide_keys,
-    find_extent,
-    merge_range,
 )
-from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
+from fluvial.stream_apps.views.storage.scans import LEAST_ID, divide_keys, merge_range, read_first_rows, scan_pages
+from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.workspace import Workspace
 
 # Every stored row begins with these.
@@ -63,17 +53,8 @@ LARGE_BYTES = 1 << 20
 SEALED_ROWS = 32_000
 # One write merges about so much. Larger merges are spread over several, because a rebalance waits for each.
 MERGE_STEP_BYTES = 128 << 20
-# The next write replaces a run of `SMALL_ROWS`. It needs no file if it has at most so many times the size of a small segment.
-BRIEF_PAGE_SCALE = 4
-# Copying a page of this size costs about as much as taking a few of its rows.
-CONCATENATED_BYTES = 256 << 10
-# If positions are times, a page with so many rows per scope has series.
-SERIES_ROWS = 4
 # However small the cache is, one pass merges so many runs.
 MIN_FAN_IN = 8
-# The array with the statistics of all pages. Checkpoints of 0.3 lack it.
-STATISTICS = "statistics"
-_LEAST_ID = -(1 << 63)
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,30 +125,29 @@ class Store:
         self._is_by_time = is_by_time
         self._policy = policy
         self._format = PageFormat(schema, adapt)
-        self._runs: list[Run] = []
-        # Item n covers the first n runs.
-        self._totals = [RunTotals()]
+        self._writer = PageWriter(workspace, self._format, is_by_time, policy.is_only_scanned)
+        self._list = RunList(workspace, self._format)
         self._long_merge: _Merge | None = None
 
     @property
     def runs(self) -> Sequence[Run]:
         """All runs, the oldest first."""
-        return self._runs
+        return self._list.runs
 
     @property
     def segments(self) -> list[Segment]:
         """All segments. Safe to read during a write."""
-        return [page.segment for page in _pages_of(self._runs[:])]
+        return [page.segment for page in list_pages(self._list.runs[:])]
 
     @property
     def size_bytes(self) -> int:
         """The decoded size of all segments."""
-        return self._totals[-1].size_bytes
+        return self._list.totals[-1].size_bytes
 
     @property
     def row_bytes(self) -> int:
         """The mean size of a row."""
-        return self._totals[-1].value_bytes // max(self._totals[-1].rows, 1)
+        return self._list.totals[-1].value_bytes // max(self._list.totals[-1].rows, 1)
 
     def write(self, changes: pa.Table) -> pa.Table:
         """Apply changes, and return them consolidated."""
@@ -184,76 +164,34 @@ class Store:
 
     def read(self, regions: Regions, columns: Sequence[str] | None = None) -> pa.Table:
         """Return the rows in merged regions, in their order. ``columns`` include the keys and the sign."""
-        # Each take has a high fixed cost, so small pages are concatenated whole, and their rows are taken together.
-        parts = []
-        selections = []
-        row_count = 0
-        for page, changes, numbers in self._find_changes(regions):
-            rows = changes.rows.select(columns) if columns else changes.rows
-            if page.is_open and page.value_bytes <= CONCATENATED_BYTES:
-                selections.append(row_count + numbers)
-            else:
-                rows = take_rows(rows, numbers)
-                selections.append(np.arange(row_count, row_count + len(rows)))
-            parts.append(rows)
-            row_count += len(rows)
-        if not parts:
+        rows = lookups.read_rows(self._list.find_pages(regions), regions, columns)
+        if rows is None:
             return self.empty.select(columns) if columns else self.empty
-        rows = parts[0] if len(parts) == 1 else pa.concat_tables(parts).combine_chunks()
-        signs = numbers_of(rows, SIGN)
-        numbers = selections[0] if len(parts) == 1 else _select_net_changes(rows, signs, np.concatenate(selections))
-        return take_rows(rows, numbers[signs[numbers] == ADDED])
+        return rows
 
     def read_changes(self, regions: Regions, columns: Sequence[str]) -> Iterator[pa.Table]:
         """Yield the stored changes in merged regions, of one segment at a time, the oldest first."""
-        for _, changes, numbers in self._find_changes(regions):
-            yield take_rows(changes.rows.select(columns), numbers)
-
-    def _find_changes(self, regions: Regions) -> Iterator[tuple[Page, KeyedRows, I64]]:
-        """Yield each page with changes in merged regions, rows of it, and the numbers of those in the regions."""
-        for page, region_numbers in _search(self._list_pages(regions), regions):
-            nearby = regions[region_numbers]
-            changes = page.look_up(nearby)
-            if changes is not None and len(numbers := expand_ranges(*nearby.locate(changes.keys))):
-                yield page, changes, numbers
+        return lookups.read_changes(self._list.find_pages(regions), regions, columns)
 
     def count(self, regions: Regions) -> I64:
         """Return how many stored changes a read of each region would take. The scopes must ascend."""
-        counts = np.zeros(len(regions), np.int64)
-        for page, numbers in _search(self._list_pages(regions), regions):
-            if not self._is_by_time:
-                page.build_index(self._workspace.index_memory)
-            counts[numbers] += np.maximum(page.count(regions[numbers]), 0)
-        return counts
+        index_memory = None if self._is_by_time else self._workspace.index_memory
+        return lookups.count_changes(self._list.find_pages(regions), regions, index_memory)
 
     def shorten(self, regions: Regions, changes: int, direction: int) -> Regions:
         """Cut each region after about so many stored changes from its start (``direction`` 1) or its end (−1)."""
-        limits = (regions.lasts if direction > 0 else regions.firsts).copy()
-        shortened = replace(regions, lasts=limits) if direction > 0 else replace(regions, firsts=limits)
-        # The nearest rows are usually in the first pages of this order. Pages beyond the limits so far are not opened.
-        for page, numbers in _search(self._list_pages(regions)[::direction], shortened):
-            nearby = shortened[numbers]
-            if (rows := page.look_up(nearby)) is None:
-                continue
-            begins, ends = nearby.locate(rows.keys)
-            is_long = ends - begins >= changes
-            positions = rows.keys[1][(begins + changes - 1 if direction > 0 else ends - changes)[is_long]]
-            limits[numbers[is_long]] = positions
-        return shortened
+        return lookups.shorten_regions(self._list.find_pages(regions), regions, changes, direction)
 
     def scan(self, keys: KeyRange = (None, None)) -> Iterator[pa.Table]:
         """Yield the rows in their order, in parts of about a segment. No output may depend on where these end."""
-        runs = self._limit_fan_in(self._runs) if keys == (None, None) else self._runs
-        pages = [page for page in _pages_of(runs) if page.overlaps(keys)]
-        for part in divide_keys(pages, SEGMENT_BYTES, keys):
-            if len(rows := merge_range(pages, part, self.empty)):
-                yield rows
+        runs = self._limit_fan_in(self._list.runs) if keys == (None, None) else self._list.runs
+        yield from scan_pages(list_pages(runs), keys, SEGMENT_BYTES, self.empty)
 
     def read_in_parts(self, region: Regions, part_rows: int) -> Iterator[pa.Table]:
         """Yield the rows of a single region, exactly so many at a time. The last part has the rest, and may be empty."""
         [[scope], [first], [last]] = region.as_array().tolist()
         rest = self.empty
-        for rows in self.scan(((scope, first, _LEAST_ID), (scope, last + 1, _LEAST_ID))):
+        for rows in self.scan(((scope, first, LEAST_ID), (scope, last + 1, LEAST_ID))):
             rest = pa.concat_tables([rest, rows])
             while len(rest) > part_rows:
                 yield rest[:part_rows].combine_chunks()
@@ -262,22 +200,16 @@ class Store:
 
     def read_page(self, region: Regions, start: Key, count: int) -> tuple[pa.Table, Key]:
         """Return so many rows of a single region from a key on, and the key of the next. An empty key is either end."""
-        [[scope], [first], [last]] = region.as_array().tolist()
-        rows = self.empty
-        for part in self.scan((start or (scope, first, _LEAST_ID), (scope, last + 1, _LEAST_ID))):
-            rows = pa.concat_tables([rows, part])
-            if len(rows) > count:
-                return rows[:count].combine_chunks(), tuple(int(numbers[count]) for numbers in keys_of(rows))
-        return rows.combine_chunks(), ()
+        return read_first_rows(self._list.find_pages(region), region, start, count, SEGMENT_BYTES, self.empty)
 
     def compact(self) -> None:
         """Merge all runs, so that no segment has a removed row."""
         self._long_merge = None
-        self._advance(_Merge(0, len(self._runs), steps=1))
+        self._advance(_Merge(0, len(self._list.runs), steps=1))
 
     def purge(self) -> None:
         """Make sure that no segment has a removed row."""
-        if self._totals[-1].removals:
+        if self._list.totals[-1].removals:
             self.compact()
 
     def cut_out(self, select: Callable[[pa.Table], Mask]) -> pa.Table:
@@ -294,35 +226,25 @@ class Store:
 
     def drop_rows(self, select: Callable[[pa.Table], Mask]) -> None:
         """Forget stored changes. Those of one key must be selected together."""
-        self._replace_pages(lambda page: self._filter_page(page, select))
+        self._list.replace_pages(lambda page: self._filter_page(page, select))
+        self._long_merge = None
 
     def drop_before(self, position: int) -> None:
         """Forget the changes with earlier positions. It only reads the segments that also have others."""
-
-        def shorten(page: Page) -> list[Page]:
-            if page.least_position >= position:
-                return [page]
-            if page.greatest_position < position:
-                return []
-            return self._filter_page(page, lambda rows: numbers_of(rows, POSITION) < position)
-
-        self._replace_pages(shorten)
+        self._list.drop_before(
+            position, partial(self._filter_page, select=lambda rows: numbers_of(rows, POSITION) < position)
+        )
+        self._long_merge = None
 
     def _filter_page(self, page: Page, select: Callable[[pa.Table], Mask]) -> list[Page]:
         rows = page.open(self.schema.names)
         is_selected = select(rows)
         return self._cut(take_rows(rows, ~is_selected)) if is_selected.any() else [page]
 
-    def _replace_pages(self, replace_page: Callable[[Page], list[Page]]) -> None:
-        runs = [Run([new for page in run.pages for new in replace_page(page)]) for run in self._runs]
-        self._replace_runs(0, len(self._runs), [run for run in runs if run.pages])
-        self._long_merge = None
-
     def fork(self) -> "Store":
         """Return a store with the same segments, which changes independently of this one."""
         fork = copy.copy(self)
-        fork._runs = self._runs[:]
-        fork._totals = self._totals[:]
+        fork._list = self._list.fork()
         fork._long_merge = None
         return fork
 
@@ -331,24 +253,17 @@ class Store:
         if self.count_rows() != other.count_rows():
             return False
         shared = set(self.segments) & set(other.segments)
-        own_pages = [page for page in _pages_of(self.runs) if page.segment not in shared]
-        other_pages = [page for page in _pages_of(other.runs) if page.segment not in shared]
+        own_pages = [page for page in list_pages(self.runs) if page.segment not in shared]
+        other_pages = [page for page in list_pages(other.runs) if page.segment not in shared]
         return _sum_hashes(own_pages, columns) == _sum_hashes(other_pages, columns)
 
     def count_rows(self) -> int:
         """Return how many rows remain after all removals."""
-        return self._totals[-1].rows - 2 * self._totals[-1].removals
+        return self._list.totals[-1].rows - 2 * self._list.totals[-1].removals
 
     def state(self) -> State:
         """Return the segments, for a checkpoint."""
-        state: State = {
-            f"{run_number}.{number}": page.segment.state()
-            for run_number, run in enumerate(self._runs)
-            for number, page in enumerate(run.pages)
-        }
-        if pages := _pages_of(self._runs):
-            statistics = b"".join(page.statistics for page in pages)
-            state[STATISTICS] = np.frombuffer(statistics, np.int64).reshape(len(pages), -1)
+        state = self._list.state()
         if (merge := self._long_merge) is not None:
             state["merge"] = np.array([merge.first, merge.end, merge.steps], np.int64)
             # A restored merge begins again. But the cache can only evict these once a checkpoint has uploaded them.
@@ -358,34 +273,8 @@ class Store:
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned. It opens no segment, unless the statistics are missing."""
-        runs: dict[int, list[Page]] = {}
-        places = sorted(tuple(map(int, name.split("."))) for name in arrays if name[0].isdigit())
-        for row, (run, number) in enumerate(places):
-            segment = Segment.of_state(self._workspace, arrays[f"{run}.{number}"])
-            if STATISTICS in arrays:
-                statistics = arrays[STATISTICS][row].tobytes()
-            else:
-                rows = self._format.deserialize(segment.read())
-                statistics = compute_statistics(KeyedRows.of(rows), self._format.measure(rows))
-            runs.setdefault(run, []).append(Page(segment, statistics, self._format, self._workspace.page_memory))
-        self._replace_runs(0, len(self._runs), [Run(pages) for pages in runs.values()])
+        self._list.restore(arrays)
         self._long_merge = _Merge(*arrays["merge"].tolist()) if "merge" in arrays else None
-
-    def _replace_runs(self, first: int, end: int, runs: list[Run]) -> None:
-        self._runs[first:end] = runs
-        self._totals[first:] = accumulate(self._runs[first:], RunTotals.add, initial=self._totals[first])
-
-    def _list_pages(self, regions: Regions) -> list[Page]:
-        """Return the pages that may have positions of some regions, the oldest first."""
-        if not len(regions):
-            return []
-        least, greatest, slots = find_extent(regions.firsts, regions.lasts)
-        first_run = bisect_left(self._totals, least, lo=1, key=lambda totals: totals.greatest_position) - 1
-        return [
-            page
-            for page in _pages_of(self._runs[first_run:])
-            if page.greatest_position >= least and page.least_position <= greatest and page.slots & slots
-        ]
 
     def _cut(self, rows: pa.Table, *, is_cold: bool = False) -> list[Page]:
         if not len(rows):
@@ -399,26 +288,8 @@ class Store:
         return [self._create_page(part, self._format.measure(part), is_cold=is_cold) for part in parts]
 
     def _create_page(self, rows: pa.Table, value_bytes: int, *, is_cold: bool) -> Page:
-        content = serialize_rows(rows)
-        is_brief = len(rows) < SMALL_ROWS and content.size <= BRIEF_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
         is_cold = (is_cold or self._policy.is_only_scanned) and self._policy.is_large(len(rows), value_bytes)
-        block_rows = self._choose_block_rows(rows, content.size)
-        segment = Segment(self._workspace, content, is_brief=is_brief, is_cold=is_cold, block_rows=block_rows)
-        # Rows that stay open must use the memory of the segment, and no further buffers.
-        changes = KeyedRows.of(self._format.deserialize(content) if segment.is_in_memory else rows)
-        page = Page(segment, compute_statistics(changes, value_bytes), self._format, self._workspace.page_memory)
-        if segment.is_in_memory:
-            page.keep_open(changes)
-        return page
-
-    def _choose_block_rows(self, rows: pa.Table, size_bytes: int) -> int | None:
-        block_rows = choose_block_rows(len(rows), size_bytes)
-        if block_rows is None or self._policy.is_only_scanned:
-            return None
-        # Series compress much better in one piece, and lookups skip most of their files by time.
-        if self._is_by_time and SERIES_ROWS * np.count_nonzero(starts_of(numbers_of(rows, SCOPE))) <= len(rows):
-            return None
-        return block_rows
+        return self._writer.create_page(rows, value_bytes, is_brief=len(rows) < SMALL_ROWS, is_cold=is_cold)
 
     def _limit_fan_in(self, runs: list[Run]) -> list[Run]:
         """Return runs with the same changes, of which the cache can hold a page each, by merging neighbours.
@@ -439,7 +310,7 @@ class Store:
         return runs
 
     def _merge_runs(self, runs: list[Run]) -> Run:
-        pages = _pages_of(runs)
+        pages = list_pages(runs)
         return Run(self._merge_ranges(pages, divide_keys(pages, SEGMENT_BYTES)))
 
     def _merge_ranges(self, pages: Sequence[Page], ranges: Sequence[KeyRange], *, is_cold: bool = False) -> list[Page]:
@@ -450,25 +321,25 @@ class Store:
 
     def _add_run(self, changes: pa.Table, size: RunSize) -> None:
         """Add consolidated changes. If a small merge is due, they go into it without becoming a segment first."""
-        end = len(self._runs)
+        end = len(self._list.runs)
         first = self._choose_merge(size)
-        merged_bytes = size.value_bytes + self._totals[end].value_bytes - self._totals[first].value_bytes
+        merged_bytes = size.value_bytes + self._list.totals[end].value_bytes - self._list.totals[first].value_bytes
         if first < end and self._long_merge is None and 2 * merged_bytes <= min(SEGMENT_BYTES, MERGE_STEP_BYTES):
-            older = [page.open() for page in _pages_of(self._runs[first:])]
+            older = [page.open() for page in list_pages(self._list.runs[first:])]
             pages = self._cut(consolidate(pa.concat_tables([self.empty, *older, changes])))
-            self._replace_runs(first, end, [Run(pages)] if pages else [])
+            self._list.replace_runs(first, end, [Run(pages)] if pages else [])
         else:
-            self._replace_runs(end, end, [Run(self._cut(changes))])
+            self._list.replace_runs(end, end, [Run(self._cut(changes))])
             self._merge_from(first)
 
     def _merge_from(self, first: int) -> None:
         """Begin to merge a run with any newer ones, and continue a long merge."""
-        end = len(self._runs)
-        if self._policy.spares_newest and end - first > MIN_FAN_IN and self._runs[-1].value_bytes >= LARGE_BYTES:
+        end = len(self._list.runs)
+        if self._policy.spares_newest and end - first > MIN_FAN_IN and self._list.runs[-1].value_bytes >= LARGE_BYTES:
             end -= 1
         if first < end - 1:
             if self._long_merge is None:
-                steps = 1 + sum(run.value_bytes for run in self._runs[first:]) // MERGE_STEP_BYTES
+                steps = 1 + sum(run.value_bytes for run in self._list.runs[first:]) // MERGE_STEP_BYTES
                 self._long_merge = _Merge(first, end, steps)
             else:
                 self._advance(_Merge(first, end, steps=1))
@@ -479,22 +350,22 @@ class Store:
 
     def _advance(self, merge: _Merge) -> None:
         if merge.remaining is None:
-            merge.inputs = _pages_of(self._limit_fan_in(self._runs[merge.first : merge.end]))
+            merge.inputs = list_pages(self._limit_fan_in(self._list.runs[merge.first : merge.end]))
             merge.remaining = divide_keys(merge.inputs, SEGMENT_BYTES)
         count = len(merge.remaining) // merge.steps
-        is_cold = self._policy.spares_newest and merge.end < len(self._runs)
+        is_cold = self._policy.spares_newest and merge.end < len(self._list.runs)
         merge.merged += self._merge_ranges(merge.inputs, merge.remaining[:count], is_cold=is_cold)
         del merge.remaining[:count]
         merge.steps -= 1
         if not merge.steps:
-            self._replace_runs(merge.first, merge.end, [Run(merge.merged)] if merge.merged else [])
+            self._list.replace_runs(merge.first, merge.end, [Run(merge.merged)] if merge.merged else [])
 
     def _choose_merge(self, newest: RunSize) -> int:
         """Return the oldest run that should be merged with all newer ones, once a further run is added."""
-        runs = self._runs
+        runs = self._list.runs
         oldest = 0 if self._long_merge is None else self._long_merge.end
-        removals = self._totals[-1].removals + newest.removals
-        if not oldest and removals > self._policy.max_removed_share * (self._totals[-1].rows + newest.rows):
+        removals = self._list.totals[-1].removals + newest.removals
+        if not oldest and removals > self._policy.max_removed_share * (self._list.totals[-1].rows + newest.rows):
             return 0
         first = len(runs)
         newer_rows = 0
@@ -515,23 +386,6 @@ class Store:
             return True
         is_passed = isinstance(run, Run) and run.pages[-1].last_key[0] < newest.least_scope
         return self._policy.has_ordered_scopes and is_passed and run.value_bytes >= LARGE_BYTES
-
-
-def _pages_of(runs: Sequence[Run]) -> list[Page]:
-    return [page for run in runs for page in run.pages]
-
-
-def _search(pages: Iterable[Page], regions: Regions) -> Iterator[tuple[Page, I64]]:
-    """Yield each page that may have rows of some regions, with the numbers of these."""
-    return ((page, numbers) for page in pages if len(numbers := page.select_regions(regions)))
-
-
-def _select_net_changes(changes: pa.Table, signs: I64, numbers: I64) -> I64:
-    """Return those of some ascending rows that do not cancel each other, in the order of their keys."""
-    scopes, positions, ids = keys_of(changes)
-    if len(numbers) == len(changes):
-        return sort_net_changes((scopes, positions, ids), signs == REMOVED)
-    return numbers[sort_net_changes((scopes[numbers], positions[numbers], ids[numbers]), signs[numbers] == REMOVED)]
 
 
 def _sum_hashes(pages: Iterable[Page], columns: Sequence[str]) -> int:

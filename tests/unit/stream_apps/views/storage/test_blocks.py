@@ -9,7 +9,7 @@ import pytest
 
 from fluvial.errors import LostFileError
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
-from fluvial.stream_apps.views.storage import cache, runs, segments, store
+from fluvial.stream_apps.views.storage import cache, page_writer, runs, segments, store
 from fluvial.stream_apps.views.storage.block_index import SEARCHED_COLUMNS, pack_with_index, read_index
 from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_contain
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns, with_sign
@@ -132,7 +132,7 @@ def test_blocks_give_the_rows_and_counts_of_decoded_files(tmp_path, seed):
 
 
 def test_files_without_an_index_are_decoded_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(store, "choose_block_rows", lambda *_: None)
+    monkeypatch.setattr(page_writer, "choose_block_rows", lambda *_: None)
     rows = make_rows(10_000)
     reader, _ = open_store(tmp_path, upload_rows(rows, open_directory(tmp_path)))
     with count_reads() as reads:

@@ -14,7 +14,7 @@ from fluvial.stream_apps.views import shuffle
 from fluvial.stream_apps.views.nodes import reach as reaches
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Reach
-from fluvial.stream_apps.views.storage import segments
+from fluvial.stream_apps.views.storage import page_writer, segments
 from fluvial.stream_apps.views.storage import store as stores
 from fluvial.stream_apps.views.storage.changes import keys_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import LAST
@@ -110,9 +110,9 @@ def test_small_write_makes_one_segment_in_memory_and_reads_decode_nothing(tmp_pa
     written_bytes = workspace.cache.recent.added_bytes
     store.write(make_additions(range(900), [1] * 900))
 
-    monkeypatch.setattr(stores, "Segment", Mock(wraps=segments.Segment))
+    monkeypatch.setattr(page_writer, "Segment", Mock(wraps=segments.Segment))
     store.write(make_additions([7], [2]))
-    assert (stores.Segment.call_count, workspace.cache.recent.added_bytes) == (1, written_bytes)
+    assert (page_writer.Segment.call_count, workspace.cache.recent.added_bytes) == (1, written_bytes)
     monkeypatch.delattr(PageFormat, "deserialize")
     assert store.read(regions)[POSITION].to_pylist() == [0, 1, 2]
 
