@@ -2,8 +2,8 @@
 
 Each copy is in one of four tiers, which evict the least recently used one when they need its room:
 
-    recent      decoded, written or read lately. Most runs are merged away before they leave it, and so are never packed
-    frequent    decoded again for lookups, or for a merge that reads it piece by piece. Writes and scans do not displace these
+    frequent    decoded, for the lookups and merges to come. Most runs are merged away here, and so are never packed
+    recent      decoded, and only passing through: sealed runs of stores by time, and what scans have read
     unsent      packed, not uploaded. These cannot be evicted: the worker limits them by checkpoints and backpressure
     uploaded    packed; it has the rest of the limit
 
@@ -61,7 +61,7 @@ MAX_RECENT_BYTES = 384 << 20
 # The parts of the limit that decoded copies may take.
 RECENT_SHARE = 0.25
 FREQUENT_SHARE = 0.4
-# A recent copy that is followed by this part of its tier's limit will hardly be merged away before it leaves.
+# A recent copy that is followed by this part of its tier's limit will leave soon.
 PACK_AHEAD_SHARE = 0.6
 # A segment whose blocks can be read only displaces copies that were not used for so long.
 STALE_SECONDS = 60.0
@@ -113,7 +113,7 @@ class CacheEntry:
     stored_file: StoredFile | None = None
     was_unpacked: bool = False
     is_removed: bool = False
-    is_looked_up: bool = False
+    is_frequent: bool = False
     used_at: float = 0.0
     # Both threads of a merge need the same segments at the same time.
     decoding: threading.Lock = field(default_factory=threading.Lock)
@@ -219,7 +219,12 @@ class DiskCache:
     # --- segments
 
     def add_new(self, entry: CacheEntry, content: pa.Buffer) -> None:
-        """Store the Arrow stream of a new segment."""
+        """Store the Arrow stream of a new segment. It is only packed when a checkpoint needs it, or another copy its room."""
+        if not self._add_frequent(entry, content):
+            self.pack(entry, content)
+
+    def add_sealed(self, entry: CacheEntry, content: pa.Buffer) -> None:
+        """Like `add_new`, for a segment that will not be merged, and that only the next few batches read."""
         if not self._add_recent(entry, content):
             self.pack(entry, content)
 
@@ -237,8 +242,8 @@ class DiskCache:
             if path := self.folder.take_leftover(_key_of(entry.stored_file)):
                 self._add(self.uploaded, entry, PackedFile(path))
             if path := self.folder.take_leftover(_decoded_key_of(entry.stored_file)):
-                entry.is_looked_up = True
-                self._add(self.frequent, entry, DecodedFile.of_leftover(path))
+                entry.is_frequent = True
+                self._add(self.frequent, entry, DecodedFile.of_stamped(path))
         self.evict()
 
     def read_decoded(self, entry: CacheEntry) -> pa.Buffer:
@@ -300,23 +305,33 @@ class DiskCache:
             with suppress(OSError):
                 path = copy.path.rename(self.folder.choose_path(f"{copy.checksum}.{_key_of(file)}"))
                 self._add(self.uploaded, entry, PackedFile(path))
+        self._name_for_restart(entry)
         self.evict()
 
+    def _name_for_restart(self, entry: CacheEntry) -> None:
+        """Give the frequent copy of an uploaded segment the name by which `add_leftover` finds it."""
+        with self._lock, suppress(OSError):
+            copy = self.frequent.copies.get(entry)
+            if isinstance(copy, DecodedFile) and entry.stored_file is not None:
+                path = self.folder.choose_path(f"{copy.stamp}.{_decoded_key_of(entry.stored_file)}")
+                path.hardlink_to(copy.path)  # a reader may be about to open the old name
+                self.frequent.copies[entry] = DecodedFile.of_stamped(path)
+
     def promote(self, entry: CacheEntry) -> None:
-        """Protect a decoded copy from new segments and scans, if these have displaced it before."""
+        """Protect a decoded copy from sealed segments and scans, if these have displaced it before."""
         if entry.was_unpacked and entry in self.recent.copies:
             with self._lock:
                 if copy := self.recent.pop(entry):
                     self.frequent.add(entry, copy)
-            self.evict()
+            self._shrink(self.frequent, self._frequent_limit)
 
     def demote(self, entry: CacheEntry) -> None:
-        """Let a promoted copy compete with the recent ones again, unless it was decoded for lookups."""
-        if entry in self.frequent.copies and not entry.is_looked_up:
+        """Let a promoted copy compete with the recent ones again."""
+        if entry in self.frequent.copies and not entry.is_frequent:
             with self._lock:
                 if copy := self.frequent.pop(entry):
                     self.recent.add(entry, copy)
-            self._shrink_recent(self._recent_limit)
+            self._shrink(self.recent, self._recent_limit)
 
     def remove(self, entry: CacheEntry) -> None:
         """Delete the copies of a segment. The garbage collector may call it under the lock; then `evict` deletes them."""
@@ -392,16 +407,17 @@ class DiskCache:
         with self._lock:
             self._drop_removed()
             # Decoded copies keep their shares when unsent files exceed the rest, or a large merge would thrash.
-            self.frequent.shrink(self._frequent_limit)
-            if self.recent.size_bytes > self._recent_limit:
-                self._drop_packed_recent()
+            self._drop_packed(self.frequent, self._frequent_limit)
+            self._drop_packed(self.recent, self._recent_limit)
             while self.uploaded.copies and self.used_bytes + needed_bytes > limit:
                 self.uploaded.pop(self.uploaded.oldest)
 
-    def _drop_packed_recent(self) -> None:
-        for entry in list(filter(self._is_packed, self.recent.copies)):
-            if self.recent.size_bytes > self._recent_limit:
-                self.recent.pop(entry)
+    def _drop_packed(self, tier: Tier[Copy], max_bytes: float) -> None:
+        if tier.size_bytes <= max_bytes:
+            return
+        for entry in list(filter(self._is_packed, tier.copies)):
+            if tier.size_bytes > max_bytes:
+                tier.pop(entry)
 
     @property
     def can_pack_ahead(self) -> bool:
@@ -456,17 +472,18 @@ class DiskCache:
     def _is_packed(self, entry: CacheEntry) -> bool:
         return entry.stored_file is not None or entry in self.unsent.copies
 
-    def _shrink_recent(self, max_bytes: float) -> None:
+    def _shrink(self, tier: Tier[Copy], max_bytes: float) -> None:
+        """Evict decoded copies, after packing those that are the only ones."""
         while True:
             with self._lock:
-                if not self.recent.copies or self.recent.size_bytes <= max_bytes:
+                if not tier.copies or tier.size_bytes <= max_bytes:
                     return
-                entry = self.recent.oldest
+                entry = tier.oldest
             # The read makes it the newest, so that another thread packs another one.
-            if not self._is_packed(entry) and (content := self._read(entry, self.recent)):
+            if not self._is_packed(entry) and (content := self._read(entry, tier)):
                 self.pack(entry, content)
             with self._lock:
-                self.recent.pop(entry)
+                tier.pop(entry)
 
     # --- copies
 
@@ -498,24 +515,21 @@ class DiskCache:
         return pa.py_buffer(content)
 
     def _add_recent(self, entry: CacheEntry, content: pa.Buffer) -> bool:
-        if content.size > self._recent_limit:
+        return self._add_decoded(self.recent, self._recent_limit, entry, content)
+
+    def _add_frequent(self, entry: CacheEntry, content: pa.Buffer) -> bool:
+        entry.is_frequent = self._add_decoded(self.frequent, self._frequent_limit, entry, content)
+        self._name_for_restart(entry)
+        return entry.is_frequent
+
+    def _add_decoded(self, tier: Tier[Copy], max_bytes: float, entry: CacheEntry, content: pa.Buffer) -> bool:
+        if content.size > max_bytes:
             return False
-        self._shrink_recent(self._recent_limit - content.size)
+        self._shrink(tier, max_bytes - content.size)
         copy = self._write(DecodedFile, _PRIVATE_SUFFIX, content)
         if copy is not None:
-            self._add(self.recent, entry, copy)
+            self._add(tier, entry, copy)
         return copy is not None
-
-    def _add_frequent(self, entry: CacheEntry, content: pa.Buffer) -> None:
-        if content.size > self._frequent_limit:
-            return
-        with self._lock:
-            self.frequent.shrink(self._frequent_limit - content.size)
-        file = entry.stored_file
-        suffix = _PRIVATE_SUFFIX if file is None else f"{compute_checksum(content)}.{_decoded_key_of(file)}"
-        if copy := self._write(DecodedFile, suffix, content):
-            entry.is_looked_up = True
-            self._add(self.frequent, entry, copy)
 
     def _add_packed(self, entry: CacheEntry, content: pa.Buffer) -> None:
         checksum = compute_checksum(content)

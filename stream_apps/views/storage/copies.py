@@ -1,8 +1,10 @@
 """Local copies of segments. A file is deleted with its object, so an eviction never takes it away from a reader."""
 
+import uuid
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,7 +40,7 @@ class MemoryCopy:
 class DecodedFile:
     """An Arrow stream. Most reads need few of its bytes, so only its size and modification time are verified.
 
-    One that a later process may take over is named like a `PackedFile`.
+    One that a later process may take over is named like a `PackedFile`, with its `stamp` as the checksum.
     """
 
     def __init__(self, path: Path) -> None:
@@ -47,13 +49,18 @@ class DecodedFile:
         self.path = path
         self.size_bytes = status.st_size
         self._modified_ns = status.st_mtime_ns
-        self._unverified_checksum: str | None = None
+
+    @property
+    def stamp(self) -> str:
+        """Changes with the file, and when the machine starts again: its crash may have left the file incomplete."""
+        return compute_checksum(f"{read_boot_id()} {self.size_bytes} {self._modified_ns}".encode())
 
     @classmethod
-    def of_leftover(cls, path: Path) -> "DecodedFile":
-        """Return the file of an earlier process. Its first read verifies it, because a crash may have left it incomplete."""
+    def of_stamped(cls, path: Path) -> "DecodedFile":
+        """Return a file with a stamp in its name, or raise `OSError` if that is outdated."""
         file = cls(path)
-        file._unverified_checksum = path.name.split(".")[1]
+        if file.stamp != path.name.split(".")[1]:
+            raise OSError(f"{path} may be damaged")
         return file
 
     def read(self) -> pa.Buffer:
@@ -61,11 +68,7 @@ class DecodedFile:
         status = self.path.stat()
         if (status.st_size, status.st_mtime_ns) != (self.size_bytes, self._modified_ns):
             raise OSError(f"another program has changed {self.path}")
-        content = map_file(self.path)
-        if (checksum := self._unverified_checksum) and compute_checksum(content) != checksum:
-            raise OSError(f"{self.path} is damaged")
-        self._unverified_checksum = None
-        return content
+        return map_file(self.path)
 
 
 class PackedFile:
@@ -91,6 +94,15 @@ Copy = MemoryCopy | DecodedFile | PackedFile
 def compute_checksum(content: bytes | pa.Buffer) -> str:
     """Return the checksum in the name of a `PackedFile`."""
     return f"{google_crc32c.value(bytes(content)):08x}"
+
+
+@cache
+def read_boot_id() -> str:
+    """Return the id of this run of the operating system. If it has none, return one that no other process has."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text()
+    except OSError:
+        return uuid.uuid4().hex
 
 
 def map_file(path: Path) -> pa.Buffer:

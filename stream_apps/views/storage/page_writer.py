@@ -36,12 +36,15 @@ class PageWriter:
     is_by_time: bool
     is_only_scanned: bool
 
-    def create_page(self, rows: pa.Table, value_bytes: int, *, is_brief: bool, is_cold: bool) -> Page:
+    def create_page(self, rows: pa.Table, value_bytes: int, *, is_brief: bool, is_cold: bool, is_large: bool) -> Page:
         """Store sorted changes. The next write replaces brief ones, and no batch reads cold ones."""
         content = serialize_rows(rows)
         is_brief = is_brief and content.size <= BRIEF_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
         block_rows = self._choose_block_rows(rows, content.size)
-        segment = Segment(self.workspace, content, is_brief=is_brief, is_cold=is_cold, block_rows=block_rows)
+        is_sealed = self.is_by_time and is_large
+        segment = Segment(
+            self.workspace, content, is_brief=is_brief, is_cold=is_cold, is_sealed=is_sealed, block_rows=block_rows
+        )
         # Rows that stay open must use the memory of the segment, and no further buffers.
         changes = KeyedRows.of(self.page_format.deserialize(content) if segment.is_in_memory else rows)
         page = Page(segment, compute_statistics(changes, value_bytes), self.page_format, self.workspace.page_memory)

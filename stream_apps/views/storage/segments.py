@@ -31,11 +31,12 @@ class Segment(Immutable):
         *,
         is_brief: bool = False,
         is_cold: bool = False,
+        is_sealed: bool = False,
         block_rows: int | None = None,
     ) -> None:
         """``content`` is an Arrow stream, or a file that is not read yet. No batch is expected to read a cold one.
 
-        ``block_rows`` is for sorted rows in which keys are looked up; see `block_index`.
+        A sealed one will not be merged. ``block_rows`` is for sorted rows in which keys are looked up; see `block_index`.
         """
         self._cache = workspace.cache
         self._entry = CacheEntry(block_rows)
@@ -49,8 +50,12 @@ class Segment(Immutable):
             if (self.is_small or is_brief) and workspace.segment_memory.reserve(content.size, self):
                 self._content = content
                 return
-            add = self._cache.add_cold if is_cold else self._cache.add_new
-            add(self._entry, content)
+            if is_cold:
+                self._cache.add_cold(self._entry, content)
+            elif is_sealed:
+                self._cache.add_sealed(self._entry, content)
+            else:
+                self._cache.add_new(self._entry, content)
         weakref.finalize(self, self._cache.remove, self._entry)
 
     @classmethod

@@ -289,7 +289,10 @@ class Store:
 
     def _create_page(self, rows: pa.Table, value_bytes: int, *, is_cold: bool) -> Page:
         is_cold = (is_cold or self._policy.is_only_scanned) and self._policy.is_large(len(rows), value_bytes)
-        return self._writer.create_page(rows, value_bytes, is_brief=len(rows) < SMALL_ROWS, is_cold=is_cold)
+        is_large = self._policy.is_large(len(rows), value_bytes) or 2 * value_bytes > SEGMENT_BYTES
+        return self._writer.create_page(
+            rows, value_bytes, is_brief=len(rows) < SMALL_ROWS, is_cold=is_cold, is_large=is_large
+        )
 
     def _limit_fan_in(self, runs: list[Run]) -> list[Run]:
         """Return runs with the same changes, of which the cache can hold a page each, by merging neighbours.

@@ -158,7 +158,7 @@ DAMAGES = {
 
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_damaged_copy_is_replaced_and_damaged_original_is_reported(tmp_path, monkeypatch, damage):
-    monkeypatch.setattr(cache, "MAX_RECENT_BYTES", 0)
+    monkeypatch.setattr(cache, "FREQUENT_SHARE", 0)
     rows = make_rows(1_000).sort_by(SCOPE)
     writer, disk = open_store(tmp_path, {})
     writer.write(rows)

@@ -15,7 +15,7 @@ import pytest
 from fluvial.errors import LostStateError
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, RemoteSegment, StoredFile
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
-from fluvial.stream_apps.views.storage import cache, segments, store
+from fluvial.stream_apps.views.storage import cache, copies, segments, store
 from fluvial.stream_apps.views.storage.cache import DiskCache, ViewResourceError
 from fluvial.stream_apps.views.storage.changes import with_columns, with_sign
 from fluvial.stream_apps.views.storage.folder import FOLDER_PREFIX
@@ -309,3 +309,29 @@ def test_cold_pages_get_no_decoded_files_and_little_memory(tmp_path, monkeypatch
         assert process.cache.pack_ahead()
     assert len(list_files(tmp_path)) == len(process.cache.unsent.copies) == 5
     assert process.has_pages(5)
+
+
+@pytest.mark.parametrize("limit", [SMALL, LARGE])
+def test_runs_that_will_be_merged_are_only_packed_for_room(tmp_path, monkeypatch, limit):
+    monkeypatch.setattr(cache, "MAX_RECENT_BYTES", 0)
+    process = Process(tmp_path, limit, is_by_time=False)
+    for number in range(10):
+        process.store.write(page_rows(number))
+        assert not process.cache.pack_ahead()
+    assert process.has_pages(10)
+    assert bool(process.cache.unsent.added_bytes) == (limit == SMALL)
+
+
+@pytest.mark.parametrize("has_rebooted", [False, True])
+def test_written_pages_stay_decoded_until_the_machine_restarts(tmp_path, monkeypatch, decodings, has_rebooted):
+    monkeypatch.setattr(copies, "read_boot_id", lambda: "first")
+    first = Process(tmp_path, LARGE, is_by_time=False)
+    first.cache.folder.make_persistent()
+    state = first.fill(3)
+    first.cache.save()
+    monkeypatch.setattr(copies, "read_boot_id", lambda: "second" if has_rebooted else "first")
+    successor = Process(tmp_path, LARGE, is_by_time=False)
+    successor.cache.folder.make_persistent()
+    successor.store.restore(state)
+    assert successor.has_pages(3)
+    assert (bool(decodings), successor.cache.misses) == (has_rebooted, 0)

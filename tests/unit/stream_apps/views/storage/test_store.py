@@ -107,12 +107,12 @@ def test_small_write_makes_one_segment_in_memory_and_reads_decode_nothing(tmp_pa
     regions = Regions(*np.array([[7], [0], [9]]))
     store.write(make_additions(range(3_000), [0] * 3_000))
     store.read(regions)
-    written_bytes = workspace.cache.recent.added_bytes
+    written_bytes = workspace.cache.frequent.added_bytes
     store.write(make_additions(range(900), [1] * 900))
 
     monkeypatch.setattr(page_writer, "Segment", Mock(wraps=segments.Segment))
     store.write(make_additions([7], [2]))
-    assert (page_writer.Segment.call_count, workspace.cache.recent.added_bytes) == (1, written_bytes)
+    assert (page_writer.Segment.call_count, workspace.cache.frequent.added_bytes) == (1, written_bytes)
     monkeypatch.delattr(PageFormat, "deserialize")
     assert store.read(regions)[POSITION].to_pylist() == [0, 1, 2]
 
