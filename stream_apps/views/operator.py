@@ -457,7 +457,7 @@ class ViewOperator(Operator):
             states = [frozen for part in self.parts for frozen in part.dataflow.frozen.values()]
             by_digest = {frozen.step.digest: frozen.describe_completeness() for frozen in states}
             summary |= summarize_frozen(table.history.horizon_ms, by_digest)
-        if self.progress.has_barriers:
+        if self.progress.has_barriers or self.view.sorts_backlogs:  # 0.4 does not know plans of version 6
             summary[FORMAT_FIELD] = BARRIER_CHECKPOINT_FORMAT
         return summary | ({CLOCK_MS: time_of(self.progress.finished_epoch)} if self.view.has_clock else {})
 

@@ -210,6 +210,7 @@ class Recompute(Node):
         grouping_sets: the columns of each, if it is an aggregate.
         merges_rarely: whether its stores put off large merges, because most reads end in the newest run.
         batches_backlogs: whether it puts off the work that the next records of a backlog would make it repeat.
+        sorts_backlogs: whether it may take a large input in the order of its scopes.
         rank_limit: the greatest rank that it keeps, if it is a top N by rank.
         reads_top_rows: whether its input has only the rows of a top N.
     """
@@ -221,6 +222,7 @@ class Recompute(Node):
     has_rows_without_input: bool = False
     merges_rarely: bool = False
     batches_backlogs: bool = False
+    sorts_backlogs: bool = False
     fallback: Fallback | None = field(default=None, repr=False)
     grouping_sets: Sequence[Sequence[str]] = field(default=(), repr=False)
     rank_limit: int = field(default=0, repr=False)

@@ -129,7 +129,7 @@ class PlannedView:
     @property
     def corrected(self) -> "PlannedView":
         """Of a view with the newest plan: itself with the first plan that has no ``faults``. That is version 3 or 4."""
-        return self.versions[-2]
+        return self.versions[-3]
 
     @property
     def has_improved_plan(self) -> bool:
@@ -207,6 +207,11 @@ class PlannedView:
     def batches_backlogs(self) -> bool:
         """Whether it has the rules of version 5 for backlogs."""
         return any(isinstance(node, Recompute) and node.batches_backlogs for part in self.parts for node in part.nodes)
+
+    @cached_property
+    def sorts_backlogs(self) -> bool:
+        """Whether it has a node of version 6. A plan without state is the same as in version 5."""
+        return any(isinstance(node, Recompute) and node.sorts_backlogs for part in self.parts for node in part.nodes)
 
     @property
     def begins_with_epochs(self) -> bool:

@@ -33,7 +33,7 @@ from fluvial.stream_apps.views.plan.syntax import (
 from fluvial.stream_apps.views.plan.time_column import choose_time, list_time_candidates
 from fluvial.stream_apps.views.plan.top_rows import add_places
 from fluvial.stream_apps.views.plan.traversal import count_tree_nodes, list_nodes, rewrite_nodes
-from fluvial.stream_apps.views.plan.versions import add_version_5, apply_newest_rules, apply_rules
+from fluvial.stream_apps.views.plan.versions import add_version_5, add_version_6, apply_newest_rules, apply_rules
 from fluvial.stream_apps.views.plan.view_scans import is_worth_scanning, keeps_types, rename_outputs, scan_view
 from fluvial.stream_apps.views.plan.windows import plan_windows
 from fluvial.stream_apps.views.results.layout import NULL_TYPE
@@ -50,7 +50,8 @@ def plan_view(
 ) -> PlannedView:
     """Return the plan of a view that can read some tables, and the ``earlier`` views. Of these, some are ``materialized``."""
     corrected = _plan_through_version_4(view, tables, earlier, result_topic, [one.corrected for one in materialized])
-    return add_version_5(corrected, materialized)
+    version_5 = add_version_5(corrected, [one.versions[-2] for one in materialized])
+    return add_version_6(version_5, materialized)
 
 
 def _plan_through_version_4(

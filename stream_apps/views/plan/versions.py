@@ -4,7 +4,7 @@ Another plan has another state and other ids of rows. So a view keeps the versio
 released version never changes. All plans of a view have the same result topic and the same table.
 
 Version 4 has the rules of version 3, and corrects the `faults` of the others. Version 5 has the same steps, which do less
-work in a backlog, and order integer keys.
+work in a backlog, and order integer keys. Version 6 stores fewer rows, and sorts backlogs.
 """
 
 from collections.abc import Callable, Mapping, Sequence, Set
@@ -46,15 +46,35 @@ def apply_newest_rules(builder: Builder, root: Node, outputs: Set[str], tables: 
 
 def add_version_5(view: PlannedView, upstream: Sequence[PlannedView]) -> PlannedView:
     """Return a view of version 3 or 4 with the next plan. The views that it may scan have that already."""
+
+    def upgrade(node: Recompute) -> Node:
+        return order_scopes(view.types, replace(node, batches_backlogs=True))
+
+    return _add_plan(view, view.nodes[-1], upstream, upgrade)
+
+
+def add_version_6(view: PlannedView, upstream: Sequence[PlannedView]) -> PlannedView:
+    """Like `add_version_5`, for a view of version 5."""
+
+    def upgrade(node: Recompute) -> Node:
+        return replace(node, sorts_backlogs=True)
+
+    return _add_plan(view, view.nodes[-1], upstream, upgrade)
+
+
+def _add_plan(
+    view: PlannedView, root: Node, upstream: Sequence[PlannedView], upgrade: Callable[[Recompute], Node]
+) -> PlannedView:
+    """Return a view with a further plan, which has upgraded stateful nodes and scans ``upstream``."""
     by_name = {other.name: other for other in upstream}
 
-    def upgrade(node: Node) -> Node:
+    def rewrite(node: Node) -> Node:
         if isinstance(node, ViewScan):
             scanned = by_name[node.view_name]
             return replace(node, view=scanned, view_digest=scanned.plan_digest)
-        return order_scopes(view.types, replace(node, batches_backlogs=True)) if isinstance(node, Recompute) else node
+        return upgrade(node) if isinstance(node, Recompute) else node
 
-    nodes = list_nodes(rewrite_nodes(view.nodes[-1], upgrade))
+    nodes = list_nodes(rewrite_nodes(root, rewrite))
     return replace(view, nodes=nodes, earlier_plans=(*view.earlier_plans, view.nodes))
 
 

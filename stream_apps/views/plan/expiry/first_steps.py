@@ -46,7 +46,7 @@ class FirstStep:
     def compute_former_digest(self, former_names: Mapping[str, str]) -> str:
         """Return the `digest` that it had while some columns of its table had other names."""
         nodes = [_rename_fields(node, former_names) for node in self.plan.nodes[:-1]]
-        nodes.append(replace(self.node, columns=(), merges_rarely=False, batches_backlogs=False))
+        nodes.append(replace(self.node, columns=(), merges_rarely=False, batches_backlogs=False, sorts_backlogs=False))
         return digest_plan(nodes, self.part.types)
 
     @property
