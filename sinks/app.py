@@ -55,6 +55,7 @@ _T = TypeVar("_T")
 LANES = 2
 FETCH_BYTES = 4 << 20
 BUFFERED_BATCHES = 4
+BURST_CHECK_SECONDS = 0.1
 HAND_OVER_SECONDS = 10.0
 REGISTRY_RETRY_SECONDS = 5.0
 
@@ -172,6 +173,8 @@ class Sink:
         )
         if self._catalogue is not None:
             self._catalogue.writer.on_slow_progress = self._report_progress
+            if cassandra.bulk_load:
+                self._catalogue.enable_bulk_loads(self._open_loader)
         self._loaders = self._open_loaders(self._plans)
         self._idle_topics = [idle_topic] if idle_topic else []
         self.counts = SinkCounts()
@@ -206,6 +209,8 @@ class Sink:
             self.app.agent(self.app.batch_topic(name), name=f"fluvial.sink.{name}")(self._agent)
         self.app.timer(1.0, name="fluvial.sink.pauses")(self._follow_pauses)
         self.app.timer(1.0, name="fluvial.sink.lanes")(self._start_all_lanes)
+        self._burst_check = Trigger(self._start_all_lanes, BURST_CHECK_SECONDS)
+        self.app.task(self._burst_check.serve)
         # Replays, rebuilds and corrections of alerts wait for the committed offsets.
         self._early_commit = Trigger(lambda: self.app.consumer.commit(), EARLY_COMMIT_SECONDS)
         self.app.task(self._early_commit.serve)
@@ -252,11 +257,10 @@ class Sink:
         return plans
 
     def _open_loaders(self, plans: Mapping[str, InsertPlan]) -> dict[str, BulkLoader]:
-        return {
-            name: BulkLoader(self._session, plan, self._cassandra.request_timeout_seconds, self._clients.clock)
-            for name, plan in plans.items()
-            if self._cassandra.bulk_load
-        }
+        return {name: self._open_loader(plan) for name, plan in plans.items() if self._cassandra.bulk_load}
+
+    def _open_loader(self, plan: InsertPlan) -> BulkLoader:
+        return BulkLoader(self._session, plan, self._cassandra.request_timeout_seconds, self._clients.clock)
 
     def _warm_up(self, topic: SinkTopic, plan: InsertPlan) -> None:
         """Process an empty batch, which compiles the loops and finds errors before the first row."""
@@ -309,11 +313,19 @@ class Sink:
         while self._waiting.is_waiting(topic) and self._lanes_of_topic[topic] < LANES:
             if self.app.failure is not None or (self.expects_more(topic) and self._waiting.can_wait(topic)):
                 return
+            if self._awaits_rest_of_burst(topic):
+                self._burst_check.fire()
+                return
             batches = self._waiting.take(topic)
             lane = asyncio.create_task(self._handle(batches))
             self._lanes.append(lane)
             self._lanes_of_topic[topic] += 1
             lane.add_done_callback(partial(self._end_lane, batches))
+
+    def _awaits_rest_of_burst(self, topic: str) -> bool:
+        """A large epoch of a view should become a few SSTables. Written as it arrives, most of it would need CQL."""
+        is_streamed_view = topic in self._loaders and not self._topics[topic].target.has_final_rows
+        return is_streamed_view and self._waiting.is_filling_quickly(topic)
 
     def _end_lane(self, batches: Sequence[FetchedBatch], lane: "asyncio.Task[None]") -> None:
         topic = batches[0].topic
@@ -390,9 +402,17 @@ class Sink:
         try:
             with self._trace_write(records, sum(prepared.rows.rows for prepared in prepared_slices)):
                 is_loaded = await loader.try_load([prepared.rows for prepared in prepared_slices], now_ms)
+            return await self._load_series(prepared_slices, now_ms) if is_loaded else []
         finally:
             reporting.cancel()
-        return prepared_slices if is_loaded else []
+
+    async def _load_series(self, slices: list[_PreparedSlice], now_ms: int) -> list[_PreparedSlice]:
+        """Return slices without the rows for the catalogue that it could stream. With many keys, these outnumber the others."""
+        parts = [prepared.new_series for prepared in slices if prepared.new_series is not None]
+        if self._catalogue is None or not parts:
+            return slices
+        remaining_parts = iter(await self._catalogue.try_load(parts, now_ms))
+        return [one if one.new_series is None else replace(one, new_series=next(remaining_parts)) for one in slices]
 
     async def _prepare_slice(self, records: RecordColumns, rows: I64, now_ms: int | None = None) -> _PreparedSlice:
         def prepare() -> _PreparedSlice:

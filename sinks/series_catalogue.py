@@ -8,8 +8,8 @@ time, so that an ordinary DELETE removes a series. The catalogue can be rebuilt 
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import date
 from functools import partial
 from itertools import groupby, islice
@@ -30,6 +30,7 @@ from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.serving.query.tables import CATALOGUE, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
 from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.settings import CassandraSettings
+from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.rows import (
     MAX_TIME_MS,
     InsertPlan,
@@ -141,6 +142,11 @@ class SeriesCatalogue:
         self._owner = owner
         self._seen = _SeriesCache()
         self._lock = Lock()
+        self._loaders: dict[InsertPlan, BulkLoader] = {}
+
+    def enable_bulk_loads(self, open_loader: Callable[[InsertPlan], BulkLoader]) -> None:
+        """Let `try_load` stream rows."""
+        self._loaders = {plan: open_loader(plan) for plan in self._plans}
 
     @property
     def paused(self) -> bool:
@@ -199,6 +205,19 @@ class SeriesCatalogue:
         low, high = np.minimum(first[new], known[_FIRST, new]), np.maximum(last[new], known[_LAST, new])
         batches = self._batches(plan.name, texts, (low, high), (earlier[new], later[new]))
         return NewSeries(batches, np.stack([known[_HASH, new], low, high, np.zeros_like(low)]))
+
+    async def try_load(self, parts: Sequence[NewSeries], now_ms: int) -> list[NewSeries]:
+        """Stream the first and the last hours of new series, if they are many. Return what is left to `write` of each part."""
+        loaded_plans = set()
+        for plan, loader in self._loaders.items():
+            slices = [batches for part in parts for batches in part.batches if batches.plan is plan]
+            if await loader.try_load(slices, now_ms):
+                loaded_plans.add(plan)
+                for batches in slices:
+                    self.writer.counts.add_bulk_loaded(batches)
+        return [
+            replace(part, batches=tuple(one for one in part.batches if one.plan not in loaded_plans)) for part in parts
+        ]
 
     async def write(self, new: NewSeries) -> int:
         """Write new series; return of how many Cassandra rejects a row.
@@ -291,11 +310,24 @@ def _plan(session: Any, keyspace: str, time: str) -> InsertPlan:
         f'INSERT INTO "{keyspace}".{CATALOGUE} ({names}) VALUES (?, ?, ?, ?) USING TIMESTAMP ?'  # noqa: S608 — a checked name
     )
     key = ("table_name", "shard")
-    return InsertPlan(keyspace, CATALOGUE, prepared.query_id, columns, key, ("series",), "day", False, prepared)
+    return InsertPlan(
+        keyspace,
+        CATALOGUE,
+        prepared.query_id,
+        columns,
+        key,
+        ("series",),
+        "day",
+        False,
+        prepared,
+        omitted_columns=frozenset(_TIMES) - {time},
+    )
 
 
 def _texts(keys: Sequence[tuple[Column, str]], rows: I64) -> list[str]:
     parts = [_part(column, cql_type, rows) for column, cql_type in keys]
+    if [cql_type for _, cql_type in keys] == ["text"] and key_text([joined := "".join(parts[0])]) == joined:
+        return parts[0]  # as usual, none has a character to escape
     return [key_text(part) for part in zip(*parts, strict=True)] if parts else [""] * len(rows)
 
 
@@ -311,7 +343,7 @@ def _part(column: Column, cql_type: str, rows: I64) -> list[Any]:
     assert isinstance(column, Spans)
     if cql_type == "blob":
         return list(column.take(rows).tolist())
-    return [(column.bytes_at(i) or b"").decode(errors="replace") for i in rows.tolist()]
+    return [(text or b"").decode(errors="replace") for text in column.take(rows).tolist()]
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ fuller its batches get, and the more early rows are replaced before they are wri
 A write also has a fixed cost, which exceeds that of hundreds of rows. So partitions with few records are written together.
 """
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -25,6 +25,10 @@ TAKEN_RECORDS, TAKEN_BYTES = 220_000, 16 << 20
 SMALL_RECORDS, SMALL_BYTES = 1_024, 256 << 10
 # How long batches may wait although a lane is free, if more are expected.
 MAX_WAIT_SECONDS = 30.0
+# A topic has a *burst* while it gets so many records in so long. Its batches wait for a full write, but only briefly.
+BURST_RECORDS = 10_000
+BURST_SECONDS = 0.5
+MAX_BURST_WAIT_SECONDS = 3.0
 # So many records are decoded at a time. Their columns and cells take about 1 KB per row.
 SLICE_RECORDS = 16_000
 
@@ -37,6 +41,8 @@ class WaitingBatches:
         self._waiting_since: dict[tuple[str, int], float] = {}
         self._waiting: dict[str, dict[int, deque[FetchedBatch]]] = {}
         self._batches_of_topic = Counter[str]()
+        # By topic: the time and the records of each recent batch.
+        self._arrivals = defaultdict[str, deque[tuple[float, int]]](deque)
         self._records = 0
         self._bytes = 0
 
@@ -55,10 +61,26 @@ class WaitingBatches:
             return True
         return self.has_room(topic) and self._clock() < self._waiting_since[topic, partition] + MAX_WAIT_SECONDS
 
+    def is_filling_quickly(self, topic: str) -> bool:
+        """Return whether a topic has a burst, which will soon add to the batches that `take` would return."""
+        if sum(records for _, records in self._list_arrivals(topic)) < BURST_RECORDS or not self.has_room(topic):
+            return False
+        partition, batches = next(iter(self._waiting[topic].items()))
+        has_full_write = batches[-1].next_offset - batches[0].first_offset >= TAKEN_RECORDS
+        has_full_write |= sum(batch.size_bytes for batch in batches) >= TAKEN_BYTES
+        return not has_full_write and self._clock() < self._waiting_since[topic, partition] + MAX_BURST_WAIT_SECONDS
+
+    def _list_arrivals(self, topic: str) -> deque[tuple[float, int]]:
+        arrivals = self._arrivals[topic]
+        while arrivals and arrivals[0][0] < self._clock() - BURST_SECONDS:
+            arrivals.popleft()
+        return arrivals
+
     def add(self, batch: FetchedBatch) -> None:
         """Add the next batch of a partition."""
         self._waiting.setdefault(batch.topic, {}).setdefault(batch.partition, deque()).append(batch)
         self._waiting_since.setdefault((batch.topic, batch.partition), self._clock())
+        self._list_arrivals(batch.topic).append((self._clock(), batch.next_offset - batch.first_offset))
         self._count([batch], 1)
 
     def take(self, topic: str) -> list[FetchedBatch]:

@@ -20,7 +20,7 @@ from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
 from fluvial.formats.columnar.records import I64, Mask, Spans
 from fluvial.sinks.bulk.row_format import TimeBase, convert_rows
 from fluvial.sinks.bulk.schema import ORDERED_AS, NotLoadedError, TableSchema
-from fluvial.sinks.rows import MAX_KEY_BYTES, RowBatches, composite_keys
+from fluvial.sinks.rows import MAX_KEY_BYTES, RowBatches, composite_keys, fixed_width
 from fluvial.sinks.tables import LAST_EXPIRY_MS
 
 VERSION = "nb"
@@ -78,24 +78,36 @@ def build_sstable(slices: Sequence[RowBatches], schema: TableSchema, now_ms: int
     rows = pa.concat_tables(_convert_slice(batches, schema, base) for batches in slices)
 
     keys = rows["key"].combine_chunks().dictionary_encode()
-    partitions = sorted(
-        (Murmur3Token.hash_fn(key), key, number) for number, key in enumerate(keys.dictionary.to_pylist())
-    )
-    if not all(key for _, key, _ in partitions):
-        raise NotLoadedError("a partition key is empty")
-    partition_of_row = np.argsort([number for _, _, number in partitions])[keys.indices.to_numpy()]
+    partitions = _sort_partitions(keys.dictionary)
+    partition_of_row = np.argsort(partitions["number"].to_numpy())[keys.indices.to_numpy()]
     row_order = _sort_newest(rows.drop_columns(["key", "row"]), partition_of_row, schema)
 
     # The pieces are all rows, then the start of each partition, then the end of any.
-    frames = [len(key).to_bytes(2) + key + _NOT_DELETED for _, key, _ in partitions]
-    pieces = pa.concat_arrays([*rows["row"].chunks, pa.array([*frames, _END_OF_PARTITION], pa.large_binary())])
+    starts = _encode_starts(partitions["key"].combine_chunks())
+    pieces = pa.concat_arrays([*rows["row"].chunks, starts, pa.array([_END_OF_PARTITION], pa.large_binary())])
     sorted_partitions = partition_of_row[row_order]
     piece_counts = np.bincount(sorted_partitions) + 2
     order = np.full(piece_counts.sum(), len(pieces) - 1)
     order[np.cumsum(piece_counts) - piece_counts] = len(rows) + np.arange(len(partitions))
     order[np.arange(len(row_order)) + 2 * sorted_partitions + 1] = row_order
-    tokens = np.array([token for token, _, _ in partitions], np.int64)
+    tokens = partitions["token"].to_numpy()
     return SSTable(_encode_header(schema, base), tokens, piece_counts, pieces, order)
+
+
+def _sort_partitions(keys: pa.Array) -> pa.Table:
+    """Return distinct keys in the order of the ring, with their tokens and their former numbers."""
+    tokens = np.fromiter(map(Murmur3Token.hash_fn, keys.to_numpy(zero_copy_only=False)), np.int64, len(keys))
+    partitions = pa.table({"token": tokens, "key": keys, "number": np.arange(len(keys))})
+    return partitions.sort_by([("token", "ascending"), ("key", "ascending")])
+
+
+def _encode_starts(keys: pa.Array) -> pa.Array:
+    """Return what precedes the rows of each partition."""
+    lengths = pc.binary_length(keys).to_numpy()
+    if not lengths.all():
+        raise NotLoadedError("a partition key is empty")
+    prefixes = spans_to_arrow(fixed_width(lengths, ">u2"), keys.type)
+    return pc.binary_join_element_wise(prefixes, keys, pa.scalar(_NOT_DELETED, keys.type), pa.scalar(b"", keys.type))
 
 
 def _convert_slice(batches: RowBatches, schema: TableSchema, base: TimeBase) -> pa.Table:

@@ -12,11 +12,14 @@ import pytest
 from typer.testing import CliRunner
 
 from fluvial.cli import build_app
+from fluvial.formats.columnar.columns import longs, spans_from_strings
 from fluvial.formats.parsing.timestamps import ms_from_datetime, parse_time
 from fluvial.serving.query import Position, TimeRange, describe_table, non_empty_tables, plan, series
 from fluvial.serving.query.reader import read, read_latest
 from fluvial.serving.query.tables import SHARDS, all_series
 from fluvial.settings import CassandraSettings, KafkaSettings, Settings
+from fluvial.sinks.bulk.loader import SMALL_STREAM_ROWS, BulkLoader
+from fluvial.sinks.rows import InsertPlan
 from fluvial.sinks.series_catalogue import open_catalogue, rebuild_series
 from fluvial.sinks.tables import result_target
 from fluvial.storage.cassandra import connected
@@ -191,3 +194,20 @@ def test_series_errors_name_the_next_step(tables: CassandraSettings, monkeypatch
             session.execute(f"DROP TABLE {table}", timeout=60)
     assert "`fluvial init` creates it" in run("series", "sensor_minute")
     assert "`fluvial init` creates it" in run("series", "--rebuild")
+
+
+async def test_streamed_series_merge_with_written_ones(tables: CassandraSettings) -> None:
+    keys = [f"ü{number}" for number in range(SMALL_STREAM_ROWS)]
+    insert = InsertPlan(tables.keyspace, "streamed", b"", (("key", "text"),), ("key",), (), None, expires=False)
+    with connected(tables, "write", keyspace=tables.keyspace) as session:
+        catalogue = open_catalogue(session, tables.keyspace, None, max_in_flight=4, timeout_seconds=60)
+        catalogue.enable_bulk_loads(lambda plan: BulkLoader(session, plan, 30, time.monotonic))
+        await catalogue.write_all("streamed", [keys[:1]], np.array([TODAY - DAY]), np.array([TODAY - DAY]))
+        columns = {"key": spans_from_strings(keys), "time": longs([TODAY] * len(keys))}
+        [rest] = await catalogue.try_load([catalogue.find_new(insert, "time", columns, np.arange(len(keys)))], TODAY)
+        assert not rest.batches
+        partitions = f"series_catalogue WHERE table_name = 'streamed' AND shard IN {tuple(range(SHARDS))}"
+        rows = list(session.execute(f"SELECT series, first_seen, last_seen FROM {partitions}"))
+        session.execute(f"DELETE FROM {partitions}")
+    hours = {row.series: (ms_from_datetime(row.first_seen), ms_from_datetime(row.last_seen)) for row in rows}
+    assert hours == dict.fromkeys(keys, (TODAY, TODAY)) | {keys[0]: (TODAY - DAY, TODAY)}

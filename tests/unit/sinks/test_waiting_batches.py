@@ -109,3 +109,20 @@ def test_slices_have_all_records_and_those_of_a_key_together(monkeypatch):
     monkeypatch.setattr(waiting_batches, "SLICE_RECORDS", 4)
     slices = slices_by_key(read_records([fetched(0, [b"a", b"b", None] * 4)]))
     assert np.array(slices).tolist() == [[0, 3, 6, 9], [1, 4, 7, 10], [2, 5, 8, 11]]
+
+
+def test_burst_is_collected_until_it_ends_fills_a_write_or_has_waited_too_long():
+    def is_filling_after(batch_records, batch_count, idle_seconds=0.0):
+        now = 0.0
+        waiting = WaitingBatches(lambda: now)
+        for number in range(batch_count):
+            now += 0.1
+            waiting.add(batch(number * batch_records, (number + 1) * batch_records))
+        now += idle_seconds
+        return waiting.is_filling_quickly("t")
+
+    assert is_filling_after(4_000, 10)
+    assert not is_filling_after(1_000, 20)
+    assert not is_filling_after(4_000, 10, idle_seconds=waiting_batches.BURST_SECONDS)
+    assert not is_filling_after(TAKEN_RECORDS // 10, 10)
+    assert not is_filling_after(4_000, 40)
