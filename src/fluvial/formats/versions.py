@@ -79,7 +79,7 @@ COMMIT_METADATA = StoredFormat("commit metadata", 1)
 # In the storage and in backups.
 STORAGE_FOLDER = StoredFormat("storage folder", 1)
 TABLE_LIST = StoredFormat("table list", 2, error_class=UnknownListFormatError)
-ROW_FILE = StoredFormat("row file", 2)
+ROW_FILE = StoredFormat("row file", 3)
 
 # In Cassandra.
 VIEW_LAYOUT = StoredFormat("view layout", 1)

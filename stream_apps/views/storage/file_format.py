@@ -5,6 +5,7 @@ whose names begin with two underscores, may be reduced to what the file's metada
 
     {"__position": {"equals": "event_time"}}    the column has only nulls
     {"__id": {"step": 65536, "base": 3}}        the column has (value − base) / step
+    {"__id": {"hash": ["__c1"], "seed": 1}}     the column has only nulls; see `hash_rows`. Tables have no such files
 
 A column of intervals is stored as structs. Views can have values that Parquet would change, such as lists of intervals.
 Their rows are packed as a compressed Arrow stream instead, as 0.4 has packed all rows with intervals.
@@ -25,7 +26,8 @@ import pyarrow.parquet as pq
 from fluvial.formats.columnar.interval_structs import INTERVAL, intervals_to_structs, structs_to_intervals
 from fluvial.formats.columnar.records import F64, I64
 from fluvial.formats.versions import FORMAT_FIELD, ROW_FILE
-from fluvial.stream_apps.views.storage.hashing import as_array, as_integers
+from fluvial.stream_apps.views.plan.nodes import ID, SCOPE, SIGN
+from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, hash_rows
 
 # So many values decide the encoding of a column. Smaller files are not worth a reduction.
 SAMPLE_ROWS = 2048
@@ -44,6 +46,11 @@ PARQUET_MAGIC = b"PAR1"
 _STREAM_MAGIC = b"\xff\xff\xff\xff"
 # The format of files with intervals.
 _INTERVAL_FORMAT = 2
+# That of files whose ids are left out.
+_HASHED_FORMAT = 3
+# Ids are recognized as hashes of up to so many columns. Their seed is one more than their partition.
+_MAX_HASHED_COLUMNS = 4
+_SEEDS = range(1, 65)
 _LOCATION = "the state of a table or view"
 # A stream of up to this size is put together from its messages. Arrow's stream classes would take most of the time.
 _MAX_COPIED_BYTES = 256 << 10
@@ -136,8 +143,8 @@ def unpack_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.
     if names is not None:
         columns = [column for column in columns if column.field.name in names]
         schema = pa.schema([column.field for column in columns], schema.metadata)
-    rows = file.read(list(dict.fromkeys(column.source for column in columns)), use_threads=False)
-    return pa.Table.from_arrays([column.restore(as_array(rows[column.source])) for column in columns], schema=schema)
+    rows = file.read(list(dict.fromkeys(source for column in columns for source in column.sources)), use_threads=False)
+    return pa.Table.from_arrays([column.restore(rows) for column in columns], schema=schema)
 
 
 def list_sources(content: pa.Buffer, names: Collection[str]) -> list[str]:
@@ -148,13 +155,22 @@ def list_sources(content: pa.Buffer, names: Collection[str]) -> list[str]:
 
 
 class _PackedColumn(NamedTuple):
-    """A field, the Parquet column that has its values, and the step and base of these."""
+    """A field, the Parquet column that has its values, and the step and base of these; or how it is hashed."""
 
     field: pa.Field
     source: str
     reduction: _Reduction | None
+    hashed_columns: "tuple[_PackedColumn, ...]" = ()
 
-    def restore(self, values: pa.Array) -> pa.Array:
+    @property
+    def sources(self) -> list[str]:
+        return [column.source for column in self.hashed_columns] or [self.source]
+
+    def restore(self, rows: pa.Table) -> pa.Array:
+        if self.hashed_columns and self.reduction is not None:
+            keys = pa.table({column.field.name: column.restore(rows) for column in self.hashed_columns})
+            return pa.array(hash_rows(keys, keys.schema.names, self.reduction["seed"]))
+        values = as_array(rows[self.source])
         kind = self.field.type
         if self.reduction is not None:
             values = pa.array(as_integers(values) * self.reduction["step"] + self.reduction["base"])
@@ -175,6 +191,10 @@ def _parse_metadata(content: bytes) -> tuple[list[_PackedColumn], pa.Schema]:
     for name, field in zip(_name_columns(schema), schema, strict=True):
         source = reductions.get(name, {}).get("equals", name)
         columns.append(_PackedColumn(field, source, reductions.get(source)))
+    if hashed_names := reductions.get(ID, {}).get("hash"):
+        by_name = {column.field.name: column for column in columns}
+        by_name[ID] = by_name[ID]._replace(hashed_columns=tuple(by_name[name] for name in hashed_names))
+        columns = list(by_name.values())
     return columns, schema
 
 
@@ -194,7 +214,12 @@ def _as_sent(rows: pa.Table) -> pa.Buffer:
 def _write_parquet(rows: pa.Table, block_rows: int | None) -> pa.Buffer:
     names = _name_columns(rows.schema)
     columns = dict(zip(names, map(as_array, intervals_to_structs(rows).columns), strict=True))
-    reductions = _reduce_columns(columns) if len(rows) >= SAMPLE_ROWS else {}
+    reductions: dict[str, _Reduction] = {}
+    if id_hash := _find_id_hash(rows, names):
+        reductions[ID] = id_hash
+        columns[ID] = pa.nulls(len(rows), pa.int64())
+    if len(rows) >= SAMPLE_ROWS:
+        reductions |= _reduce_columns(columns)
     encodings = {name: _choose_encoding(values) for name, values in columns.items()}
     compression: str | dict[str, str] = "zstd"
     if block_rows is not None:
@@ -226,12 +251,29 @@ def _write_parquet(rows: pa.Table, block_rows: int | None) -> pa.Buffer:
         }
         if INTERVAL in rows.schema.types:
             metadata[FORMAT_FIELD] = _INTERVAL_FORMAT
+        if id_hash:
+            metadata[FORMAT_FIELD] = _HASHED_FORMAT
         writer.add_key_value_metadata({_METADATA_KEY: json.dumps(metadata)})
     return sink.getvalue()
 
 
 def _is_internal(name: str) -> bool:
     return name.startswith("__")
+
+
+def _find_id_hash(rows: pa.Table, names: list[str]) -> _Reduction | None:
+    """Return how the ids of a view's groups follow from their keys. They would take a fifth to a third of the file."""
+    if len(rows) < SAMPLE_ROWS or not {SCOPE, ID, SIGN} <= set(names) or not all(map(_is_internal, names)):
+        return None
+    first_row = rows[:1]
+    values = [field.name for field in list(rows.schema)[names.index(SIGN) + 1 :] if field.type in _EXACT_TYPES]
+    keys = (values[:count] for count in range(2, _MAX_HASHED_COLUMNS + 1))
+    key = next((key for key in keys if hash_rows(first_row, key)[0] == rows[SCOPE][0].as_py()), values[:1])
+    ids = as_integers(as_array(rows[ID]))
+    seed = next((seed for seed in _SEEDS if hash_rows(first_row, key, seed)[0] == ids[0]), None)
+    if not key or seed is None or not np.array_equal(hash_rows(rows, key, seed), ids):
+        return None
+    return {"hash": key, "seed": seed}
 
 
 def _reduce_columns(columns: dict[str, pa.Array]) -> dict[str, _Reduction]:

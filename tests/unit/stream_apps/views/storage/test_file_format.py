@@ -5,7 +5,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.block_index import pack_with_index, read_index
 from fluvial.stream_apps.views.storage.changes import with_columns
 from fluvial.stream_apps.views.storage.copies import OpenFile
@@ -16,6 +16,7 @@ from fluvial.stream_apps.views.storage.file_format import (
     serialize_rows,
     unpack_rows,
 )
+from fluvial.stream_apps.views.storage.hashing import hash_rows
 from support.dataflows import reference_database
 
 ROWS = 3_000
@@ -104,3 +105,17 @@ def test_rows_are_serialized_as_by_the_stream_writer(values, count):
     content = serialize_rows(rows)
     assert content == sink.getvalue()
     assert deserialize_rows(content).equals(rows, check_metadata=True)
+
+
+@pytest.mark.parametrize("key", [["__c0"], ["__c0", "__c1"]])
+def test_ids_of_groups_take_no_room_unless_one_is_no_hash_of_its_key(key):
+    numbers = np.arange(ROWS)
+    values = pa.table({"__c0": pa.array(numbers, mask=numbers == 5).cast(pa.large_string()), "__c1": 1_000 * numbers})
+    ids = hash_rows(values, key, seed=4)
+    keys = pa.table({SCOPE: hash_rows(values, key), POSITION: 0 * numbers, ID: ids, SIGN: np.ones(ROWS, np.int8)})
+    rows = with_columns(keys, dict(zip(values.schema.names, values.columns, strict=True)))
+    colliding = with_columns(rows, {ID: ids + (numbers == 9)})
+    assert pack_rows(rows).size < pack_rows(colliding).size - 7 * ROWS
+    for table in (rows, colliding):
+        assert unpack_rows(pack_with_index(table, 128)) == table
+        assert unpack_rows(pack_rows(table), [ID]) == table.select([ID])
