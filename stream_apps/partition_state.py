@@ -27,6 +27,8 @@ class PartitionState:
     checkpointing: asyncio.Lock = field(default_factory=asyncio.Lock)
     checkpointed: int = -1
     checkpointed_erasures: int = 0
+    # Since when its regular checkpoint waits for the end of a backlog.
+    postponed_since: float | None = None
     flushed_at: float = 0.0
     # The state is ahead of the published output: it must not be checkpointed.
     broken: bool = False

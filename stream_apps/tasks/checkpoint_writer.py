@@ -22,6 +22,7 @@ from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId
 from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, CheckpointStore, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.usage import USAGE
+from fluvial.stream_apps.views.epochs.progress import list_progress
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.app import BatchApp
 from fluvial.transport.clients import Clients
@@ -42,6 +43,8 @@ CHECKPOINT_SHARE = 0.05
 AWAITED_SHARE = 0.25
 # After this time, partitions that would be slow to recover get a checkpoint regardless of that share.
 LONG_PAUSE_SECONDS = 60.0
+# While a view sorts a backlog, most of its files are temporary. So its partition waits up to this long for the end.
+MAX_POSTPONED_SECONDS = 180.0
 STORAGE_RETRY_SECONDS = 2.0
 
 
@@ -76,14 +79,15 @@ class CheckpointWriter:
     async def write_if_due(self, cpu_share: float) -> None:
         """Write checkpoints, unless they would take more of the CPU time. A failure is only logged."""
         now = self.clients.clock()
+        states = [state for state in self.states() if not _postpone(state, now)]
         try:
             if now >= self._last_round_at + self._last_round_cost / cpu_share:
                 self._cost = 0.0
-                await self.write_each(self.states())
+                await self.write_each(states)
                 self._last_round_at = self.clients.clock()
                 self._last_round_cost = self._cost
             elif now >= self._paused_at + LONG_PAUSE_SECONDS:
-                await self.write_each(worth_a_checkpoint(self.states()))
+                await self.write_each(worth_a_checkpoint(states))
             else:
                 return
         except (LostStateError, UnknownFormatError) as e:  # no later checkpoint would succeed
@@ -213,6 +217,7 @@ class CheckpointWriter:
                 self.metrics.checkpoint_failed(place.topic)
                 raise
             state.checkpointed = covers
+            state.postponed_since = None
             state.checkpointed_erasures = erasures
             self.metrics.checkpoint(state.stage, covers, written.bytes, stalled)
             self._cost += cost + more + written.cpu_seconds
@@ -230,6 +235,15 @@ class CheckpointWriter:
         """Return the result of ``call`` and its CPU seconds."""
         before = self.clients.cpu_clock()
         return call(*args), self.clients.cpu_clock() - before
+
+
+def _postpone(state: PartitionState, now: float) -> bool:
+    """Put off the regular checkpoint of a partition if that saves uploads, and return whether it does."""
+    if not any(progress.has_temporary_files for progress in list_progress([state.stage])):
+        return False
+    if state.postponed_since is None:
+        state.postponed_since = now
+    return now < state.postponed_since + MAX_POSTPONED_SECONDS
 
 
 def worth_a_checkpoint(states: Collection[PartitionState]) -> list[PartitionState]:

@@ -1,7 +1,7 @@
 """Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
@@ -16,6 +16,7 @@ from fluvial.stream_apps.usage import Usage
 from fluvial.stream_apps.views.backfill import Backfill, UnorderedBackfill
 from fluvial.stream_apps.views.erase.state import Purges
 from fluvial.stream_apps.views.nodes.accumulating import Accumulator
+from fluvial.stream_apps.views.nodes.backlog_sorting import BacklogSorter, Inputs, PackSorter, can_sort
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.folding import Folder
 from fluvial.stream_apps.views.nodes.joining import Joiner
@@ -54,6 +55,7 @@ from fluvial.stream_apps.views.storage.changes import (
     Failure,
     chain_changes,
     consolidate,
+    has_removals,
     measure_rows,
     numbers_of,
     take_rows,
@@ -62,7 +64,7 @@ from fluvial.stream_apps.views.storage.changes import (
 from fluvial.stream_apps.views.storage.hashing import mix
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.store import Store
-from fluvial.stream_apps.views.tables.packing import can_wait, open_projection
+from fluvial.stream_apps.views.tables.packing import Packer, can_wait, open_projection
 from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
@@ -131,6 +133,15 @@ class Dataflow:
             for number, node in own.items()
             if isinstance(node, Recompute)
         }
+        self._sorters = {
+            number: self._open_sorter(node)
+            for number, node in own.items()
+            if isinstance(node, Recompute) and can_sort(node, view.types)
+        }
+        for store in (store for number in self._sorters for store in self.stateful[number].stores):
+            store.expect_sorted_writes()
+        # Those of the present refresh.
+        self._open_channels: Set[int] = frozenset()
         # Their output is usually much smaller than their input, and their time is predictable.
         self._only_aggregates = (
             bool(self.stateful)
@@ -153,10 +164,16 @@ class Dataflow:
     def _open_mapper(self, node: Map) -> Mapper:
         return (RememberingMapper if find_functions(node) else Mapper)(node, self._view.types, self._workspace)
 
+    def _open_sorter(self, node: Recompute) -> BacklogSorter:
+        if isinstance(node, Fold) and isinstance(self.projection, Packer):
+            return PackSorter(node, self._view.types, self._workspace, self.projection)
+        return BacklogSorter(node, self._view.types, self._workspace)
+
     @property
     def stores(self) -> dict[int, Sequence[Store]]:
         """Those of its nodes, by their numbers."""
         stores = {number: runner.stores for number, runner in self.stateful.items()}
+        stores |= {number: [*stores[number], *sorter.stores] for number, sorter in self._sorters.items()}
         return stores | {number: [mapper.store] for number, mapper in self._remembering.items()}
 
     @property
@@ -168,7 +185,19 @@ class Dataflow:
     def is_dirty(self) -> bool:
         """Whether a refresh has anything to do."""
         has_changes = bool(self.inbox or self.backfill or self.purges.pending or self._postponed)
-        return has_changes or any(runner.is_dirty for runner in self.stateful.values())
+        return has_changes or any(map(self._has_work, self.stateful))
+
+    @property
+    def is_sorting(self) -> bool:
+        """Whether the input of a node waits on disk."""
+        return any(sorter.has_changes for sorter in self._sorters.values())
+
+    def _has_work(self, number: int) -> bool:
+        """Return whether a stateful node has left work for a later refresh."""
+        return self.stateful[number].is_dirty or self._has_sorted_input(number)
+
+    def _has_sorted_input(self, number: int) -> bool:
+        return number in self._sorters and self._sorters[number].has_changes
 
     @property
     def is_behind(self) -> bool:
@@ -177,7 +206,8 @@ class Dataflow:
 
     @property
     def _has_nodes_behind(self) -> bool:
-        return any(runner.is_behind() for runner in self.stateful.values())
+        is_draining = any(sorter.is_draining for sorter in self._sorters.values())
+        return is_draining or any(runner.is_behind() for runner in self.stateful.values())
 
     @property
     def _postponed(self) -> dict[int, list[Segment]]:
@@ -204,8 +234,7 @@ class Dataflow:
 
     def list_busy_nodes(self) -> set[int]:
         """Return the numbers of the nodes to which the last refresh has left work."""
-        dirty = (number for number, runner in self.stateful.items() if runner.is_dirty)
-        return {*dirty, *self.purges.pending, *self._unfinished_nodes}
+        return {*filter(self._has_work, self.stateful), *self.purges.pending, *self._unfinished_nodes}
 
     def count_oversized(self) -> int:
         """Return how many rows and groups are left out because they exceed a limit."""
@@ -261,9 +290,15 @@ class Dataflow:
         else:
             self.purges.pending.add(channel)
 
-    def refresh(self, *, is_backlog: bool) -> Refreshed:
-        """Run all nodes. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
+    def refresh(self, *, is_backlog: bool, open_channels: Set[int] = frozenset()) -> Refreshed:
+        """Run all nodes.
+
+        Args:
+            is_backlog: whether they postpone the scopes that are expensive in relation to their changes.
+            open_channels: those on which further changes may arrive before the epoch ends.
+        """
         view = self._view
+        self._open_channels = open_channels
         passes: list[Refreshed] = []
         if self.backfill is not None:
             arrived = _as_arrived(self.backfill.take_portion())
@@ -278,6 +313,9 @@ class Dataflow:
                 self.backfill = None
         elif is_backlog and TABLE in self.inbox and self._can_collect_more():
             return Refreshed()
+        elif sorter := self._find_sorter_before_erasure():
+            sorter.begin_draining()
+            arrived = {}
         else:
             arrived = {channel: self._read_inbox(channel) for channel in self.inbox}
             self.inbox = {}
@@ -294,9 +332,16 @@ class Dataflow:
         if results and len(result := chain_changes(results)):
             refreshed.last_changes = result
         if self.purges.pending:
-            dirty = [number for number, runner in self.stateful.items() if runner.is_dirty]
+            dirty = filter(self._has_work, self.stateful)
             refreshed.purged = self.purges.advance(self.stores, [*dirty, *self._unfinished_nodes])
         return refreshed
+
+    def _find_sorter_before_erasure(self) -> PackSorter | None:
+        """Return the sorter whose packs must be folded before the inbox can be read, if there is one."""
+        for sorter in self._sorters.values():
+            if isinstance(sorter, PackSorter) and sorter.has_changes and TABLE in self.inbox:
+                return sorter if has_removals(self._open_table_inbox()) else None
+        return None
 
     def _can_collect_more(self) -> bool:
         """Return whether a backlog should add to the inbox first. The columns that a view reads are often a small part."""
@@ -384,17 +429,44 @@ class Dataflow:
         self, number: int, inputs: list[pa.Table | None], failures: list[Failure], *, is_backlog: bool
     ) -> pa.Table | None:
         runner = self.stateful[number]
+        if self._should_sort(number, inputs):
+            inputs = self._sort_inputs(number, inputs)
+            is_backlog = False  # waiting would add nothing to the scopes of a portion
         if all(changes is None for changes in inputs) and not runner.is_dirty:
             return None
         earlier_failures = len(failures)
         changes = runner.refresh(inputs, failures, is_backlog=is_backlog)
-        if isinstance(runner, Summary) and runner.needs_input:
+        if isinstance(runner, Summary) and runner.needs_input and not self._has_sorted_input(number):
             parts = self._read_again(self._view.nodes[number].inputs[0])
             if parts is not None:
                 changes = pa.concat_tables([changes, runner.recompute_stale(parts, failures)])
         if isinstance(runner, Folder | Joiner | Ranker):
             self._untracked_oversized += sum(failure.is_oversized for failure in failures[earlier_failures:])
         return changes
+
+    def _should_sort(self, number: int, inputs: Inputs) -> bool:
+        if (sorter := self._sorters.get(number)) is None:
+            return False
+        return sorter.has_changes or (sorter.is_worth_sorting(inputs) and self._can_wait(number))
+
+    def _sort_inputs(self, number: int, inputs: Inputs) -> Inputs:
+        """Let the changes for a node wait, and return the sorted ones that are due."""
+        sorter = self._sorters[number]
+        sorter.add(inputs)
+        if not self._can_wait(number):
+            sorter.begin_draining()
+        if sorter.is_draining and not self.stateful[number].is_behind():
+            return sorter.take_portion()
+        return [None] * len(inputs)
+
+    def _can_wait(self, number: int) -> bool:
+        """Return whether a node may get more input in this epoch, and no erasure waits for it."""
+        if self.purges.pending or self.needs_table:
+            return False
+        unfinished = {*self.list_busy_nodes(), *self._open_channels}
+        if TABLE in unfinished:
+            unfinished.update(self._scans)
+        return not unfinished.isdisjoint(list_ancestors(self._view)[number] - {number})
 
     def _read_again(self, node: Node) -> Iterator[pa.Table] | None:
         """Return all rows that a node has passed on, in parts; None while a node has changes left."""
@@ -410,7 +482,7 @@ class Dataflow:
             return None if parts is None or queue.waiting else queue.map_again(parts)
         joiner = self.stateful[number]
         assert isinstance(joiner, Joiner)
-        return None if joiner.is_dirty else joiner.read_output()
+        return None if self._has_work(number) else joiner.read_output()
 
     def read_output(self, node: Node, max_bytes: int) -> Iterator[pa.Table] | None:
         """Return all rows that a node has passed on, in parts; None unless a store of at most this size has them."""
@@ -440,6 +512,8 @@ class Dataflow:
                 state[f"oversized.{number}"] = np.array(sorted(queue.oversized_ids), np.int64)
         for number, runner in self.stateful.items():
             state |= with_prefix(f"node{number}", runner.state())
+        for number, sorter in self._sorters.items():
+            state |= with_prefix(f"sorter{number}", sorter.state())
         for number, mapper in self._remembering.items():
             state |= with_prefix(f"answers{number}", mapper.state())
         if self.backfill is not None:
@@ -464,8 +538,19 @@ class Dataflow:
         self.set_memory(memory_mb)
         for number, runner in self.stateful.items():
             runner.restore(part_of(f"node{number}", arrays))
+        for number, sorter in self._sorters.items():
+            sorter.restore(part_of(f"sorter{number}", arrays))
         for number, mapper in self._remembering.items():
             mapper.restore(part_of(f"answers{number}", arrays))
+
+
+def list_ancestors(view: PlannedView) -> list[frozenset[int]]:
+    """Return for each node its own number, and those of the nodes that it depends on, as far as the nearest exchanges."""
+    ancestors: dict[Node, frozenset[int]] = {}
+    for number, node in enumerate(view.nodes):
+        inputs = () if isinstance(node, Exchange) else node.inputs
+        ancestors[node] = frozenset([number]).union(*(ancestors[one] for one in inputs))
+    return list(ancestors.values())
 
 
 def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:

@@ -68,7 +68,8 @@ TINY_THRESHOLDS = {
     "dataflow.PASSES_PER_REFRESH": 2,
     "nodes.joining.COALESCED_BATCHES": 2,
     "nodes.reach.MANY_CHANGES": 3,
-    "tables.packing.MANY_PACKS": 3,
+    "nodes.backlog_sorting.MANY_SCOPES": 2,
+    "nodes.backlog_sorting.MAX_SORTED_BYTES": 40 << 20,  # a row counts as its share of a portion
     "schedule.REFRESH_BYTES": 800,
     "tables.operator.SHARED_ROWS": 3,
     "nodes.portions.ROWS_PER_REFRESH": 15,
@@ -159,6 +160,7 @@ class Partitions:
         self.view = view
         self.rows = {}
         self.failures = []
+        self.open_channels = set()
         self._offset = 0
         self._scanned = {
             number: Partitions(node.view) for number, node in enumerate(view.nodes) if isinstance(node, ViewScan)
@@ -223,7 +225,7 @@ class Partitions:
                 self.flows[place].receive(number, serialize_for_scan(self.view.nodes[number], changes))
         published = {}
         for place, flow in self.flows.items():
-            refreshed = flow.refresh(is_backlog=is_backlog)
+            refreshed = flow.refresh(is_backlog=is_backlog, open_channels=self.open_channels)
             if refreshed.last_changes is not None:
                 published[place] = refreshed.last_changes
             self.failures += refreshed.failures

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, Refreshed
+from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, Refreshed, list_ancestors
 from fluvial.stream_apps.views.epochs.alignment import Aligner, Barrier, Lane
 from fluvial.stream_apps.views.epochs.numbers import time_of
 from fluvial.stream_apps.views.epochs.outbox import Outbox
@@ -115,6 +115,8 @@ class EpochFlow:
         self._has_begun_epoch = False
         #: Until the end of its epoch, unpublished rows and alerts may have an erased id.
         self.has_purged = False
+        #: Whether the present epoch has sorted a backlog in this process. Many of its files end with it.
+        self.has_sorted = False
 
     @property
     def is_dirty(self) -> bool:
@@ -281,17 +283,18 @@ class EpochFlow:
         self.refreshes += 1
         dataflow = self._dataflow
         if not self.has_epochs:
-            return EpochStep(self._run_nodes(is_backlog=is_backlog))
+            return EpochStep(self._run_nodes(self._channels, is_backlog=is_backlog))
         if not self._is_shuffled:
             self._advance_table(is_backlog=is_backlog)
         is_due = self.is_due
         self._admit_portion()
         dataflow.is_table_ahead = bool(self._recent) or self._aligner.has_changes(_TABLE_LANE)
+        aligned = self._aligner.list_aligned()
         refreshed = Refreshed()
         if dataflow.is_dirty:
             self._has_begun_epoch = not self.is_local
-            refreshed = self._run_nodes(is_backlog=is_backlog and not is_due)
-        aligned = self._aligner.list_aligned()
+            refreshed = self._run_nodes(aligned, is_backlog=is_backlog and not is_due)
+            self.has_sorted |= dataflow.is_sorting
         barriers = self._end_exchanges(aligned) if is_due else {}
         is_aligned = is_due and aligned == self._channels
         is_exact = (is_aligned or self.is_local) and not dataflow.is_dirty
@@ -303,6 +306,7 @@ class EpochFlow:
         if not is_aligned or not is_exact or self._outbox:
             return EpochStep(refreshed, barriers)
         self._has_begun_epoch = False
+        self.has_sorted = False
         ends_purge = self.has_purged
         self.has_purged = False
         return EpochStep(refreshed, barriers, self._aligner.finish(), ends_purge)
@@ -315,11 +319,11 @@ class EpochFlow:
             return True
         return bool(np.count_nonzero(numbers_of(changes, SIGN) == REMOVED) >= HELD_REMOVAL_SHARE * len(changes))
 
-    def _run_nodes(self, *, is_backlog: bool) -> Refreshed:
+    def _run_nodes(self, aligned: Set[int], *, is_backlog: bool) -> Refreshed:
         self.has_purged |= bool(self._dataflow.purges.pending)
         for isolator in self._dataflow.isolators:
             isolator.halves_subqueries = not self.has_epochs
-        return self._dataflow.refresh(is_backlog=is_backlog)
+        return self._dataflow.refresh(is_backlog=is_backlog, open_channels=self._channels - aligned)
 
     def _advance_table(self, *, is_backlog: bool) -> None:
         if self._dataflow.needs_table:
@@ -421,10 +425,7 @@ def _needs_epoch_channel(view: PlannedView) -> bool:
 def _find_outlets(view: PlannedView, place: str, table_channels: frozenset[int]) -> dict[int, _Outlet]:
     """Return the exchanges to which a place sends. Each waits for all tables, so that one refresh serves as many as possible."""
     exchanges = _list_exchanges(view)
-    ancestors: dict[Node, frozenset[int]] = {}
-    for number, node in enumerate(view.nodes):
-        inputs = () if number in exchanges else node.inputs
-        ancestors[node] = frozenset([number]).union(*(ancestors[one] for one in inputs))
+    ancestors = dict(zip(view.nodes, list_ancestors(view), strict=True))
     sources = {number: node.inputs[0] for number, node in exchanges.items() if node.inputs[0].traits.place == place}
     return {
         number: _Outlet(

@@ -152,7 +152,7 @@ class ExpiringDataflow(Dataflow):
         frozen = self.frozen[number]
         node = frozen.step.node
         runner = self.stateful[number]
-        if not len(frozen.stale_scopes) or runner.is_dirty:
+        if not len(frozen.stale_scopes) or self._has_work(number):
             return None
         has_waiting_maps = any(self._view.nodes[waiting] in frozen.step.plan.nodes for waiting in self._postponed)
         if self._unfinished_scans or self.is_table_ahead or has_waiting_maps:

@@ -17,7 +17,7 @@ from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, hash_contents, view_texts
-from fluvial.stream_apps.views.storage.kernels import Keys, gather_texts, sort_keys, sort_net_changes
+from fluvial.stream_apps.views.storage.kernels import Keys, expand_ranges, gather_texts, sort_keys, sort_net_changes
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
 
 ADDED = 1
@@ -99,20 +99,31 @@ def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
     is_inside = len(numbers) > _FEW_ROWS and numbers.view(np.uint64).max() < len(rows)
     if not is_inside or len(numbers) < MANY_ROWS:
         return _TAKE.call([rows, _to_arrow(numbers)], _UNCHECKED if is_inside else None)
-    places = [place for place, column in enumerate(rows.columns) if not _has_only_texts(column)]
+    places = [place for place, column in enumerate(rows.columns) if not _has_dense_offsets(column)]
     others = _TAKE.call([rows.select(places), _to_arrow(numbers)], _UNCHECKED)
     if len(places) == rows.num_columns:
         return others
     taken = dict(zip(places, others.columns, strict=True))
     columns = [
-        taken[place] if place in taken else take_texts(as_array(column), numbers)
+        taken[place] if place in taken else _take_spans(as_array(column), numbers)
         for place, column in enumerate(rows.columns)
     ]
     return pa.Table.from_arrays(columns, schema=rows.schema)
 
 
-def _has_only_texts(column: pa.ChunkedArray) -> bool:
-    return bool(pa.types.is_large_string(column.type)) and not column.null_count
+def _has_dense_offsets(column: pa.ChunkedArray) -> bool:
+    """Return whether a column has texts or lists, and no null. Arrow takes these several times more slowly."""
+    return (pa.types.is_large_string(column.type) or pa.types.is_large_list(column.type)) and not column.null_count
+
+
+def _take_spans(values: pa.Array, rows: I64) -> pa.Array:
+    if pa.types.is_large_string(values.type):
+        return take_texts(values, rows)
+    offsets = values.offsets.to_numpy()
+    begins = offsets[rows]
+    ends = offsets[rows + 1]
+    items = _TAKE.call([values.values, _to_arrow(expand_ranges(begins, ends))], _UNCHECKED)
+    return pa.LargeListArray.from_arrays(_to_arrow(np.append(0, (ends - begins).cumsum())), items, values.type)
 
 
 def take_texts(texts: pa.Array, rows: I64) -> pa.Array:

@@ -23,6 +23,7 @@ from fluvial.stream_apps.views.storage.cache import FREQUENT_SHARE
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     consolidate,
+    keys_of,
     numbers_of,
     take_rows,
 )
@@ -69,6 +70,8 @@ class MergePolicy:
         spares_newest: whether a large merge leaves out the newest run, in which the next reads will end.
         has_ordered_scopes: whether a large run is sealed while the writes have only greater scopes.
         is_only_scanned: whether no batch looks up its rows, so that sealed runs need no decoded files.
+        extends_runs: whether large changes that follow all keys of the newest run become part of it. Such a run is not
+            copied for the sake of much smaller ones.
     """
 
     large_merge_factor: int = MERGE_FACTOR
@@ -78,6 +81,7 @@ class MergePolicy:
     spares_newest: bool = False
     has_ordered_scopes: bool = False
     is_only_scanned: bool = False
+    extends_runs: bool = False
 
     def adapt_to(self, access: Access) -> "MergePolicy":
         """Return the policy for a store with these scopes."""
@@ -93,6 +97,8 @@ _BALANCED = MergePolicy()
 WIDE_ROWS = MergePolicy(large_merge_factor=24)
 # All groups of a long window have one position, so each change would search all of its sealed runs.
 FREQUENT_LOOKUPS = MergePolicy(sealed_scale=16)
+# For changes that only wait. Their removals are those of rows elsewhere, so no merge would get rid of them.
+READ_ONCE = MergePolicy(large_merge_factor=96, max_removed_share=1.0, extends_runs=True)
 
 
 @dataclass(slots=True)
@@ -149,6 +155,10 @@ class Store:
         """The mean size of a row."""
         return self._list.totals[-1].value_bytes // max(self._list.totals[-1].rows, 1)
 
+    def expect_sorted_writes(self) -> None:
+        """Turn `MergePolicy.extends_runs` on."""
+        self._policy = replace(self._policy, extends_runs=True)
+
     def write(self, changes: pa.Table) -> pa.Table:
         """Apply changes, and return them consolidated."""
         changes, keys, signs = KeyedRows.of(changes.select(self._format.names).combine_chunks())
@@ -186,6 +196,14 @@ class Store:
         """Yield the rows in their order, in parts of about a segment. No output may depend on where these end."""
         runs = self._limit_fan_in(self._list.runs) if keys == (None, None) else self._list.runs
         yield from scan_pages(list_pages(runs), keys, SEGMENT_BYTES, self.empty)
+
+    def consume_range(self, keys: KeyRange) -> pa.Table:
+        """Return the net changes of a range that fits into the memory. Afterwards, only later keys can be read."""
+        self._long_merge = None
+        self._list.replace_runs(0, len(self.runs), self._limit_fan_in(list(self.runs)))
+        changes = merge_range(list_pages(self.runs), keys, self.empty)
+        self._list.replace_pages(lambda page: [page] if page.overlaps((keys[1], None)) else [])
+        return changes
 
     def read_in_parts(self, region: Regions, part_rows: int) -> Iterator[pa.Table]:
         """Yield the rows of a single region, exactly so many at a time. The last part has the rest, and may be empty."""
@@ -325,6 +343,9 @@ class Store:
     def _add_run(self, changes: pa.Table, size: RunSize) -> None:
         """Add consolidated changes. If a small merge is due, they go into it without becoming a segment first."""
         end = len(self._list.runs)
+        if self._can_extend(changes, size):
+            self._extend_newest_run(changes)
+            return
         first = self._choose_merge(size)
         merged_bytes = size.value_bytes + self._list.totals[end].value_bytes - self._list.totals[first].value_bytes
         if first < end and self._long_merge is None and 2 * merged_bytes <= min(SEGMENT_BYTES, MERGE_STEP_BYTES):
@@ -334,6 +355,19 @@ class Store:
         else:
             self._list.replace_runs(end, end, [Run(self._cut(changes))])
             self._merge_from(first)
+
+    def _can_extend(self, changes: pa.Table, size: RunSize) -> bool:
+        if not self._policy.extends_runs or size.rows < SMALL_ROWS or not self.runs:
+            return False
+        if self._long_merge is not None and self._long_merge.end == len(self.runs):
+            return False
+        return self.runs[-1].pages[-1].last_key < tuple(int(numbers[0]) for numbers in keys_of(changes))
+
+    def _extend_newest_run(self, changes: pa.Table) -> None:
+        pages = list(self.runs[-1].pages)
+        if pages[-1].value_bytes < LARGE_BYTES:  # or small writes would leave a file each
+            changes = pa.concat_tables([pages.pop().open(), changes]).combine_chunks()
+        self._list.replace_runs(len(self.runs) - 1, len(self.runs), [Run([*pages, *self._cut(changes)])])
 
     def _merge_from(self, first: int) -> None:
         """Begin to merge a run with any newer ones, and continue a long merge."""
@@ -372,12 +406,16 @@ class Store:
             return 0
         first = len(runs)
         newer_rows = 0
+        largest_rows = 0
         for number in reversed(range(oldest, len(runs) + 1)):
             run = runs[number] if number < len(runs) else newest
             if self._is_sealed(run, newest):
                 break
             factor = self._policy.large_merge_factor if run.value_bytes >= LARGE_BYTES else MERGE_FACTOR
-            if factor * run.rows <= newer_rows or run.rows + newer_rows <= SMALL_ROWS:
+            if self._policy.extends_runs and run.value_bytes >= LARGE_BYTES:
+                largest_rows = max(largest_rows, run.rows)
+            is_balanced = 2 * largest_rows <= run.rows + newer_rows
+            if (is_balanced and factor * run.rows <= newer_rows) or run.rows + newer_rows <= SMALL_ROWS:
                 first = number
             newer_rows += run.rows
         return first

@@ -23,22 +23,21 @@ from fluvial.stream_apps.views.storage.changes import (
     measure_rows,
     number_repetitions,
     numbers_of,
+    starts_of,
     take_rows,
     with_columns,
 )
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, hash_rows
-from fluvial.stream_apps.views.storage.kernels import expand_ranges, sort_keys
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
 from fluvial.stream_apps.views.tables.projection import Projection
-from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.views.tables.stored import KEY_TYPES, StoredTable
+from fluvial.stream_apps.views.workspace import Workspace
 
 # The ids of a pack's events. They are only kept if an expression could fail, whose dead letter names the event.
 EVENT_IDS = "__event_ids"
 # In a backlog, a refresh waits for so many bytes of packs. They are much smaller than their records, so its fixed cost matters.
 WAITING_BYTES = 6 << 20
-# From so many packs on, their items are reordered directly. Arrow takes lists several times more slowly.
-MANY_PACKS = 1_000
 # That of time_bucket: Monday, 2000-01-03.
 _ORIGIN_US = 946_857_600_000_000
 _MINUTE_US = 60_000_000
@@ -91,6 +90,8 @@ class Packer(Projection):
         table = view.tables[fold.traits.place]
         assert table.time is not None
         fields = sorted(view.fields_of(table.name))
+        self._fold = fold
+        self._types = {**KEY_TYPES, EVENT_IDS: "BIGINT", **{column.name: column.type for column in table.columns}}
         self._time = table.time
         self._keys = [fold.fields[column] for column in fold.groups if column != fold.bucket]
         self._width_us = fold.width_us
@@ -119,14 +120,30 @@ class Packer(Projection):
         lists = {name: pa.LargeListArray.from_arrays(offsets, as_array(items[name])) for name in self._lists}
         return with_columns(packs, lists)
 
-    def _sort_packs(self, packs: pa.Table) -> pa.Table:
-        order = sort_keys(keys_of(packs))
-        lengths = pc.list_value_length(packs[self._lists[0]]).to_numpy()
-        ends = lengths.cumsum()[order]
-        lengths = lengths[order]
-        items = pa.table({name: pc.list_flatten(packs[name]) for name in self._lists})
-        items = take_rows(items, expand_ranges(ends - lengths, ends))
-        return self._attach_items(take_rows(packs.select(self._shared), order), items, np.append(0, lengths.cumsum()))
+    def derive_schema(self, workspace: Workspace) -> pa.Schema:
+        """Return that of packs."""
+        fields = workspace.schema_of(self.names, self._types)
+        return pa.schema(one.with_type(pa.large_list(one.type)) if one.name in self._lists else one for one in fields)
+
+    def unite_packs(self, packs: pa.Table) -> pa.Table:
+        """Return sorted, added packs as if their events had been one batch."""
+        scopes, starts, _ = keys_of(packs)
+        if starts_of(scopes, starts).all():
+            return packs
+        periods = group_equal_rows(packs.select(self._keys), scopes, starts)
+        order, bounds = periods.group_rows()
+        lists = take_rows(packs.select(self._lists), order)
+        items_before = np.append(0, pc.list_value_length(lists[0]).to_numpy().cumsum())
+        items = pa.table({name: pc.list_flatten(lists[name]) for name in self._lists})
+        return self._attach_items(
+            take_rows(packs.select(self._shared), periods.first_rows), items, items_before[bounds]
+        )
+
+    def select_groups(self, packs: pa.Table) -> pa.Table:
+        """Return the group of each pack, in the columns of the fold."""
+        fold = self._fold
+        buckets = pa.array(floor_times(numbers_of(packs, POSITION), self._width_us), pa.timestamp("us"))
+        return pa.table({one: buckets if one == fold.bucket else packs[fold.fields[one]] for one in fold.groups})
 
     def project_erasure(self, removals: pa.Table, table: StoredTable) -> pa.Table:
         groups = PairIndex(*self._find_buckets(removals, self._width_us))
@@ -144,7 +161,7 @@ class Packer(Projection):
     def consolidate(self, inputs: pa.Table) -> pa.Table:
         removal_rows = np.flatnonzero(numbers_of(inputs, SIGN) == REMOVED)
         if not len(removal_rows):
-            return consolidate(inputs) if len(inputs) < MANY_PACKS else self._sort_packs(inputs.combine_chunks())
+            return consolidate(inputs)
         starts = floor_times(numbers_of(inputs, POSITION), self._width_us)
         groups = group_equal_rows(inputs.select(self._keys), numbers_of(inputs, SCOPE), starts).numbers
         last_removals = np.zeros(len(inputs), np.int64)

@@ -15,14 +15,15 @@ from fluvial.stream_apps.admission import UNFINISHED_BATCHES, Admission
 from fluvial.stream_apps.hand_over import HandOver
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.tasks import catch_up
-from fluvial.stream_apps.tasks.checkpoint_writer import LONG_PAUSE_SECONDS, CheckpointWriter
+from fluvial.stream_apps.tasks.checkpoint_writer import LONG_PAUSE_SECONDS, MAX_POSTPONED_SECONDS, CheckpointWriter
+from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.transport.timeouts import running_timeout
 
 
 def partition(megabytes: int = 1, new_records: int = 1) -> PartitionState:
-    stage = Mock(state_bytes=lambda: megabytes << 20, catch_up_offset=10**9 + new_records, partition=0)
+    stage = Mock(state_bytes=lambda: megabytes << 20, catch_up_offset=10**9 + new_records, partition=0, branches=[])
     stage.plan.topic = "readings"
     return PartitionState(stage, "", checkpointed=10**9)
 
@@ -168,3 +169,13 @@ async def test_costly_checkpoint_does_not_hold_up_the_end_of_a_rebuild(is_backlo
     )
     await Worker._checkpoint_rebuilds(worker)
     assert writer.write_each.await_count == checkpoints
+
+
+async def test_checkpoint_waits_for_the_end_of_a_sorted_backlog_but_not_for_ever() -> None:
+    sorting, other = partition(), partition()
+    sorting.stage.branches = [Mock(step=Mock(spec=ViewStep), **{"head.progress.has_temporary_files": True})]
+    writer = Mock(states=lambda: [sorting, other], _last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
+    for now, expected in ((0, [other]), (60, [other]), (MAX_POSTPONED_SECONDS, [sorting, other])):
+        writer.clients.clock.return_value = now
+        await CheckpointWriter.write_if_due(writer, 0.05)
+        writer.write_each.assert_awaited_with(expected)

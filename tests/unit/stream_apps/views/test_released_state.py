@@ -37,6 +37,10 @@ COPY_LAYOUTS = ["fold", "fold, no identity", "accumulate", "no identity", "total
 THRESHOLDS = {
     "dataflow.OUTPUT_BYTES": 8 << 20,
     "dataflow.PASSES_PER_REFRESH": 8,
+    "nodes.backlog_sorting.MANY_SCOPES": 8_192,
+    "nodes.backlog_sorting.MAX_ROWS_PER_SCOPE": 8,
+    "nodes.backlog_sorting.MAX_SORTED_BYTES": 2 << 30,
+    "storage.external_sort.SAMPLES_PER_PORTION": 64,
     "nodes.joining.COALESCED_BATCHES": 32,
     "schedule.REFRESH_BYTES": 8 << 20,
     "tables.packing.WAITING_BYTES": 6 << 20,

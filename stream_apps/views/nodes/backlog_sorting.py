@@ -1,0 +1,187 @@
+"""Sorts a node's backlog by scope, if it has many keys.
+
+In the order of the log, each batch would replace rows all over the node's state and output:
+
+    a b c | a b c | a b c       9 lookups, 15 changes of the output, and 3 runs to merge
+    a a a | b b b | c c c       3 lookups, 3 changes, and one run that grows at its end
+
+So such input waits on disk until its epoch is complete. No row is published before that anyway.
+"""
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.reach import is_near_in_time
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN, ClockFilter, Recompute
+from fluvial.stream_apps.views.storage.changes import has_removals
+from fluvial.stream_apps.views.storage.external_sort import ExternalSort
+from fluvial.stream_apps.views.storage.hashing import positions_of, scopes_of
+from fluvial.stream_apps.views.storage.pairs import PairIndex
+from fluvial.stream_apps.views.storage.store import Store
+from fluvial.stream_apps.views.tables.packing import Packer
+from fluvial.stream_apps.views.workspace import Workspace
+
+# Sorting begins with a batch that has so many scopes of one time,
+MANY_SCOPES = 8_192
+# unless it has more rows for each: updating a scope costs about as much as sorting these.
+MAX_ROWS_PER_SCOPE = 8
+# A longer backlog is sorted and applied in pieces of this size.
+MAX_SORTED_BYTES = 2 << 30
+_LEAST_SCOPE = -(1 << 63)
+
+Inputs = list[pa.Table | None]
+
+
+def can_sort(node: Recompute, types: Mapping[str, str]) -> bool:
+    """Return whether a node may gain from sorted input. One that reads a sliding range of times prefers the order of the log."""
+    if not node.sorts_backlogs or not node.inputs or isinstance(node, ClockFilter):
+        return False
+    is_sliding = all(is_near_in_time(access, types) and access.position not in access.scope for access in node.accesses)
+    return not is_sliding and all(access.scope for access in node.accesses)
+
+
+class BacklogSorter:
+    """Stands before one node. Once a batch waits, all later ones do, so that the changes of a row keep their order."""
+
+    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace) -> None:
+        self._node = node
+        self._types = types
+        self._workspace = workspace
+        # Then times are sorted first, so that each file of the node still covers few of them.
+        self._is_by_time = all(is_near_in_time(one, types) and one.position in one.scope for one in node.accesses)
+        self._filling: ExternalSort | None = None
+        self._draining: ExternalSort | None = None
+        # Of the last large batch of each input.
+        self._median_scopes = np.full(len(node.inputs), _LEAST_SCOPE)
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether any input waits."""
+        return self._filling is not None or self._draining is not None
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether `take_portion` has a portion."""
+        return self._draining is not None
+
+    @property
+    def stores(self) -> list[Store]:
+        """Those with the waiting input."""
+        return [store for sort in (self._filling, self._draining) if sort is not None for store in sort.stores]
+
+    def is_worth_sorting(self, inputs: Inputs) -> bool:
+        """Return whether some changes should wait, if more will follow."""
+        sides = (side for side, changes in enumerate(inputs) if changes is not None and len(changes) >= MANY_SCOPES)
+        return any(self._has_scattered_scopes(side, self._normalize(inputs[side])) for side in sides)
+
+    def _has_scattered_scopes(self, side: int, changes: pa.Table) -> bool:
+        # The first rows are enough to tell that most batches have few scopes.
+        times, scopes = self._find_keys(side, changes[: 2 * MANY_SCOPES])
+        if 2 * len(PairIndex(scopes, times).first_rows) < MANY_SCOPES:
+            return False
+        times, scopes = self._find_keys(side, changes)
+        first_rows = PairIndex(scopes, times).first_rows
+        scope_count = np.unique(times[first_rows], return_counts=True)[1].max()
+        if scope_count < MANY_SCOPES or scope_count * MAX_ROWS_PER_SCOPE < len(changes):
+            return False
+        return not self._keep_ascending(side, np.sort(scopes[first_rows]))
+
+    def _keep_ascending(self, side: int, scopes: I64) -> bool:
+        """Return whether batches arrive about in order: their keys are counters, or an earlier node has sorted them."""
+        has_advanced = bool(scopes[len(scopes) // 10] > self._median_scopes[side])
+        self._median_scopes[side] = scopes[len(scopes) // 2]
+        if self._node.accesses[side].leading is not None:
+            return has_advanced
+        # Unsorted hashes span the whole range. The sides of a join would not advance together.
+        is_narrow = int(scopes[-1]) - int(scopes[0]) < 0.9 * (1 << 64)
+        return has_advanced and is_narrow and len(self._node.inputs) == 1
+
+    def add(self, inputs: Inputs) -> None:
+        """Let changes wait."""
+        for side, changes in enumerate(inputs):
+            if changes is not None:
+                self._filling = self._filling or self._open_sort()
+                changes = self._normalize(changes)
+                self._filling.add(side, changes, *self._find_keys(side, changes))
+        if self._filling is not None and self._filling.added_bytes >= MAX_SORTED_BYTES:
+            self.begin_draining()
+
+    def begin_draining(self) -> None:
+        """Make the waiting changes available, unless earlier ones still are."""
+        if self._draining is None:
+            self._draining = self._filling
+            self._filling = None
+
+    def take_portion(self) -> Inputs:
+        """Return the changes of the next scopes."""
+        assert self._draining is not None
+        inputs = self._draining.take_portion()
+        if self._draining.is_finished:
+            self._draining = None
+        return inputs
+
+    def _open_sort(self) -> ExternalSort:
+        return ExternalSort(self._workspace, self._list_schemas())
+
+    def _list_schemas(self) -> Sequence[pa.Schema]:
+        return [self._workspace.schema_of([ID, SIGN, *one.columns], self._types) for one in self._node.inputs]
+
+    def _normalize(self, changes: pa.Table) -> pa.Table:
+        """Return changes in a form that does not depend on how the log was fetched."""
+        return changes
+
+    def _find_keys(self, side: int, changes: pa.Table) -> tuple[I64, I64]:
+        """Return the time by which each change is sorted first, or zero, and its scope."""
+        access = self._node.accesses[side]
+        times = positions_of(changes, access) if self._is_by_time else np.zeros(len(changes), np.int64)
+        return times, scopes_of(changes, access)
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint. It is empty without a backlog of many keys."""
+        state: State = {}
+        if (self._median_scopes > _LEAST_SCOPE).any():
+            state["median_scopes"] = self._median_scopes.copy()
+        if self._filling is not None:
+            state |= with_prefix("filling", self._filling.state())
+        if self._draining is not None:
+            state |= with_prefix("draining", self._draining.state())
+        return state
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self._median_scopes[:] = arrays.get("median_scopes", _LEAST_SCOPE)
+        self._filling = self._restore_sort(part_of("filling", arrays))
+        self._draining = self._restore_sort(part_of("draining", arrays))
+
+    def _restore_sort(self, arrays: Arrays) -> ExternalSort | None:
+        if not arrays:
+            return None
+        sort = self._open_sort()
+        sort.restore(arrays)
+        return sort
+
+
+class PackSorter(BacklogSorter):
+    """Stands before a `Fold`. It cannot take removed packs, which cancel all earlier ones of their groups."""
+
+    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, packer: Packer) -> None:
+        super().__init__(node, types, workspace)
+        self._packer = packer
+
+    def is_worth_sorting(self, inputs: Inputs) -> bool:
+        [packs] = inputs
+        return packs is not None and not has_removals(packs) and super().is_worth_sorting(inputs)
+
+    def _list_schemas(self) -> Sequence[pa.Schema]:
+        return [self._packer.derive_schema(self._workspace)]
+
+    def _normalize(self, changes: pa.Table) -> pa.Table:
+        return self._packer.unite_packs(changes)
+
+    def _find_keys(self, side: int, changes: pa.Table) -> tuple[I64, I64]:
+        return super()._find_keys(side, self._packer.select_groups(changes))
