@@ -208,7 +208,9 @@ def compile_views(settings: WorkerSettings | None = None) -> None:
     """
     from fluvial.formats.columnar.arrow_columns import spans_to_arrow  # loads Arrow
     from fluvial.stream_apps.views.storage.changes import take_texts
+    from fluvial.stream_apps.views.storage.lookups import compile_lookups
 
+    compile_lookups()
     take_texts(spans_to_arrow(repeat_text("x", 1)), np.zeros(1, np.int64))  # only large batches need it
     catalog = Catalog([Declaration.from_sql(SAMPLE_VIEW)])
     plan = catalog.plans()["samples"]

@@ -35,7 +35,7 @@ class Workspace:
 
     Attributes:
         memory_bytes: the limit. DuckDB gets three eighths, segments and the indexes of files a sixteenth each, and open pages
-            half of that. The rest is for the rows of the two refreshes that a worker runs at a time.
+            and blocks half of that each. The rest is for the rows of the two refreshes that a worker runs at a time.
     """
 
     def __init__(self, parent: Path | None, memory_bytes: int, disk_bytes: int) -> None:
@@ -43,7 +43,6 @@ class Workspace:
         self.memory_bytes = memory_bytes
         self.segment_memory = Budget(memory_bytes // 16)
         self.page_memory = Budget(memory_bytes // 32)
-        self.index_memory = Budget(memory_bytes // 64)
         self.restored_segments = WeakValueDictionary[Hashable, object]()
         # DuckDB must not spill to disk: that reorders rows, so sums of doubles and ties would depend on the limit.
         self._open_database = cache(open_database)

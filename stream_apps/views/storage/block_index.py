@@ -13,7 +13,6 @@ It only saves work. A file without it, or with another magic number, is read who
 """
 
 import struct
-from collections.abc import Collection
 from functools import cached_property
 from itertools import pairwise
 from typing import NamedTuple
@@ -22,25 +21,22 @@ import google_crc32c
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_contain
 from fluvial.stream_apps.views.storage.changes import keys_of, starts_of
 from fluvial.stream_apps.views.storage.copies import OpenFile
 from fluvial.stream_apps.views.storage.file_format import (
     PARQUET_MAGIC,
     is_parquet,
-    list_sources,
     pack_rows,
     unpack_rows,
 )
 from fluvial.stream_apps.views.storage.parquet_pages import TAIL_BYTES, Footer, locate_footer
 from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
-# The columns in which regions are searched.
-SEARCHED_COLUMNS = (SCOPE, POSITION)
-_MAGIC = b"fluvial1"
-_HEADER = struct.Struct("<5q")
+_MAGIC = b"fluvial2"
+_HEADER = struct.Struct("<3q")
 # The size of the index, the CRC-32C of the index and the footer, and the magic number.
 _TRAILER = struct.Struct("<II8s")
 
@@ -49,9 +45,6 @@ class _Header(NamedTuple):
     rows: int
     block_rows: int
     leaves: int
-    # These have the values of `SEARCHED_COLUMNS`. A position may only be stored as a declared time.
-    scope_leaf: int
-    position_leaf: int
 
 
 class BlockRanges(NamedTuple):
@@ -60,6 +53,19 @@ class BlockRanges(NamedTuple):
     region_numbers: I64
     firsts: I64
     lasts: I64
+
+
+class DecodedBlocks(NamedTuple):
+    """The rows of the blocks for which ``is_included`` is true, if each block has ``block_rows``."""
+
+    rows: SortedRows
+    is_included: Mask
+    block_rows: int
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the rows."""
+        return self.rows.size_bytes
 
 
 class BlockIndex:
@@ -86,31 +92,27 @@ class BlockIndex:
     def find_blocks(self, regions: Regions) -> BlockRanges:
         """Return where the rows of some regions would be."""
         begins, ends = regions.locate((self._scopes, self._positions, self._positions))
-        numbers = np.flatnonzero(may_contain(self._filter, regions.scopes) & (ends > 0))
+        numbers = np.flatnonzero(
+            may_contain(self._filter, regions.scopes) & (ends > 0) & (regions.firsts <= regions.lasts)
+        )
         # The block before the first one that begins in a region may end in it.
         return BlockRanges(numbers, np.maximum(begins[numbers] - 1, 0), ends[numbers] - 1)
 
-    def read_blocks(self, file: OpenFile, blocks: I64, columns: Collection[str] | None) -> pa.Table:
-        """Return the rows of some ascending blocks. ``columns`` are `SEARCHED_COLUMNS`, or None for all.
-
-        Raises:
-            OSError: they are damaged.
-        """
+    def read_blocks(self, file: OpenFile, blocks: I64) -> pa.Table:
+        """Return the rows of some ascending blocks, or raise `OSError` if they are damaged."""
         header = self._header
-        leaves = list(range(header.leaves)) if columns is None else sorted({header.scope_leaf, header.position_leaf})
         # The dictionary comes first.
         page_numbers = np.append(0, blocks + 1)
-        selection = np.ix_(np.array(leaves), page_numbers)
-        begins = self._bounds[selection].ravel().tolist()
-        ends = self._bounds[:, 1:][selection].ravel().tolist()
+        begins = self._bounds[:, page_numbers].ravel().tolist()
+        ends = self._bounds[:, page_numbers + 1].ravel().tolist()
         pages = file.read_ranges(list(zip(begins, ends, strict=True)))
-        if list(map(google_crc32c.value, pages)) != self._checksums[selection].ravel().tolist():
+        if list(map(google_crc32c.value, pages)) != self._checksums[:, page_numbers].ravel().tolist():
             raise OSError("a block has a wrong checksum")
         count = len(page_numbers)
-        pages_by_leaf = {leaf: pages[place * count : (place + 1) * count] for place, leaf in enumerate(leaves)}
+        pages_by_leaf = [pages[first : first + count] for first in range(0, len(pages), count)]
         last_rows = min(header.rows - int(blocks[-1]) * self.block_rows, self.block_rows)
         rows = (len(blocks) - 1) * self.block_rows + last_rows
-        return unpack_rows(pa.py_buffer(self._footer.assemble_file(pages_by_leaf, rows)), columns)
+        return unpack_rows(pa.py_buffer(self._footer.assemble_file(pages_by_leaf, rows)))
 
 
 def pack_with_index(rows: pa.Table, block_rows: int) -> pa.Buffer:
@@ -138,9 +140,7 @@ def _build_index(rows: pa.Table, block_rows: int, file: bytes, footer: Footer) -
             return None
         bounds.append(page_bounds)
         checksums.append([google_crc32c.value(file[begin:end]) for begin, end in pairwise(page_bounds.tolist())])
-    columns = [leaf.column for leaf in footer.leaves]
-    scope_leaf, position_leaf = map(columns.index, list_sources(pa.py_buffer(file), SEARCHED_COLUMNS))
-    header = _Header(len(rows), block_rows, len(columns), scope_leaf, position_leaf)
+    header = _Header(len(rows), block_rows, len(footer.leaves))
     scopes, positions, _ = keys_of(rows)
     arrays = (
         scopes[first_rows],

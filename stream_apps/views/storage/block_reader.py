@@ -5,7 +5,8 @@ lookup decodes no file, frequent ones soon decode nothing, and a state that exce
 """
 
 import logging
-from collections.abc import Collection
+import math
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -13,26 +14,37 @@ import pyarrow as pa
 from fluvial.errors import StorageUnavailableError
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.isolation.stopwatch import filling_cache
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE
-from fluvial.stream_apps.views.storage.block_index import SEARCHED_COLUMNS, BlockIndex, read_index
+from fluvial.stream_apps.views.storage.block_index import BlockIndex, DecodedBlocks, read_index
 from fluvial.stream_apps.views.storage.cache import CacheEntry, DiskCache
-from fluvial.stream_apps.views.storage.changes import numbers_of
 from fluvial.stream_apps.views.storage.kernels import expand_ranges
 from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
 log = logging.getLogger(__name__)
 
 # A segment is cached when lookups have read so many times its number of blocks.
 CACHED_AFTER_PASSES = 1.0
-_NO_ROWS = pa.table({})
+
+
+class Edges(NamedTuple):
+    """A lookup needs only so many rows from the start of each region, or from its end. None is no limit."""
+
+    first_rows: int | None
+    last_rows: int | None
+
+
+ALL_ROWS = Edges(None, None)
+
+
+class NoBlocksError(Exception):
+    """The caller should use the decoded segment instead.
+
+    That includes all failures: reading the whole file replaces a damaged copy, outlasts an outage, and reports a lost file.
+    """
 
 
 class BlockReader:
-    """Its methods return None if the caller should use the decoded segment instead.
-
-    That includes all failures: reading the whole file replaces a damaged copy, outlasts an outage, and reports a lost file.
-    Threads may share it, because its counter only affects speed.
-    """
+    """Its methods raise `NoBlocksError`. Threads may share it, because its counter only affects speed."""
 
     def __init__(self, cache: DiskCache, entry: CacheEntry, decoded_bytes: int) -> None:
         self._cache = cache
@@ -41,35 +53,35 @@ class BlockReader:
         self._may_have_index = True
         self._blocks_read = 0
 
-    def read(self, regions: Regions) -> pa.Table | None:
-        """Return sorted rows that include all those of some regions."""
-        if (index := self.find_index()) is None:
+    def read(self, regions: Regions, edges: Edges) -> SortedRows | None:
+        """Return rows that include the edges of some regions; None if the index shows that there are none."""
+        index = self._find_index()
+        numbers, firsts, lasts = index.find_blocks(regions)
+        if not len(numbers):
             return None
-        _, firsts, lasts = index.find_blocks(regions)
-        blocks = np.flatnonzero(np.bincount(expand_ranges(firsts, lasts + 1)))
-        return self._read_blocks(index, blocks, None) if len(blocks) else _NO_ROWS
+        # The outermost block may have no row of its region.
+        if edges.first_rows is not None:
+            lasts = np.minimum(lasts, firsts + math.ceil(edges.first_rows / index.block_rows))
+        if edges.last_rows is not None:
+            firsts = np.maximum(firsts, lasts - math.ceil(edges.last_rows / index.block_rows))
+        return self._find_blocks(index, expand_ranges(firsts, lasts + 1)).rows
 
-    def count(self, regions: Regions) -> I64 | None:
-        """Return how many rows each region has. It only reads the keys of the blocks in which they begin and end."""
-        if (index := self.find_index()) is None:
-            return None
+    def count(self, regions: Regions) -> I64:
+        """Return how many rows each region has. It only reads the blocks in which they begin and end."""
+        index = self._find_index()
         counts = np.zeros(len(regions), np.int64)
         numbers, firsts, lasts = index.find_blocks(regions)
         if not len(numbers):
             return counts
-        blocks = np.flatnonzero(np.bincount(np.append(firsts, lasts)))
-        if (keys := self._read_blocks(index, blocks, SEARCHED_COLUMNS)) is None:
-            return None
-        positions = numbers_of(keys, POSITION)
-        begins, ends = regions[numbers].locate((numbers_of(keys, SCOPE), positions, positions))
-        skipped_blocks = (lasts - firsts) - (blocks.searchsorted(lasts) - blocks.searchsorted(firsts))
-        counts[numbers] = ends - begins + skipped_blocks * index.block_rows
+        rows, is_included, _ = self._find_blocks(index, np.append(firsts, lasts))
+        begins, ends = regions[numbers].locate((rows.scopes, rows.positions, rows.positions))
+        skipped_blocks = (~is_included).cumsum()
+        counts[numbers] = ends - begins + (skipped_blocks[lasts] - skipped_blocks[firsts]) * index.block_rows
         return counts
 
-    def find_index(self) -> BlockIndex | None:
-        """Return the index of the segment's file."""
+    def _find_index(self) -> BlockIndex:
         if not self._may_have_index or self._cache.is_decoded(self._entry):
-            return None
+            raise NoBlocksError
         if (index := self._cache.find_index(self._entry)) is not None:
             return index
         try:
@@ -77,25 +89,36 @@ class BlockReader:
                 index = read_index(self._cache.open_packed(self._entry))
         except (OSError, StorageUnavailableError) as error:
             log.debug("reading a whole file instead of its index: %s", error)
-            return None
+            raise NoBlocksError from error
         if index is None:
             self._may_have_index = False
-        else:
-            self._cache.add_index(self._entry, index)
+            raise NoBlocksError
+        self._cache.add_index(self._entry, index)
         return index
 
+    def _find_blocks(self, index: BlockIndex, numbers: I64) -> DecodedBlocks:
+        """Return blocks that include those with some numbers."""
+        blocks = self._cache.find_blocks(self._entry)
+        if blocks is None or blocks.block_rows != index.block_rows or not blocks.is_included[numbers].all():
+            is_included = np.zeros(index.block_count, np.bool_)
+            is_included[numbers] = True
+            rows = self._read_blocks(index, np.flatnonzero(is_included))
+            blocks = DecodedBlocks(SortedRows(rows), is_included, index.block_rows)
+            self._cache.add_blocks(self._entry, blocks)
+        return blocks
+
     @filling_cache()
-    def _read_blocks(self, index: BlockIndex, blocks: I64, columns: Collection[str] | None) -> pa.Table | None:
-        self._blocks_read += len(blocks)
+    def _read_blocks(self, index: BlockIndex, numbers: I64) -> pa.Table:
+        self._blocks_read += len(numbers)
         if self._blocks_read >= CACHED_AFTER_PASSES * index.block_count:
             self._blocks_read = 0
             if self._cache.has_room_to_decode(self._decoded_bytes):
-                return None
+                raise NoBlocksError
             self._cache.download_if_room(self._entry)
         try:
-            return index.read_blocks(self._cache.open_packed(self._entry), blocks, columns)
+            return index.read_blocks(self._cache.open_packed(self._entry), numbers)
         except (OSError, StorageUnavailableError) as error:
             log.debug("reading a whole file instead of its blocks: %s", error)
             # A file that has moved may also have been packed anew.
             self._cache.drop_index(self._entry)
-            return None
+            raise NoBlocksError from error

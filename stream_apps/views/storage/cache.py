@@ -9,7 +9,8 @@ Each copy is in one of four tiers, which evict the least recently used one when 
 
 A *cold* segment, which no batch will read, gets no decoded file. It waits in memory until it is packed.
 
-The indexes of packed files (`block_index`) are cached in memory, whether these files are on the disk or not.
+The indexes of packed files (`block_index`) are cached in memory, whether these files are on the disk or not. So are the blocks
+that were last read of each file, because a step often counts the rows of its keys, and then reads them.
 
 No method waits for room, because only a checkpoint makes some, and that waits for the batch.
 """
@@ -20,7 +21,7 @@ import tempfile
 import threading
 import time
 import weakref
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -35,7 +36,7 @@ from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.file_waits import fetch_file, report_progress
 from fluvial.stream_apps.isolation.stopwatch import filling_cache
-from fluvial.stream_apps.views.storage.block_index import BlockIndex, pack_with_index
+from fluvial.stream_apps.views.storage.block_index import BlockIndex, DecodedBlocks, pack_with_index
 from fluvial.stream_apps.views.storage.copies import (
     Copy,
     DecodedFile,
@@ -54,6 +55,7 @@ from fluvial.stream_apps.views.storage.file_format import (
     unpack_rows,
 )
 from fluvial.stream_apps.views.storage.folder import CacheFolder
+from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
 log = logging.getLogger(__name__)
 
@@ -72,10 +74,12 @@ FULL_DISK_SECONDS = 60.0
 MAX_UNWRITTEN_BYTES = 256 << 20
 # Beyond this, the batches pack their cold segments themselves.
 MAX_COLD_BYTES = 16 << 20
+# So many decoded files stay mapped. Linux allows a process 65,530 mappings by default.
+MAX_MAPPED_FILES = 4096
 # Ends the name of a decoded copy that no other process can use.
 _PRIVATE_SUFFIX = "arrow"
 
-_Cached = TypeVar("_Cached", bound=Copy | BlockIndex)
+_Cached = TypeVar("_Cached", bound=Copy | BlockIndex | DecodedBlocks)
 
 
 class ViewResourceError(FluvialError):
@@ -186,6 +190,8 @@ class DiskCache:
         self.uploaded = Tier[Copy]()
         self._cold = Tier[Copy]()
         self.indexes = Tier[BlockIndex]()
+        self.blocks = Tier[DecodedBlocks]()
+        self._mapped = deque[weakref.ref[DecodedFile]]()
         self.misses = 0
         self.fetched_bytes = 0
         self._tiers = (self._cold, self.recent, self.frequent, self.unsent, self.uploaded)
@@ -253,6 +259,22 @@ class DiskCache:
     def read_for_lookup(self, entry: CacheEntry) -> pa.Buffer:
         """Like `read_decoded`, for a segment that later batches will probably read too."""
         return self._read(entry, *self._decoded_tiers) or self._decode(entry, self._add_frequent)
+
+    def find_mapped(self, entry: CacheEntry) -> SortedRows | None:
+        """Return the rows of a page, if it has an intact decoded file. That is mapped and parsed only once."""
+        with self._lock:
+            copy = self.frequent.use(entry) or self.recent.use(entry)
+            if not isinstance(copy, DecodedFile):
+                return None
+            entry.used_at = time.monotonic()
+            if copy.mapped_rows is None:
+                self._mapped.append(weakref.ref(copy))
+                if len(self._mapped) > MAX_MAPPED_FILES and (oldest := self._mapped.popleft()()):
+                    oldest.mapped_rows = None
+        try:
+            return copy.map_rows()
+        except OSError:  # `read_for_lookup` replaces it
+            return None
 
     @filling_cache()
     def _decode(self, entry: CacheEntry, add_copy: Callable[[CacheEntry, pa.Buffer], object]) -> pa.Buffer:
@@ -365,6 +387,17 @@ class DiskCache:
         with self._lock:
             self.indexes.pop(entry)
 
+    def find_blocks(self, entry: CacheEntry) -> DecodedBlocks | None:
+        """Return the blocks of a segment that were read last, if they are in memory."""
+        with self._lock:
+            return self.blocks.use(entry)
+
+    def add_blocks(self, entry: CacheEntry, blocks: DecodedBlocks) -> None:
+        """Keep some blocks of a segment in memory, instead of any others."""
+        self._add(self.blocks, entry, blocks)
+        with self._lock:
+            self.blocks.shrink(self._max_index_bytes / 2)
+
     def open_packed(self, entry: CacheEntry) -> OpenFile:
         """Return the packed file of a segment, or raise `OSError`. It is only fetched if it cannot be read where it is."""
         report_progress()
@@ -455,6 +488,7 @@ class DiskCache:
             copies = [*self.uploaded.copies.values(), *self.frequent.copies.values()]
             # The process may outlive its worker, and would not learn of an erasure.
             self.indexes.shrink(0)
+            self.blocks.shrink(0)
             for tier in self._tiers:
                 for entry in [entry for entry in tier.copies if entry.stored_file is not None]:
                     tier.pop(entry)
@@ -466,6 +500,7 @@ class DiskCache:
         while self._removed:
             entry = self._removed.pop()
             self.indexes.pop(entry)
+            self.blocks.pop(entry)
             for tier in self._tiers:
                 tier.pop(entry)
 

@@ -1,15 +1,20 @@
 """Local copies of segments. A file is deleted with its object, so an eviction never takes it away from a reader."""
 
+import ctypes
+import mmap
 import uuid
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
 import google_crc32c
 import pyarrow as pa
+
+from fluvial.stream_apps.views.storage.file_format import deserialize_rows
+from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
 
 class OpenFile(NamedTuple):
@@ -49,6 +54,7 @@ class DecodedFile:
         self.path = path
         self.size_bytes = status.st_size
         self._modified_ns = status.st_mtime_ns
+        self.mapped_rows: SortedRows | None = None
 
     @property
     def stamp(self) -> str:
@@ -65,10 +71,22 @@ class DecodedFile:
 
     def read(self) -> pa.Buffer:
         """Map the file, or raise `OSError`. Only the pages that are used count as memory, until the result is dropped."""
+        self._verify()
+        return map_file(self.path)
+
+    def map_rows(self) -> SortedRows:
+        """Return the rows of a page, and keep them in ``mapped_rows``. Raises `OSError`."""
+        self._verify()
+        rows = self.mapped_rows
+        if rows is None:
+            content = map_file(self.path)
+            rows = self.mapped_rows = SortedRows(deserialize_rows(content), partial(_release_mapping, content))
+        return rows
+
+    def _verify(self) -> None:
         status = self.path.stat()
         if (status.st_size, status.st_mtime_ns) != (self.size_bytes, self._modified_ns):
             raise OSError(f"another program has changed {self.path}")
-        return map_file(self.path)
 
 
 class PackedFile:
@@ -109,6 +127,19 @@ def map_file(path: Path) -> pa.Buffer:
     """Return the bytes of a file without reading them, or raise `OSError`."""
     with pa.memory_map(str(path)) as file:
         return file.read_buffer()
+
+
+def _release_mapping(content: pa.Buffer) -> None:
+    """Let a result of `map_file` no longer count as memory. It stays readable, and in the system's page cache."""
+    _load_madvise()(content.address, content.size, mmap.MADV_DONTNEED)
+
+
+@cache
+def _load_madvise() -> Callable[[int, int, int], int]:
+    # Python's own mappings have this method, but each keeps a file descriptor open.
+    madvise = ctypes.PyDLL(None).madvise
+    madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+    return madvise
 
 
 def remove_file(path: Path) -> None:

@@ -147,13 +147,6 @@ def unpack_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.
     return pa.Table.from_arrays([column.restore(rows) for column in columns], schema=schema)
 
 
-def list_sources(content: pa.Buffer, names: Collection[str]) -> list[str]:
-    """Return the column of a Parquet file that `unpack_rows` reads for each name."""
-    columns, _ = _parse_metadata(pq.read_metadata(pa.BufferReader(content)).metadata[_METADATA_KEY])
-    sources = {column.field.name: column.source for column in columns}
-    return [sources[name] for name in names]
-
-
 class _PackedColumn(NamedTuple):
     """A field, the Parquet column that has its values, and the step and base of these; or how it is hashed."""
 

@@ -3,7 +3,16 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.compiling import allocating, copy_bytes, inlined, kernel, leading_zeros, load_word, non_negative
+from fluvial.compiling import (
+    allocating,
+    brief_kernel,
+    copy_bytes,
+    inlined,
+    kernel,
+    leading_zeros,
+    load_word,
+    non_negative,
+)
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.hashing import xxh64
 from fluvial.formats.columnar.records import I64, U8, Mask
@@ -178,6 +187,86 @@ def locate_regions(scopes: I64, positions: I64, regions: I64) -> tuple[I64, I64]
         begins[number] = begin
         ends[number] = end
     return begins, ends
+
+
+@inlined
+def _misses_positions(regions: I64, number: int, least: int, greatest: int) -> bool:
+    return bool(regions[2, number] < least or regions[1, number] > greatest)
+
+
+@brief_kernel
+def narrow_regions(regions: I64, first_scope: int, last_scope: int, least: int, greatest: int) -> tuple[int, int]:
+    """Return the first of ascending regions that touches ranges of scopes and positions, and the first after these scopes."""
+    scopes = regions[0]
+    first = _count_less(scopes, scopes, scopes, first_scope, _LEAST_ID, _LEAST_ID, 0)
+    while first < len(scopes) and scopes[first] <= last_scope and _misses_positions(regions, first, least, greatest):
+        first += 1
+    end = first
+    while end < len(scopes) and scopes[end] <= last_scope:
+        end += 1
+    return first, end
+
+
+@inlined
+def _find_hits(scopes: I64, positions: I64, regions: I64, limits: tuple[int, int, int, int], hits: I64) -> int:
+    first_region, end_region, least, greatest = limits
+    count = 0
+    begin = 0
+    end = 0
+    for number in range(first_region, end_region):
+        if _misses_positions(regions, number, least, greatest):
+            continue
+        scope = regions[0, number]
+        begin = _count_less(scopes, positions, positions, scope, regions[1, number], _LEAST_ID, begin)
+        end = _count_less(scopes, positions, positions, scope, regions[2, number] + 1, _LEAST_ID, max(begin, end))
+        if begin < end:
+            hits[count, 0] = number
+            hits[count, 1] = begin
+            hits[count, 2] = end
+            count += 1
+    return count
+
+
+@brief_kernel
+def find_few_hits(scopes: I64, positions: I64, regions: I64, limits: tuple[int, int, int, int], hits: I64) -> int:
+    """Write a *hit* for each region that has some of the sorted keys: its number, begin and end. Return how many there are.
+
+    ``limits`` are the result of `narrow_regions`, and the least and greatest of the positions.
+    """
+    return int(_find_hits(scopes, positions, regions, limits, hits))
+
+
+@kernel
+def find_many_hits(scopes: I64, positions: I64, regions: I64, limits: tuple[int, int, int, int], hits: I64) -> int:
+    """Like `find_few_hits`, but release the GIL."""
+    return int(_find_hits(scopes, positions, regions, limits, hits))
+
+
+@brief_kernel
+def list_hit_rows(hits: I64, rows: I64) -> None:
+    """Fill an array with the numbers of all rows of some hits."""
+    count = 0
+    for hit in range(len(hits)):
+        for row in range(hits[hit, 1], hits[hit, 2]):
+            rows[count] = row
+            count += 1
+
+
+@brief_kernel
+def add_hit_counts(hits: I64, counts: I64) -> None:
+    """Add the rows of each hit to the count of its region."""
+    for hit in range(len(hits)):
+        counts[hits[hit, 0]] += hits[hit, 2] - hits[hit, 1]
+
+
+@brief_kernel
+def cut_long_hits(hits: I64, positions: I64, nth: int, direction: int, limits: I64) -> None:
+    """Set the limit of each region to the position of its n-th row in a direction, if its hit has so many."""
+    for hit in range(len(hits)):
+        begin = hits[hit, 1]
+        end = hits[hit, 2]
+        if end - begin >= nth:
+            limits[hits[hit, 0]] = positions[begin + nth - 1 if direction > 0 else end - nth]
 
 
 @allocating

@@ -1,104 +1,216 @@
-"""Finds regions in the pages of a store, which are listed from the oldest to the newest."""
+"""Finds regions in the pages of a store, which are listed from the oldest to the newest.
+
+A few hundred random keys hit as many pages, so the fixed cost of each page matters. It is two calls of kernels, and a slice for
+each hit. These keep the GIL, and the slices of several pages are copied together.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import SIGN
-from fluvial.stream_apps.views.storage.cache import Budget
-from fluvial.stream_apps.views.storage.changes import (
-    ADDED,
-    REMOVED,
-    keys_of,
-    numbers_of,
-    take_rows,
+from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage.block_reader import ALL_ROWS, Edges
+from fluvial.stream_apps.views.storage.changes import ADDED, MANY_ROWS, REMOVED, keys_of, numbers_of, take_rows
+from fluvial.stream_apps.views.storage.kernels import (
+    add_hit_counts,
+    cut_long_hits,
+    expand_ranges,
+    find_few_hits,
+    find_many_hits,
+    list_hit_rows,
+    narrow_regions,
+    sort_net_changes,
 )
-from fluvial.stream_apps.views.storage.kernels import expand_ranges, sort_net_changes
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.runs import (
-    KeyedRows,
-    Page,
-)
+from fluvial.stream_apps.views.storage.runs import Page
+from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
-# Copying a page of this size costs about as much as taking a few of its rows.
+# So many slices of a page cost as much as taking their rows by number.
+MAX_SLICES = 6
+# Copying a page of this size costs less than taking some of its rows.
 CONCATENATED_BYTES = 256 << 10
+_MAX_WHOLE_PAGES = 16
+# A read refers to pages of about this size at a time. One access to a mapped file can make megabytes of it resident.
+MAX_REFERENCED_BYTES = 48 << 20
+# A search for more regions in one page lets other threads run.
+_FEW_REGIONS = 1_000
+
+
+class _Search:
+    """Looks for regions with ascending scopes in one page after the other."""
+
+    def __init__(self, regions: Regions) -> None:
+        self._array = regions.as_array()
+        # A change of these applies to the following pages.
+        self.regions = Regions(self._array[0], self._array[1], self._array[2])
+        self._hits = np.empty((len(regions), 3), np.int64)
+
+    def select_pages(self, pages: Iterable[Page]) -> Iterator[tuple[Page, slice]]:
+        """Yield each page that may have rows of some regions, and a span that includes these regions."""
+        for page in pages:
+            first, end = narrow_regions(
+                self._array, page.first_key[0], page.last_key[0], page.least_position, page.greatest_position
+            )
+            if first < end:
+                yield page, slice(first, end)
+
+    def find_hits(self, page: Page, span: slice, rows: SortedRows) -> I64:
+        """Return int64[hits, 3]: the number, begin and end of each region that has rows. The next call overwrites it."""
+        find = find_few_hits if span.stop - span.start <= _FEW_REGIONS else find_many_hits
+        limits = (span.start, span.stop, page.least_position, page.greatest_position)
+        return self._hits[: find(rows.scopes, rows.positions, self._array, limits, self._hits)]
+
+    def visit(self, pages: Iterable[Page], edges: Edges = ALL_ROWS) -> Iterator[tuple[Page, SortedRows, I64]]:
+        """Yield each page with hits, its rows, and the hits. The caller releases these rows."""
+        for page, span in self.select_pages(pages):
+            if (rows := page.look_up(self.regions, span, edges)) is None:
+                continue
+            if len(hits := self.find_hits(page, span, rows)):
+                yield page, rows, hits
+            else:
+                rows.release()
+
+
+class _Collector:
+    """Copies the rows of hits out of pages, so that no result refers to a file."""
+
+    def __init__(self, columns: Sequence[str] | None) -> None:
+        self._columns = columns
+        self._copies: list[pa.RecordBatch] = []
+        self._parts: list[pa.RecordBatch] = []
+        self._referenced: list[SortedRows] = []
+        self._referenced_bytes = 0
+        self._row_count = 0
+        # For each page that is copied whole: its begin and end among the copied rows, and its own rows of the hits.
+        self._whole_pages: list[tuple[int, int, I64]] = []
+
+    def add(self, page: Page, rows: SortedRows, hits: I64) -> None:
+        """Append the rows of some hits."""
+        if self._referenced_bytes >= MAX_REFERENCED_BYTES:
+            self._copies.append(self._copy_parts())
+        if rows.schema.equals(page.format.schema):
+            parts = self._select(rows.batch.select(self._columns) if self._columns else rows.batch, rows, hits)
+        else:
+            changes = page.format.conform(pa.Table.from_batches(self._select(rows.batch, rows, hits)))
+            parts = (changes.select(self._columns) if self._columns else changes).to_batches()
+        self._parts += parts
+        self._row_count += sum(map(len, parts))
+        self._referenced.append(rows)
+        self._referenced_bytes += rows.size_bytes
+
+    def _select(self, batch: pa.RecordBatch, rows: SortedRows, hits: I64) -> list[pa.RecordBatch]:
+        if len(hits) <= MAX_SLICES:
+            return [batch.slice(begin, end - begin) for _, begin, end in hits.tolist()]
+        numbers = np.empty((hits[:, 2] - hits[:, 1]).sum(), np.int64)
+        list_hit_rows(hits, numbers)
+        if rows.size_bytes <= CONCATENATED_BYTES and len(self._whole_pages) < _MAX_WHOLE_PAGES:
+            self._whole_pages.append((self._row_count, self._row_count + len(batch), numbers))
+            return [batch]
+        if len(numbers) < min(MANY_ROWS, len(batch)):
+            return [take_rows(batch, numbers)]
+        return list(take_rows(pa.Table.from_batches([batch]), numbers).to_batches())
+
+    def finish(self) -> tuple[pa.Table, I64]:
+        """Return rows in one piece, and the numbers of those of the hits. There must be some."""
+        is_hit = np.ones(self._row_count, np.bool_)
+        for begin, end, numbers in self._whole_pages:
+            is_hit[begin:end] = False
+            is_hit[begin:end][numbers] = True
+        self._parts[:0] = self._copies
+        return pa.Table.from_batches([self._copy_parts()]), is_hit.nonzero()[0]
+
+    def _copy_parts(self) -> pa.RecordBatch:
+        copy = pa.concat_batches(self._parts)
+        for rows in self._referenced:
+            rows.release()
+        self._parts = []
+        self._referenced = []
+        self._referenced_bytes = 0
+        return copy
+
+
+def _find_net_changes(
+    pages: Sequence[Page], regions: Regions, columns: Sequence[str] | None
+) -> tuple[pa.Table, I64] | None:
+    """Return rows, and the numbers of the result of `read_net_changes` among them."""
+    collector = _Collector(columns)
+    page_count = 0
+    for page, rows, hits in _Search(regions).visit(pages):
+        collector.add(page, rows, hits)
+        page_count += 1
+    if not page_count:
+        return None
+    changes, numbers = collector.finish()
+    if page_count == 1:
+        return changes, numbers
+    scopes, positions, ids = keys_of(changes)
+    is_removal = numbers_of(changes, SIGN) == REMOVED
+    if len(numbers) == len(changes):
+        return changes, sort_net_changes((scopes, positions, ids), is_removal)
+    return changes, numbers[sort_net_changes((scopes[numbers], positions[numbers], ids[numbers]), is_removal[numbers])]
+
+
+def read_net_changes(pages: Sequence[Page], regions: Regions) -> pa.Table | None:
+    """Return the changes in merged regions that do not cancel each other, in their order; None if no page has any."""
+    selection = _find_net_changes(pages, regions, None)
+    return None if selection is None else take_rows(*selection)
 
 
 def read_rows(pages: Sequence[Page], regions: Regions, columns: Sequence[str] | None) -> pa.Table | None:
     """See `Store.read`; None if no page has any."""
-    # Each take has a high fixed cost, so small pages are concatenated whole, and their rows are taken together.
-    parts = []
-    selections = []
-    row_count = 0
-    for page, changes, numbers in _find_changes(pages, regions):
-        rows = changes.rows.select(columns) if columns else changes.rows
-        if page.is_open and page.value_bytes <= CONCATENATED_BYTES:
-            selections.append(row_count + numbers)
-        else:
-            rows = take_rows(rows, numbers)
-            selections.append(np.arange(row_count, row_count + len(rows)))
-        parts.append(rows)
-        row_count += len(rows)
-    if not parts:
+    if (selection := _find_net_changes(pages, regions, columns)) is None:
         return None
-    rows = parts[0] if len(parts) == 1 else pa.concat_tables(parts).combine_chunks()
-    signs = numbers_of(rows, SIGN)
-    numbers = selections[0] if len(parts) == 1 else _select_net_changes(rows, signs, np.concatenate(selections))
-    return take_rows(rows, numbers[signs[numbers] == ADDED])
+    changes, numbers = selection
+    return take_rows(changes, numbers[numbers_of(changes, SIGN)[numbers] == ADDED])
 
 
 def read_changes(pages: Sequence[Page], regions: Regions, columns: Sequence[str]) -> Iterator[pa.Table]:
     """See `Store.read_changes`."""
-    for _, changes, numbers in _find_changes(pages, regions):
-        yield take_rows(changes.rows.select(columns), numbers)
+    for page, rows, hits in _Search(regions).visit(pages):
+        collector = _Collector(columns)
+        collector.add(page, rows, hits)
+        yield take_rows(*collector.finish())
 
 
-def _find_changes(pages: Sequence[Page], regions: Regions) -> Iterator[tuple[Page, KeyedRows, I64]]:
-    """Yield each page with changes in merged regions, rows of it, and the numbers of those in the regions."""
-    for page, region_numbers in _search(pages, regions):
-        nearby = regions[region_numbers]
-        changes = page.look_up(nearby)
-        if changes is not None and len(numbers := expand_ranges(*nearby.locate(changes.keys))):
-            yield page, changes, numbers
-
-
-def count_changes(pages: Sequence[Page], regions: Regions, index_memory: Budget | None) -> I64:
+def count_changes(pages: Sequence[Page], regions: Regions) -> I64:
     """See `Store.count`."""
     counts = np.zeros(len(regions), np.int64)
-    for page, numbers in _search(pages, regions):
-        if index_memory is not None:
-            page.build_index(index_memory)
-        counts[numbers] += np.maximum(page.count(regions[numbers]), 0)
+    search = _Search(regions)
+    for page, span in search.select_pages(pages):
+        if (rows := page.find_decoded()) is None:
+            if (block_counts := page.count_in_blocks(regions[span])) is not None:
+                counts[span] += block_counts
+                continue
+            rows = page.decode()
+        add_hit_counts(search.find_hits(page, span, rows), counts)
+        rows.release()
     return counts
 
 
 def shorten_regions(pages: Sequence[Page], regions: Regions, changes: int, direction: int) -> Regions:
     """See `Store.shorten`."""
-    limits = (regions.lasts if direction > 0 else regions.firsts).copy()
-    shortened = replace(regions, lasts=limits) if direction > 0 else replace(regions, firsts=limits)
+    search = _Search(regions)
+    limits = search.regions.lasts if direction > 0 else search.regions.firsts
+    edges = Edges(changes, None) if direction > 0 else Edges(None, changes)
     # The nearest rows are usually in the first pages of this order. Pages beyond the limits so far are not opened.
-    for page, numbers in _search(pages[::direction], shortened):
-        nearby = shortened[numbers]
-        if (rows := page.look_up(nearby)) is None:
-            continue
-        begins, ends = nearby.locate(rows.keys)
-        is_long = ends - begins >= changes
-        positions = rows.keys[1][(begins + changes - 1 if direction > 0 else ends - changes)[is_long]]
-        limits[numbers[is_long]] = positions
-    return shortened
+    for _, rows, hits in search.visit(pages[::direction], edges):
+        cut_long_hits(hits, rows.positions, changes, direction, limits)
+        rows.release()
+    return search.regions
 
 
-def _search(pages: Iterable[Page], regions: Regions) -> Iterator[tuple[Page, I64]]:
-    """Yield each page that may have rows of some regions, with the numbers of these."""
-    return ((page, numbers) for page in pages if len(numbers := page.select_regions(regions)))
-
-
-def _select_net_changes(changes: pa.Table, signs: I64, numbers: I64) -> I64:
-    """Return those of some ascending rows that do not cancel each other, in the order of their keys."""
-    scopes, positions, ids = keys_of(changes)
-    if len(numbers) == len(changes):
-        return sort_net_changes((scopes, positions, ids), signs == REMOVED)
-    return numbers[sort_net_changes((scopes[numbers], positions[numbers], ids[numbers]), signs[numbers] == REMOVED)]
+def compile_lookups() -> None:
+    """Compile the kernels that only a store with rows needs."""
+    rows = SortedRows(pa.table({SCOPE: [0], POSITION: [0]}))
+    regions = np.zeros((3, 1), np.int64)
+    hits = np.zeros((1, 3), np.int64)
+    numbers = np.zeros(1, np.int64)
+    narrow_regions(regions, 0, 0, 0, 0)
+    for find in (find_few_hits, find_many_hits):
+        find(rows.scopes, rows.positions, regions, (0, 1, 0, 0), hits)
+    list_hit_rows(hits, numbers)
+    add_hit_counts(hits, numbers)
+    cut_long_hits(hits, rows.positions, 1, 1, numbers)
+    expand_ranges(*Regions(*regions).locate((numbers, numbers, numbers)))

@@ -19,12 +19,15 @@ from fluvial.stream_apps.views.storage.runs import (
     compute_statistics,
 )
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
+from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 from fluvial.stream_apps.views.workspace import Workspace
 
 # A brief page needs no file if it has at most so many times the size of a small segment.
 BRIEF_PAGE_SCALE = 4
 # If positions are times, a page with so many rows per scope has series.
 SERIES_ROWS = 4
+# Series compress much better in long blocks.
+SERIES_BLOCK_SCALE = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +38,7 @@ class PageWriter:
     page_format: PageFormat
     is_by_time: bool
     is_only_scanned: bool
+    packs_series_whole: bool
 
     def create_page(self, rows: pa.Table, value_bytes: int, *, is_brief: bool, is_cold: bool, is_large: bool) -> Page:
         """Store sorted changes. The next write replaces brief ones, and no batch reads cold ones."""
@@ -49,14 +53,13 @@ class PageWriter:
         changes = KeyedRows.of(self.page_format.deserialize(content) if segment.is_in_memory else rows)
         page = Page(segment, compute_statistics(changes, value_bytes), self.page_format, self.workspace.page_memory)
         if segment.is_in_memory:
-            page.keep_open(changes)
+            page.keep_open(SortedRows(changes.rows))
         return page
 
     def _choose_block_rows(self, rows: pa.Table, size_bytes: int) -> int | None:
         block_rows = choose_block_rows(len(rows), size_bytes)
         if block_rows is None or self.is_only_scanned:
             return None
-        # Series compress much better in one piece, and lookups skip most of their files by time.
         if self.is_by_time and SERIES_ROWS * np.count_nonzero(starts_of(numbers_of(rows, SCOPE))) <= len(rows):
-            return None
+            return None if self.packs_series_whole else SERIES_BLOCK_SCALE * block_rows
         return block_rows

@@ -4,7 +4,7 @@ pyarrow writes the index of these pages, but can only read whole columns. So the
 makes them a small Parquet file of their own. A *leaf* is a column of Parquet; a nested column of Arrow may have several.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -34,7 +34,6 @@ _GROUP_CHUNKS = 1
 _CHUNK_METADATA = 3
 _CHUNK_INDEX_OFFSET = 4
 _CHUNK_INDEX_LENGTH = 5
-_COLUMN_PATH = 3
 _COLUMN_CODEC = 4
 _COLUMN_VALUES = 5
 _COLUMN_DICTIONARY_OFFSET = 11
@@ -48,13 +47,11 @@ class Leaf(NamedTuple):
     """What the footer says about a leaf.
 
     Attributes:
-        column: the name of the top-level column.
         description: the encoded type, encodings, path and codec.
         is_repeated: whether any row has several values.
         offset_index: where the locations of its data pages are in the file.
     """
 
-    column: str
     description: bytes
     is_repeated: bool
     dictionary_offset: int | None
@@ -83,13 +80,12 @@ class Footer:
         self._before_rows = content[: file.ends[_FILE_SCHEMA]]
         self._after_row_groups = content[file.ends[_FILE_ROW_GROUPS] :]
 
-    def assemble_file(self, pages_by_leaf: Mapping[int, Sequence[bytes]], rows: int) -> bytes:
-        """Return a file with the dictionaries and some data pages of some leaves. The other leaves cannot be read from it."""
+    def assemble_file(self, pages_by_leaf: Sequence[Sequence[bytes]], rows: int) -> bytes:
+        """Return a file with the dictionary and some data pages of each leaf."""
         parts = [PARQUET_MAGIC]
         offset = len(PARQUET_MAGIC)
         chunks = []
-        for number, leaf in enumerate(self.leaves):
-            pages = pages_by_leaf.get(number, ())
+        for leaf, pages in zip(self.leaves, pages_by_leaf, strict=True):
             size = sum(map(len, pages))
             values = sum(map(_count_values, pages[1:])) if leaf.is_repeated else rows
             chunks.append(_encode_chunk(leaf, values, offset, size))
@@ -109,7 +105,6 @@ def _describe_leaf(footer: bytes, chunk: Struct, rows: int) -> Leaf:
     column = chunk[_CHUNK_METADATA]
     index_offset = chunk[_CHUNK_INDEX_OFFSET]
     return Leaf(
-        column=column[_COLUMN_PATH][0].decode(),
         description=footer[column.begin : column.ends[_COLUMN_CODEC]],
         is_repeated=column[_COLUMN_VALUES] > rows,
         dictionary_offset=column.get(_COLUMN_DICTIONARY_OFFSET),

@@ -3,21 +3,24 @@
 import math
 import struct
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.columns import read_only
-from fluvial.formats.columnar.records import I64
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import segments
+from fluvial.stream_apps.views.storage.block_reader import Edges, NoBlocksError
 from fluvial.stream_apps.views.storage.cache import Budget
-from fluvial.stream_apps.views.storage.changes import REMOVED, keys_of, numbers_of, starts_of
+from fluvial.stream_apps.views.storage.changes import REMOVED, keys_of, numbers_of
 from fluvial.stream_apps.views.storage.kernels import Keys, mark_slots
 from fluvial.stream_apps.views.storage.page_format import PageFormat, match_positions
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.stream_apps.views.storage.segments import Segment, deserialize_rows
+from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
 # Scope, position and id.
 Key = tuple[int, ...]
@@ -30,8 +33,6 @@ _SLOTS = 4096
 # In checkpoints: rows, value bytes, removals, least and greatest position, first and last key, and the slots.
 _STATISTICS = struct.Struct(f"<11q{_SLOTS // 8}s")
 SORT_COLUMNS = (SCOPE, POSITION, ID)
-# A page gets an index if it has so many rows for each pair of scope and position.
-INDEXED_GROUP_ROWS = 32
 # A page that is looked up gets a copy in memory if it has at most so many times the size of a small segment.
 COPIED_PAGE_SCALE = 8
 # Smaller pages have no blocks. Lookups decode them whole, and mostly keep them in memory.
@@ -40,8 +41,6 @@ MIN_BLOCKED_BYTES = 512 << 10
 BLOCK_BYTES = 24 << 10
 # About what Arrow's and NumPy's objects take for each column of an open page.
 _OPEN_COLUMN_BYTES = 640
-# Searching an open page for so many regions is cheaper than selecting some of them first.
-_FEW_REGIONS = 256
 
 
 class KeyedRows(NamedTuple):
@@ -95,94 +94,82 @@ class Page:
     def __init__(self, segment: Segment, statistics: bytes, page_format: PageFormat, memory: Budget) -> None:
         self.segment = segment
         self.statistics = statistics
-        self._format = page_format
+        self.format = page_format
         self._memory = memory
-        self._open_rows: KeyedRows | None = None
+        self._open_rows: SortedRows | None = None
         *fields, slots = _STATISTICS.unpack(statistics)
         numbers: list[int] = fields
         self.rows, self.value_bytes, self.removals, self.least_position, self.greatest_position = numbers[:5]
         self.first_key: Key = tuple(numbers[5:8])
         self.last_key: Key = tuple(numbers[8:])
         self.slots = int.from_bytes(slots, "little")
-        # The scope, position and first row of each group, and then the number of rows.
-        self._index: tuple[I64, I64, I64] | None = None
-        self._may_get_index = not segment.is_small
         self._may_have_blocks = segment.size_bytes > MIN_BLOCKED_BYTES and not segment.is_in_memory
 
     def open(self, columns: Sequence[str] | None = None) -> pa.Table:
         """Return its rows. With ``columns``, decode only these, and add nothing to the cache."""
         if self._open_rows is not None:
-            return self._open_rows.rows if columns is None else self._open_rows.rows.select(columns)
+            rows = self.format.conform(pa.Table.from_batches([self._open_rows.batch]))
+            return rows if columns is None else rows.select(columns)
         if columns is None:
-            return self._format.deserialize(self.segment.read())
-        adapt = self._format.adapt
+            return self.format.deserialize(self.segment.read())
+        adapt = self.format.adapt
         if adapt is match_positions and not set(columns) <= set(SORT_COLUMNS):
-            return adapt(self.segment.open_once(), self._format.schema).select(columns)
+            return adapt(self.segment.open_once(), self.format.schema).select(columns)
         names = {SIGN, *columns}  # it may have none of the others
-        schema = pa.schema(field for field in self._format.schema if field.name in names)
+        schema = pa.schema(field for field in self.format.schema if field.name in names)
         return adapt(self.segment.open_once(names), schema).select(columns)
 
-    def keep_open(self, changes: KeyedRows, copied_bytes: int = 0) -> None:
+    def keep_open(self, changes: SortedRows, copied_bytes: int = 0) -> None:
         """Keep its decoded rows if there is room. They must not refer to a file, which the cache could then not evict."""
-        if self._memory.reserve(copied_bytes + _OPEN_COLUMN_BYTES * len(self._format.names), self):
+        if self._memory.reserve(copied_bytes + _OPEN_COLUMN_BYTES * len(self.format.names), self):
             self._open_rows = changes
 
-    def _open_for_lookup(self) -> KeyedRows:
-        content = self.segment.read_for_lookup()
+    def find_decoded(self) -> SortedRows | None:
+        """Return its rows if they can be searched at once."""
+        if self._open_rows is not None:
+            return self._open_rows
+        return self.segment.find_mapped() if self._may_have_blocks or not self._is_worth_copying else None
+
+    @property
+    def _is_worth_copying(self) -> bool:
         # Copies leave half of the room to the pages that need none.
-        is_copied = (
+        return (
             not self.segment.is_in_memory
-            and content.size <= COPIED_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
+            and self.segment.size_bytes <= COPIED_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
             and 2 * self._memory.used_bytes < self._memory.most_bytes
         )
-        changes = KeyedRows.of(self._format.deserialize(pa.py_buffer(content.to_pybytes()) if is_copied else content))
+
+    def decode(self) -> SortedRows:
+        """Return all its rows, and keep them at hand for further lookups."""
+        content = self.segment.read_for_lookup()
+        is_copied = self._is_worth_copying
+        changes = SortedRows(deserialize_rows(pa.py_buffer(content.to_pybytes()) if is_copied else content))
         if is_copied or self.segment.is_in_memory:
             self.keep_open(changes, content.size if is_copied else 0)
         return changes
 
-    @property
-    def is_open(self) -> bool:
-        """Whether it keeps its decoded rows in memory."""
-        return self._open_rows is not None
+    def look_up(self, regions: Regions, span: slice, edges: Edges) -> SortedRows | None:
+        """Return rows that include the edges of a span of regions, or None if its index shows that it has none."""
+        if (rows := self.find_decoded()) is not None:
+            return rows
+        if self._may_have_blocks:
+            nearby = regions[span]
+            with suppress(NoBlocksError):
+                return self.segment.blocks.read(nearby[self._may_have(nearby)], edges)
+        return self.decode()
 
-    def select_regions(self, regions: Regions) -> I64:
-        """Return the numbers of the regions of which it may have rows. The scopes must ascend."""
-        if self.is_open and len(regions) <= _FEW_REGIONS:
-            return np.arange(len(regions))
-        first = int(regions.scopes.searchsorted(self.first_key[0]))
-        nearby = regions[first : regions.scopes.searchsorted(self.last_key[0], "right")]
-        return first + np.flatnonzero((nearby.lasts >= self.least_position) & (nearby.firsts <= self.greatest_position))
-
-    def look_up(self, regions: Regions) -> KeyedRows | None:
-        """Return sorted rows that include all those of some regions, or None if its index shows that it has none."""
-        if self._open_rows is not None:
-            return self._open_rows
-        if self._may_have_blocks and (rows := self.segment.blocks.read(regions)) is not None:
-            return KeyedRows.of(self._format.conform(rows)) if len(rows) else None
-        return self._open_for_lookup()
-
-    def build_index(self, memory: Budget) -> None:
-        """Remember the sizes of large groups. A backlog counts these at each refresh, but rarely reads them."""
-        if not self._may_get_index:
-            return
-        if self._may_have_blocks and self.segment.blocks.find_index() is not None:  # that one counts them too
-            return
-        self._may_get_index = False
-        scopes, positions, _ = (self._open_rows or self._open_for_lookup()).keys
-        starts = np.flatnonzero(starts_of(scopes, positions))
-        if len(starts) * INDEXED_GROUP_ROWS <= self.rows and memory.reserve(3 * starts.nbytes, self):
-            self._index = (scopes[starts], positions[starts], np.append(starts, self.rows))
-
-    def count(self, regions: Regions) -> I64:
-        """Return how many rows it has of each region."""
-        if self._index is None:
-            if self._may_have_blocks and (counts := self.segment.blocks.count(regions)) is not None:
+    def count_in_blocks(self, regions: Regions) -> I64 | None:
+        """Return how many rows it has of each region; None if it must be decoded for that."""
+        if self._may_have_blocks:
+            counts = np.zeros(len(regions), np.int64)
+            is_near = self._may_have(regions)
+            with suppress(NoBlocksError):
+                counts[is_near] = self.segment.blocks.count(regions[is_near])
                 return counts
-            begins, ends = regions.locate((self._open_rows or self._open_for_lookup()).keys)
-            return ends - begins
-        scopes, positions, bounds = self._index
-        begins, ends = regions.locate((scopes, positions, positions))
-        return bounds[ends] - bounds[begins]
+        return None
+
+    def _may_have(self, regions: Regions) -> Mask:
+        return (regions.lasts >= self.least_position) & (regions.firsts <= self.greatest_position)
 
     def overlaps(self, keys: KeyRange) -> bool:
         """Return whether it may have keys of a range."""

@@ -1,6 +1,6 @@
 """Reads ranges of keys from the pages of several runs, and merges them."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 
 import numpy as np
@@ -12,6 +12,7 @@ from fluvial.stream_apps.views.storage.changes import (
     take_rows,
 )
 from fluvial.stream_apps.views.storage.kernels import search_keys
+from fluvial.stream_apps.views.storage.lookups import count_changes, read_net_changes
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import (
     SORT_COLUMNS,
@@ -36,8 +37,18 @@ def read_first_rows(
 ) -> tuple[pa.Table, Key]:
     """See `Store.read_page`."""
     [[scope], [first], [last]] = region.as_array().tolist()
+    begin = start or (scope, first, LEAST_ID)
+    rest = Regions(region.scopes, np.array([begin[1]]), region.lasts)
+    row_bytes = max((page.value_bytes // page.rows for page in pages), default=0)
+    parts: Iterable[pa.Table]
+    # A scan decodes whole pages, which only pays if the region is larger than one.
+    if int(count_changes(pages, rest)[0]) * row_bytes > part_bytes:
+        parts = scan_pages(pages, (begin, (scope, last + 1, LEAST_ID)), part_bytes, empty)
+    else:
+        changes = read_net_changes(pages, rest)
+        parts = [] if changes is None else [changes[_find_key(changes, begin, 0) :]]
     rows = empty
-    for part in scan_pages(pages, (start or (scope, first, LEAST_ID), (scope, last + 1, LEAST_ID)), part_bytes, empty):
+    for part in parts:
         rows = pa.concat_tables([rows, part])
         if len(rows) > count:
             return rows[:count].combine_chunks(), tuple(int(numbers[count]) for numbers in keys_of(rows))

@@ -14,6 +14,7 @@ from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
 from fluvial.stream_apps.views.storage.block_reader import BlockReader
 from fluvial.stream_apps.views.storage.cache import CacheEntry
 from fluvial.stream_apps.views.storage.file_format import deserialize_rows, is_parquet, serialize_rows, unpack_rows
+from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 from fluvial.stream_apps.views.workspace import Workspace, open_workspace
 
 __all__ = ["Segment", "cache_segment", "deserialize_rows", "serialize_rows"]
@@ -124,6 +125,10 @@ class Segment(Immutable):
     def read_for_lookup(self) -> pa.Buffer:
         """Like `read`, but a copy that is decoded for this stays until other lookups need its room."""
         return self._content or self._cache.read_for_lookup(self._entry)
+
+    def find_mapped(self) -> SortedRows | None:
+        """Return the rows of a page's decoded file, if it has one."""
+        return self._cache.find_mapped(self._entry)
 
     def pack(self) -> bytes:
         if self._content is None:

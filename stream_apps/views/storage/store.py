@@ -72,6 +72,7 @@ class MergePolicy:
         is_only_scanned: whether no batch looks up its rows, so that sealed runs need no decoded files.
         extends_runs: whether large changes that follow all keys of the newest run become part of it. Such a run is not
             copied for the sake of much smaller ones.
+        packs_series_whole: whether time series get no blocks, which makes their files smaller.
     """
 
     large_merge_factor: int = MERGE_FACTOR
@@ -82,6 +83,7 @@ class MergePolicy:
     has_ordered_scopes: bool = False
     is_only_scanned: bool = False
     extends_runs: bool = False
+    packs_series_whole: bool = False
 
     def adapt_to(self, access: Access) -> "MergePolicy":
         """Return the policy for a store with these scopes."""
@@ -131,7 +133,9 @@ class Store:
         self._is_by_time = is_by_time
         self._policy = policy
         self._format = PageFormat(schema, adapt)
-        self._writer = PageWriter(workspace, self._format, is_by_time, policy.is_only_scanned)
+        self._writer = PageWriter(
+            workspace, self._format, is_by_time, policy.is_only_scanned, policy.packs_series_whole
+        )
         self._list = RunList(workspace, self._format)
         self._long_merge: _Merge | None = None
 
@@ -185,8 +189,7 @@ class Store:
 
     def count(self, regions: Regions) -> I64:
         """Return how many stored changes a read of each region would take. The scopes must ascend."""
-        index_memory = None if self._is_by_time else self._workspace.index_memory
-        return lookups.count_changes(self._list.find_pages(regions), regions, index_memory)
+        return lookups.count_changes(self._list.find_pages(regions), regions)
 
     def shorten(self, regions: Regions, changes: int, direction: int) -> Regions:
         """Cut each region after about so many stored changes from its start (``direction`` 1) or its end (−1)."""

@@ -48,7 +48,9 @@ class EventTable(StoredTable):
     def _open_stores(self) -> dict[str, Store]:
         schema = self._derive_schema({**KEY_TYPES, **self.history.types})
         policy = MergePolicy(
-            sealed_bytes=SEALED_BYTES, is_only_scanned=self.declared.time not in self.declared.identity
+            sealed_bytes=SEALED_BYTES,
+            packs_series_whole=True,
+            is_only_scanned=self.declared.time not in self.declared.identity,
         )
         stores = {ROWS: Store(self._workspace, schema, is_by_time=True, policy=policy, adapt=match_names)}
         if self.declared.identity and self.declared.time not in self.declared.identity:

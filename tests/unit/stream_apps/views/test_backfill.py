@@ -92,7 +92,7 @@ def test_backfill_reads_only_its_columns_and_leaves_the_cache_to_other_views(nam
     open_page = Page.open
 
     def record_columns(page, columns=None):
-        if "t" in page._format.names:
+        if "t" in page.format.names:
             opened_columns.append(columns)
         return open_page(page, columns)
 

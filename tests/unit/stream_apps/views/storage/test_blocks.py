@@ -1,6 +1,10 @@
 """Lookups read blocks instead of files, and return the same rows and counts as with decoded files."""
 
+import re
 import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import Mock
 
 import duckdb
 import numpy as np
@@ -9,8 +13,8 @@ import pytest
 
 from fluvial.errors import LostFileError
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
-from fluvial.stream_apps.views.storage import cache, page_writer, runs, segments, store
-from fluvial.stream_apps.views.storage.block_index import SEARCHED_COLUMNS, pack_with_index, read_index
+from fluvial.stream_apps.views.storage import cache, copies, lookups, page_writer, runs, segments, store
+from fluvial.stream_apps.views.storage.block_index import pack_with_index, read_index
 from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_contain
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns, with_sign
 from fluvial.stream_apps.views.storage.copies import OpenFile
@@ -84,6 +88,61 @@ def test_lookups_after_a_restart_read_a_block_for_each_key(tmp_path, size, cache
     assert absent.whole_files == present.whole_files == 0
 
 
+def test_read_after_a_count_decodes_nothing(tmp_path):
+    rows = make_rows(10_000)
+    reader, _ = open_store(tmp_path, upload_rows(rows, open_directory(tmp_path)))
+    assert reader.count(regions_of(rows[:10])).tolist() == [1] * 10
+    with count_reads() as reads:
+        assert finds(reader, rows[:10])
+    assert reads.files == 0
+
+
+LONG_SCOPE = Regions(*np.array([[0], [100], [9_900]]))
+PARTIAL_READS = {
+    "count": lambda reader: reader.count(LONG_SCOPE).tolist() == [9_801],
+    "first rows": lambda reader: reader.shorten(LONG_SCOPE, 50, 1).lasts.tolist() == [149],
+    "last rows": lambda reader: reader.shorten(LONG_SCOPE, 50, -1).firsts.tolist() == [9_851],
+    "page": lambda reader: reader.read_page(LONG_SCOPE, (0, 9_850, -1 << 63), 20)[1][:2] == (0, 9_870),
+}
+
+
+@pytest.mark.parametrize("read", PARTIAL_READS)
+def test_long_scope_is_only_read_at_its_edges(tmp_path, read):
+    rows = with_columns(make_rows(10_000), {SCOPE: np.zeros(10_000, np.int64), POSITION: np.arange(10_000)})
+    reader, _ = open_store(tmp_path, upload_rows(rows, open_directory(tmp_path)))
+    with count_reads() as reads:
+        assert PARTIAL_READS[read](reader)
+    assert 0 < reads.size_bytes <= 6 * MAX_BLOCK_BYTES
+
+
+def list_resident_kilobytes(folder):
+    """Return an item for each mapping of a file in a folder."""
+    pattern = rf"{re.escape(str(folder))}/.*?\nRss: +(\d+)"
+    return [int(size) for size in re.findall(pattern, Path("/proc/self/smaps").read_text(), re.DOTALL)]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("max_mapped", [2, 4])
+def test_decoded_files_stay_mapped_but_not_resident(tmp_path, monkeypatch, max_mapped):
+    monkeypatch.setattr(cache, "MAX_MAPPED_FILES", max_mapped)
+    monkeypatch.setattr(lookups, "MAX_REFERENCED_BYTES", 200_000)
+    monkeypatch.setattr(copies, "map_file", Mock(wraps=copies.map_file))
+    rows = make_rows(20_000)
+    reader, _ = open_store(tmp_path, {})
+    reader.write(rows)
+    for count in (500, 10, 1):
+        assert finds(reader, rows[:count])
+        assert reader.count(regions_of(rows[:count])).sum() == count
+        assert not len(reader.read(regions_of(make_rows(count, seed=1))))
+        assert list_resident_kilobytes(tmp_path) == [0] * max_mapped
+    assert (copies.map_file.call_count == len(reader.segments)) == (max_mapped == 4)
+
+    row = reader.read(regions_of(rows[:1]))
+    reader.drop_before(1)
+    assert list_resident_kilobytes(tmp_path) == []
+    assert row == rows[:1]
+
+
 def test_absent_key_downloads_no_evicted_object(tmp_path):
     rows = make_rows(10_000)
     bucket = Bucket()
@@ -98,7 +157,7 @@ def test_busy_files_are_decoded_once_and_displace_only_stale_ones(tmp_path, monk
     rows = make_rows(20_000)
     reader, disk = open_store(tmp_path, upload_rows(rows, open_directory(tmp_path)), limit=900_000)
     with count_reads() as reads:
-        assert all(finds(reader, rows[:500]) for _ in range(6))
+        assert all(finds(reader, rows[first : first + 500]) for first in range(0, 3_000, 500))
     assert (len(reader.segments), reads.whole_files) == (4, 2)
 
     monkeypatch.setattr(cache, "STALE_SECONDS", 0)
@@ -107,7 +166,7 @@ def test_busy_files_are_decoded_once_and_displace_only_stale_ones(tmp_path, monk
     assert reads.whole_files >= 2
 
     reader.drop_before(1)
-    assert disk.used_bytes == disk.indexes.size_bytes == 0
+    assert disk.used_bytes == disk.indexes.size_bytes == disk.blocks.size_bytes == 0
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -147,8 +206,8 @@ def flip_byte(content, place):
 DAMAGES = {
     "page header": lambda content: flip_byte(content, 6),
     "value": lambda content: flip_byte(content, 100),
-    "filter": lambda content: flip_byte(content, content.index(b"fluvial1") - 50),
-    "index size": lambda content: flip_byte(content, content.index(b"fluvial1") - 5),
+    "filter": lambda content: flip_byte(content, content.index(b"fluvial2") - 50),
+    "index size": lambda content: flip_byte(content, content.index(b"fluvial2") - 5),
     "footer": lambda content: flip_byte(content, -100),
     "footer size": lambda content: flip_byte(content, -5),
     "truncated": lambda content: content[:500],
@@ -184,7 +243,7 @@ def test_file_with_an_index_is_ordinary_parquet(tmp_path):
     (tmp_path / "rows.parquet").write_bytes(content)
     assert pa.table(duckdb.read_parquet(str(tmp_path / "rows.parquet")).select(*declared)) == pa.table(declared)
     file = OpenFile.of_buffer(content)
-    assert read_index(file).read_blocks(file, np.array([1]), SEARCHED_COLUMNS) == rows[128:256].select(SEARCHED_COLUMNS)
+    assert read_index(file).read_blocks(file, np.array([1])) == rows[128:256]
 
 
 UNPACK = """
@@ -202,10 +261,13 @@ def test_release_0_4_reads_a_file_with_an_index(tmp_path_factory):
     assert pa.ipc.open_stream(stream).read_all() == rows
 
 
-@pytest.mark.parametrize(("scopes", "has_index"), [(10, False), (1_000, True)])
-def test_store_by_time_has_blocks_unless_it_has_series(tmp_path, scopes, has_index):
+@pytest.mark.parametrize(
+    ("scopes", "packs_series_whole", "has_index"), [(10, True, False), (10, False, True), (1_000, True, True)]
+)
+def test_only_the_series_of_event_tables_have_no_blocks(tmp_path, scopes, packs_series_whole, has_index):
+    policy = store.MergePolicy(packs_series_whole=packs_series_whole)
     rows = with_columns(make_rows(1_000), {SCOPE: np.arange(1_000) % scopes, POSITION: np.arange(1_000)})
-    writer = store.Store(Workspace(tmp_path, LARGE, LARGE), rows.schema, is_by_time=True)
+    writer = store.Store(Workspace(tmp_path, LARGE, LARGE), rows.schema, is_by_time=True, policy=policy)
     writer.write(rows)
     [segment] = writer.segments
     assert (read_index(OpenFile.of_buffer(segment.pack())) is not None) == has_index
@@ -226,4 +288,4 @@ def test_bits_of_stored_filters_never_change():
 def test_file_without_a_compressed_column_has_an_index():
     rows = make_rows(1_000).sort_by(SCOPE).drop_columns("value")
     file = OpenFile.of_buffer(pack_with_index(rows, 128))
-    assert read_index(file).read_blocks(file, np.array([0]), None) == rows[:128]
+    assert read_index(file).read_blocks(file, np.array([0])) == rows[:128]

@@ -17,7 +17,7 @@ from fluvial.stream_apps.checkpoints.snapshots import Immutable, RemoteSegment, 
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import cache, copies, segments, store
 from fluvial.stream_apps.views.storage.cache import DiskCache, ViewResourceError
-from fluvial.stream_apps.views.storage.changes import with_columns, with_sign
+from fluvial.stream_apps.views.storage.changes import with_sign
 from fluvial.stream_apps.views.storage.folder import FOLDER_PREFIX
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -257,15 +257,6 @@ def test_restart_decodes_only_the_damaged_pages_of_lookups_again(tmp_path, decod
     successor.store.restore(state)
     assert successor.store.read(region(-LAST, LAST)) == expected
     assert (len(decodings), successor.cache.misses) == (1, 0)
-
-
-def test_large_groups_are_counted_without_their_files(tmp_path, decodings):
-    process = Process(tmp_path, 1, is_by_time=False)
-    keys = {SCOPE: np.arange(PAGE_ROWS) % 2, POSITION: np.zeros(PAGE_ROWS, np.int64)}
-    process.store.write(with_columns(page_rows(0), keys))
-    for _ in range(3):
-        assert process.store.count(region(0, 0)).tolist() == [PAGE_ROWS // 2]
-    assert len(decodings) == 1
 
 
 def test_only_the_folders_of_dead_processes_are_removed(tmp_path):

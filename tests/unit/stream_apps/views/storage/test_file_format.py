@@ -63,7 +63,7 @@ def test_unpacked_rows_are_published_as_the_same_bytes(value):
     assert (index is not None) == is_parquet(content)
     assert index is not None or value in OTHER_VALUES
     if index is not None:
-        blocks = index.read_blocks(file, np.array([1, 3, 11]), None)
+        blocks = index.read_blocks(file, np.array([1, 3, 11]))
         expected = rows.take(np.r_[256:512, 768:1024, 2816:ROWS])
         assert serialize_rows(blocks.take(np.arange(len(blocks)))) == serialize_rows(expected)
 

@@ -21,7 +21,7 @@ from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.kernels import sort_keys
 from fluvial.stream_apps.views.storage.page_format import PageFormat, match_positions
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.runs import find_slots
+from fluvial.stream_apps.views.storage.runs import Page, find_slots
 from fluvial.stream_apps.views.workspace import Workspace
 from support.dataflows import shared_workspace
 
@@ -113,7 +113,7 @@ def test_small_write_makes_one_segment_in_memory_and_reads_decode_nothing(tmp_pa
     monkeypatch.setattr(page_writer, "Segment", Mock(wraps=segments.Segment))
     store.write(make_additions([7], [2]))
     assert (page_writer.Segment.call_count, workspace.cache.frequent.added_bytes) == (1, written_bytes)
-    monkeypatch.delattr(PageFormat, "deserialize")
+    monkeypatch.delattr(Page, "decode")
     assert store.read(regions)[POSITION].to_pylist() == [0, 1, 2]
 
 

@@ -1,0 +1,25 @@
+"""The form in which lookups search a page, whether it is in memory, in a decoded file, or in some blocks of a packed one."""
+
+from collections.abc import Callable
+
+import pyarrow as pa
+
+from fluvial.formats.columnar.columns import read_only
+from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE
+
+
+class SortedRows:
+    """At least one stored change, in the order of the keys and with the stored schema.
+
+    Attributes:
+        release: must be called after each use. The parts of a mapped file that were read count as memory until then.
+    """
+
+    def __init__(self, rows: pa.Table, release: Callable[[], None] = lambda: None) -> None:
+        batches = rows.to_batches()
+        self.batch = batches[0] if len(batches) == 1 else pa.concat_batches(batches)
+        self.schema = rows.schema
+        self.scopes = read_only(self.batch.column(SCOPE).to_numpy())
+        self.positions = read_only(self.batch.column(POSITION).to_numpy())
+        self.size_bytes: int = self.batch.get_total_buffer_size()
+        self.release = release
