@@ -24,6 +24,8 @@ log = logging.getLogger(__name__)
 
 # A segment is cached when lookups have read so many times its number of blocks.
 CACHED_AFTER_PASSES = 1.0
+# The fixed cost of a read equals that of so many blocks.
+READ_COST_BLOCKS = 10
 
 
 class Edges(NamedTuple):
@@ -109,7 +111,7 @@ class BlockReader:
 
     @filling_cache()
     def _read_blocks(self, index: BlockIndex, numbers: I64) -> pa.Table:
-        self._blocks_read += len(numbers)
+        self._blocks_read += READ_COST_BLOCKS + len(numbers)
         if self._blocks_read >= CACHED_AFTER_PASSES * index.block_count:
             self._blocks_read = 0
             if self._cache.has_room_to_decode(self._decoded_bytes):

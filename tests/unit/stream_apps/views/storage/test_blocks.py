@@ -143,6 +143,14 @@ def test_decoded_files_stay_mapped_but_not_resident(tmp_path, monkeypatch, max_m
     assert row == rows[:1]
 
 
+def test_many_small_reads_get_a_file_decoded(tmp_path):
+    rows = make_rows(4_000)
+    reader, _ = open_store(tmp_path, upload_rows(rows, open_directory(tmp_path)))
+    with count_reads() as reads:
+        assert all(finds(reader, rows[row : row + 1]) for row in range(30))
+    assert reads.whole_files == 1
+
+
 def test_absent_key_downloads_no_evicted_object(tmp_path):
     rows = make_rows(10_000)
     bucket = Bucket()
