@@ -22,6 +22,8 @@ from fluvial.stream_apps.views.nodes.folding import Folder
 from fluvial.stream_apps.views.nodes.joining import Joiner
 from fluvial.stream_apps.views.nodes.map_queue import MapQueue
 from fluvial.stream_apps.views.nodes.mapping import Mapper
+from fluvial.stream_apps.views.nodes.merging import Merger
+from fluvial.stream_apps.views.nodes.outer_joining import OuterJoiner
 from fluvial.stream_apps.views.nodes.portions import INITIAL_MEMORY_MB, can_grow
 from fluvial.stream_apps.views.nodes.ranking import Ranker
 from fluvial.stream_apps.views.nodes.recomputing import Recomputer
@@ -30,6 +32,7 @@ from fluvial.stream_apps.views.nodes.remembering import RememberingMapper
 from fluvial.stream_apps.views.nodes.running import RunningRecomputer
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.nodes.summaries import Summary
+from fluvial.stream_apps.views.nodes.top_n import TopRecomputer
 from fluvial.stream_apps.views.plan.nodes import (
     ID,
     SIGN,
@@ -41,11 +44,14 @@ from fluvial.stream_apps.views.plan.nodes import (
     Fold,
     Leaders,
     Map,
+    Merge,
     Node,
+    OuterJoin,
     Recompute,
     Reduce,
     RunningWindow,
     Scan,
+    TopN,
     ViewScan,
     find_functions,
 )
@@ -81,8 +87,11 @@ _RUNNERS: Mapping[type[Node], Callable[..., StatefulNode]] = {
     Distinct: Accumulator,
     Fold: Folder,
     Leaders: Ranker,
+    Merge: Merger,
+    OuterJoin: OuterJoiner,
     Reduce: Reducer,
     RunningWindow: RunningRecomputer,
+    TopN: TopRecomputer,
 }
 
 

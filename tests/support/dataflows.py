@@ -70,6 +70,8 @@ TINY_THRESHOLDS = {
     "nodes.reach.MANY_CHANGES": 3,
     "nodes.backlog_sorting.MANY_SCOPES": 2,
     "nodes.backlog_sorting.MAX_SORTED_BYTES": 40 << 20,  # a row counts as its share of a portion
+    "nodes.top_n.MIN_SAVING": 1,
+    "nodes.top_n.SPARE_ROWS": 1,
     "schedule.REFRESH_BYTES": 800,
     "tables.operator.SHARED_ROWS": 3,
     "nodes.portions.ROWS_PER_REFRESH": 15,

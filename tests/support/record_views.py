@@ -51,6 +51,7 @@ SELECTS = {
     "inner join": "SELECT site, max(b.t) AS latest FROM readings a JOIN readings b USING (site) GROUP BY ALL",
     "changing join": "SELECT t, id, amount FROM readings JOIN orders USING (meter)",
     "outer join": "SELECT t, amount FROM readings LEFT JOIN orders ON n = id",
+    "ties": "SELECT id, amount FROM orders ORDER BY meter, id LIMIT 2",
     "asof join": "SELECT id, power FROM orders o ASOF JOIN readings r ON o.meter = r.meter AND placed >= t",
     "subquery": "SELECT id, (SELECT median(power) FROM readings WHERE n = id) AS typical FROM orders",
     "union": "SELECT meter FROM readings UNION ALL SELECT meter FROM orders UNION ALL SELECT 'constant'",

@@ -34,6 +34,8 @@ class Accumulator(Summary):
         super().__init__(node, output, list(node.partials))
         self._node = node
         self._partition = partition
+        hides_partials = not set(node.partials) <= set(node.columns)
+        self._drops_unchanged = isinstance(node, Distinct) or (node.sorts_backlogs and hides_partials)
 
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
         node = self._node
@@ -54,4 +56,4 @@ class Accumulator(Summary):
 
     def _replace(self, old: pa.Table, new: pa.Table) -> pa.Table:
         changes = super()._replace(old, new)
-        return drop_unchanged(changes) if isinstance(self._node, Distinct) else changes
+        return drop_unchanged(changes) if self._drops_unchanged else changes

@@ -19,7 +19,17 @@ from fluvial.stream_apps.views.nodes.portions import count_portion_rows
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits
-from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, DeltaJoin, columns_in
+from fluvial.stream_apps.views.plan.nodes import (
+    ID,
+    IDENTITY,
+    POSITION,
+    SCOPE,
+    SIGN,
+    DeltaJoin,
+    columns_in,
+    is_unique_in,
+)
+from fluvial.stream_apps.views.plan.rules.key_joins import compares_only_keys
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
     chain_changes,
@@ -62,6 +72,9 @@ class _Progress:
 class Joiner(StatefulNode):
     """Has a store for each side. The batch that is being joined is already in its store."""
 
+    # Those that `_store_batch` adds to the stored columns.
+    _batch_columns: tuple[str, ...] = ()
+
     def __init__(self, node: DeltaJoin, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         self._node = node
         self._partition = partition
@@ -70,16 +83,18 @@ class Joiner(StatefulNode):
         inputs = [replace(one, columns=tuple(name for name in one.columns if name in compared)) for one in node.inputs]
         self.isolator = FailureIsolator(replace(node, inputs=tuple(inputs), select=numbers), types, workspace)
         self._compared = [[*KEY_COLUMNS, *one.columns] for one in inputs]
-        # Only DuckDB knows how it compares the nulls in lists.
-        has_list_key = any(types[column].endswith("]") for column in node.accesses[0].scope)
-        self._only_compares_keys = node.fallible_condition == "true" and not has_list_key
+        self._only_compares_keys = compares_only_keys(node, types)
+        # By changed side. Such partners need not be counted first, but the portions of earlier plans follow from the counts.
+        self._has_one_partner = [
+            node.sorts_backlogs and is_unique_in(node.inputs[other], node.accesses[other]) for other in (1, 0)
+        ]
         self._empty = workspace.find_empty_table(workspace.schema_of([ID, SIGN, *node.columns], types))
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
         schemas = [workspace.schema_of([*KEY_COLUMNS, *one.columns], types) for one in node.inputs]
         policy = WIDE_ROWS.adapt_to(node.accesses[0])
         self.stores = [Store(workspace, schema, is_by_time=is_by_time, policy=policy) for schema in schemas]
         self._waiting = [ChangeQueue(workspace, [ID, SIGN, *one.columns]) for one in node.inputs]
-        self._started = [ChangeQueue(workspace, schema.names) for schema in schemas]
+        self._started = [ChangeQueue(workspace, [*schema.names, *self._batch_columns]) for schema in schemas]
         self.queues = [*self._waiting, *self._started]
         self._side = 0
         self._progress = _Progress()
@@ -123,14 +138,17 @@ class Joiner(StatefulNode):
         return bool(queue) and not (is_backlog and len(queue) < COALESCED_BATCHES and has_removals(queue.peek()))
 
     def _start_batch(self, side: int) -> None:
+        self._started[side].append(self._store_batch(side, self._waiting[side].take()))
+        self._side = side
+
+    def _store_batch(self, side: int, changes: pa.Table) -> pa.Table:
+        """Apply changes to their store, and return the sorted ones that must be joined."""
         access = self._node.accesses[side]
-        changes = self._waiting[side].take()
         for column in access.scope:
             if changes[column].null_count:  # null equals nothing
                 changes = changes.filter(changes[column].is_valid())
         keys = {SCOPE: scopes_of(changes, access), POSITION: positions_of(changes, access)}
-        self._started[side].append(drop_unchanged(self.stores[side].write(with_columns(changes, keys))))
-        self._side = side
+        return drop_unchanged(self.stores[side].write(with_columns(changes, keys)))
 
     def _continue_batch(self, failures: list[Failure]) -> pa.Table:
         batch = self._started[self._side].peek()
@@ -150,7 +168,8 @@ class Joiner(StatefulNode):
         # The two changes of an update stay together, so that its rows are replaced and not deleted in between.
         ends = 1 + np.flatnonzero(ends_of(starts_of(*keys_of(changes))))
         regions, region_of_change = self._find_partners(side, changes)
-        candidates = other.count(regions)[region_of_change]
+        counts = np.ones(len(regions), np.int64) if self._has_one_partner[side] else other.count(regions)
+        candidates = counts[region_of_change]
         page_rows = min(most_rows, 1 + MAX_JOINED_BYTES // measure_rows(changes[: ends[0]]))
         if progress.partner or candidates[0] > page_rows:
             partners, next_partner = other.read_page(regions[:1], progress.partner, page_rows)
@@ -193,8 +212,7 @@ class Joiner(StatefulNode):
         else:
             pairs = self._match_in_sql(side, inputs, pair_failures, most_rows)
         if most_rows is not None:
-            sizes = (measure_each_row(rows)[numbers].sum() for rows, numbers in zip(inputs, pairs, strict=True))
-            Limits(result_bytes=MAX_JOINED_BYTES).check_result_bytes(sum(sizes))
+            check_joined_bytes(inputs, pairs)
         failures += pair_failures
         # With the partition in it, an id is only ever changed by one writer, whose offsets order its versions.
         ids = np.full(len(pairs[0]), self._partition, np.int64)
@@ -206,7 +224,7 @@ class Joiner(StatefulNode):
         return pa.table({ID: ids, **columns}).select(self._empty.schema.names)
 
     def _match_keys(self, side: int, changes: pa.Table, partners: pa.Table, most_rows: int | None) -> list[I64]:
-        """Like `_match_in_sql`, if keys are the only condition. The partners are sorted, and no key is null."""
+        """Like `_match_in_sql`, if keys are the only condition. The partners are sorted, and have no null key."""
         scopes = numbers_of(changes, SCOPE)
         partner_scopes = numbers_of(partners, SCOPE)
         begins = partner_scopes.searchsorted(scopes)
@@ -263,3 +281,9 @@ class Joiner(StatefulNode):
         super().restore(arrays)
         self._side, row, *partner = arrays["progress"].tolist()
         self._progress = _Progress(row, tuple(partner))
+
+
+def check_joined_bytes(inputs: Sequence[pa.Table], pairs: Sequence[I64]) -> None:
+    """Raise a `LimitExceededError` if the copies of some rows of each input would be too large."""
+    sizes = (measure_each_row(rows)[numbers].sum() for rows, numbers in zip(inputs, pairs, strict=True))
+    Limits(result_bytes=MAX_JOINED_BYTES).check_result_bytes(sum(sizes))

@@ -48,7 +48,7 @@ def _fold_values(function: str, previous: pa.Array, groups: I64, values: pa.Arra
         with np.errstate(all="ignore"):
             combine.at(results, groups, np.asarray(values).astype(results.dtype, copy=False))
     elif function == "sum":
-        results = _add_exactly(_read_words(previous) * had_values[:, None], groups, _read_words(values)[:, 0], signs)
+        results = _add_exactly(_read_words(previous) * had_values[:, None], groups, _read_words(values), signs)
     else:
         combine, neutral = _OF_INTEGERS[function]
         results = np.where(had_values, _read_words(previous)[:, 0], neutral)
@@ -68,11 +68,15 @@ def _read_words(values: pa.Array) -> I64:
     return numbers.astype(np.int64, copy=False).reshape(-1, words)
 
 
-def _add_exactly(sums: I64, groups: I64, terms: I64, signs: I64 | int) -> I64:
-    """Add terms to sums of 128 bits. Their halves are added separately, which cannot overflow below 2³¹ terms."""
+def _add_exactly(sums: I64, groups: I64, words: I64, signs: I64 | int) -> I64:
+    """Add terms to sums of 128 bits. Their low words are added in halves, which cannot overflow below 2³¹ terms."""
+    terms = words[:, 0]
+    high = sums[:, 1].copy()
+    if words.shape[1] > 1:  # the low word counts as signed
+        np.add.at(high, groups, signs * (words[:, 1] - (terms >> 63)))
     low = sums[:, 0] & _LOW_BITS
     middle = (sums[:, 0] >> 32) & _LOW_BITS
     np.add.at(low, groups, signs * (terms & _LOW_BITS))
     np.add.at(middle, groups, signs * (terms >> 32))
     middle += low >> 32
-    return np.column_stack([(middle << 32) | (low & _LOW_BITS), sums[:, 1] + (middle >> 32)])
+    return np.column_stack([(middle << 32) | (low & _LOW_BITS), high + (middle >> 32)])

@@ -47,6 +47,9 @@ class Ranker(Summary):
         select = {_NUMBER: _NUMBER, IDENTITY: node.select[IDENTITY], **self._ranks}
         self._query = f"SELECT {select_list(select, self._types)} {node.clauses}"
         self._deciding = [ID, *(column for column in values if column in columns_in(self._query))]
+        # Without ties, few scopes need not be counted first. But the portions of earlier plans follow from the counts.
+        has_ties = not node.select[IDENTITY].startswith("row_number(")
+        self._max_scope_rows = node.rank_limit if node.sorts_backlogs and not has_ties else np.inf
         self._input_columns = [*KEY_COLUMNS, *values]
         self._waiting = ChangeQueue(workspace, self._input_columns)
         self.queues = [self._waiting]
@@ -67,9 +70,12 @@ class Ranker(Summary):
         changes = self._waiting.take()
         scopes = numbers_of(changes, SCOPE)
         index = PairIndex(scopes, np.zeros_like(scopes))
+        most_rows = count_portion_rows(self._output.row_bytes)
+        if len(index.first_rows) * self._max_scope_rows <= most_rows:
+            self._waiting.spill()
+            return changes
         regions = Regions.of_rows(scopes[index.first_rows], numbers_of(changes, POSITION)[index.first_rows])
         costs = self._output.count(regions)[regions.scopes.searchsorted(scopes[index.first_rows])]
-        most_rows = count_portion_rows(self._output.row_bytes)
         is_due = (np.cumsum(costs) - costs < most_rows)[index.numbers]
         if not is_due.all():
             self._waiting.put_back(take_rows(changes, ~is_due))

@@ -129,11 +129,7 @@ class Recomputer(StatefulNode):
             if changes is None:
                 continue
             changed_rows += len(changes)
-            changes = store.write(
-                with_columns(
-                    changes, {SCOPE: hash_rows(changes, access.scope), POSITION: positions_of(changes, access)}
-                )
-            )
+            changes = self._write_input(store, access, changes)
             changed_bytes += len(changes) * store.row_bytes
             self._retry_failed(numbers_of(changes, SCOPE))
             if isinstance(self._node, Total):
@@ -156,6 +152,10 @@ class Recomputer(StatefulNode):
         self._shared.forget_clean(self.dirty)
         self._credit = max(self._credit - self.rows_read, 0) if len(self.dirty) else 0
         return concat_rows(outputs).select([ID, SIGN, *self._node.columns])
+
+    def _write_input(self, store: Store, access: Access, changes: pa.Table) -> pa.Table:
+        keys = {SCOPE: hash_rows(changes, access.scope), POSITION: positions_of(changes, access)}
+        return store.write(with_columns(changes, keys))
 
     def _take_growing(self, affected: Regions) -> Regions:
         """Remove and return the dirty groups that have just got rows. The next records of a backlog will add more."""
@@ -220,11 +220,16 @@ class Recomputer(StatefulNode):
             old, new = (take_rows(rows, ~is_among(numbers_of(rows, SCOPE), stale)) for rows in (old, new))
         return self._replace(old, [new])
 
-    def _recompute_dirty(self, most_rows: int, failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+    def _plan_reads(self) -> tuple[list[Regions], I64]:
+        """Return what the dirty regions need of each input, and how many stored changes each of them reads."""
         needed = self._find_needed(self.dirty)
         costs = np.zeros(len(self.dirty), np.int64)
         for store, regions in zip(self.stores, needed, strict=False):
             costs += store.count(regions.without_overlaps())
+        return needed, costs
+
+    def _recompute_dirty(self, most_rows: int, failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+        needed, costs = self._plan_reads()
         if is_backlog and costs.sum() > self._credit and len(self.dirty) <= MOST_DIRTY_REGIONS:
             return self._output.empty
         if isinstance(self._node, Join):  # the rows to replace may be many times those that it reads

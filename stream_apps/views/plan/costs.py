@@ -21,15 +21,19 @@ from fluvial.stream_apps.views.plan.nodes import (
     Fold,
     Leaders,
     Map,
+    Merge,
     Node,
+    OuterJoin,
     Recompute,
     Reduce,
     RunningWindow,
     Scan,
+    TopN,
     Total,
     ViewScan,
     find_functions,
     is_time,
+    is_unique_in,
 )
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
@@ -87,7 +91,7 @@ def name_strategy(node: Node) -> str:
     """Return how a node finds its changed rows."""
     if isinstance(node, Fold):
         return "compiled"
-    if isinstance(node, Total | Leaders | DeltaJoin | RunningWindow | ClockFilter):
+    if isinstance(node, Total | Merge | Leaders | DeltaJoin | RunningWindow | ClockFilter):
         return "incremental"
     return "recomputed" if isinstance(node, Recompute) else "per batch"
 
@@ -96,7 +100,7 @@ def name_stored_rows(node: Node) -> str | None:
     """Return which of its rows a node keeps on disk."""
     if isinstance(node, Fold | Accumulate | Leaders | Reduce):
         return "output"
-    if isinstance(node, DeltaJoin | ClockFilter):
+    if isinstance(node, DeltaJoin | Merge | ClockFilter):
         return "input"
     if isinstance(node, Map) and find_functions(node):
         return "answers"
@@ -117,6 +121,8 @@ def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
         return [Cost("a change reads the partial results of its window")]
     if isinstance(node, Leaders) or node.reads_top_rows:
         return [Cost(f"a change reads the rows{_describe_scope(view, node.accesses[0])} that qualify so far")]
+    if isinstance(node, TopN):
+        return _top_costs(view, node)
     if isinstance(node, RunningWindow):
         return [_running_cost(view, node.accesses[0])]
     if len(node.inputs) == 2 and node.kind in ("join", "subquery"):
@@ -137,6 +143,17 @@ def _total_costs(view: PlannedView, node: Total) -> Iterator[Cost]:
         yield Cost(cost.work, f"{cost.grows_with} (after some removals)", cost.grows_with_history, is_rare=True)
 
 
+def _top_costs(view: PlannedView, node: TopN) -> list[Cost]:
+    [access] = node.accesses
+    usual = Cost(f"a change reads the first {node.top_rows} rows{_describe_scope(view, access)}, and some spare ones")
+    cause = "removing all spare rows"
+    rare = _read_all(view, cause, "rows", access)
+    if access.head:
+        ties = f"the ties in {view.describe_column(access.position or '')}"
+        rare = Cost(f"{cause} reads {ties}", ties)
+    return [usual, replace(rare, grows_with=f"{rare.grows_with} (after many removals)", is_rare=True)]
+
+
 def _running_cost(view: PlannedView, access: Access) -> Cost:
     later = f"the following rows{_describe_scope(view, access)}"
     grows_at_end = is_time(view.types[access.position or ID]) and not access.is_descending
@@ -151,7 +168,7 @@ def _scope_cost(view: PlannedView, access: Access, inputs: tuple[Node, ...]) -> 
             f"a change reads the first {access.head} rows{same}, and those that tie with them in {position}",
             f"the ties in {position}",
         )
-    if all(_is_unique(one, access) for one in inputs):
+    if all(is_unique_in(one, access) for one in inputs):
         return Cost("a change reads one row")
     if _is_whole_scope(access):
         return _read_all(view, "a change", "rows", access)
@@ -171,8 +188,9 @@ def _join_cost(view: PlannedView, node: Recompute, side: int) -> Cost:
     change = f"a change of step {view.nodes.index(node.inputs[side]) + 1}"
     other_step = f"step {view.nodes.index(node.inputs[1 - side]) + 1}"
     same = _describe_scope(view, other)
-    is_alone = isinstance(node, DeltaJoin) or own.position == ID or _is_unique(node.inputs[side], own)
-    if is_alone and _is_unique(node.inputs[1 - side], other):
+    is_alone = isinstance(node, DeltaJoin) or own.position == ID or is_unique_in(node.inputs[side], own)
+    needs_one_match = isinstance(node, OuterJoin) and node.is_filter and side == 0
+    if needs_one_match or (is_alone and is_unique_in(node.inputs[1 - side], other)):
         return Cost(f"{change} reads one row of {other_step}")
     if _is_whole_scope(own) and not is_alone:
         return _read_all(view, change, "rows of both sides", other)
@@ -196,12 +214,6 @@ def _read_all(view: PlannedView, cause: str, rows: str, access: Access) -> Cost:
 
 def _is_whole_scope(access: Access) -> bool:
     return access.position in (None, *access.scope) or UNLIMITED in (access.before.distance, access.after.distance)
-
-
-def _is_unique(node: Node, access: Access) -> bool:
-    # Partial results have one row per partition, however many events there are.
-    is_unique = node.traits.is_unique or (isinstance(node, Exchange) and node.inputs[0].traits.is_unique)
-    return is_unique and set(node.traits.key) <= set(access.scope)
 
 
 def _describe_span(access: Access) -> str:

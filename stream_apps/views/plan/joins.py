@@ -100,7 +100,8 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
     # An ASOF join needs its plain inequality.
     fallible = [] if kind.startswith("ASOF") else sides.others
     equalities = [condition["type"] for condition in conditions if condition not in sides.others]
-    joins_changes = kind == "INNER" and set(equalities) == {"COMPARE_EQUAL"}
+    has_strict_keys = set(equalities) == {"COMPARE_EQUAL"}
+    joins_changes = kind == "INNER" and has_strict_keys
     if joins_changes:
         joined = replace(joined, is_changing=any(one.is_changing for one in traits))
     elif not has_one_match and kind != "FULL" and accesses[anchor].position != ID:
@@ -111,6 +112,7 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
         safe_condition=_print_all([condition for condition in conditions if condition not in fallible]),
         fallible_condition=_print_all(fallible),
         has_unused_equality=any(_equates_sides(condition, left, right) for condition in sides.others),
+        has_strict_keys=has_strict_keys,
         inputs=sides.nodes,
         columns=columns,
         traits=joined,

@@ -30,6 +30,9 @@ SHUFFLE = ""
 # A distance beyond all positions.
 UNLIMITED = 1 << 62
 
+# By the type of a join: the inputs of which it matters whether they have any row with a key.
+OPTIONAL_SIDES = {"LEFT": (1,), "RIGHT": (0,), "FULL": (0, 1), "SEMI": (1,), "ANTI": (1,)}
+
 # Identifiers, which digests contain. Messages use `Recompute.description`.
 Kind = Literal[
     "aggregate",
@@ -213,6 +216,8 @@ class Recompute(Node):
         sorts_backlogs: whether it may take a large input in the order of its scopes.
         rank_limit: the greatest rank that it keeps, if it is a top N by rank.
         reads_top_rows: whether its input has only the rows of a top N.
+        top_rows: how many first rows of a scope decide its output, if it is a top N by rank or with a limit.
+        top_rank: the ``rank()`` in the order of these rows.
     """
 
     kind: Kind
@@ -227,6 +232,8 @@ class Recompute(Node):
     grouping_sets: Sequence[Sequence[str]] = field(default=(), repr=False)
     rank_limit: int = field(default=0, repr=False)
     reads_top_rows: bool = field(default=False, repr=False)
+    top_rows: int = field(default=0, repr=False)
+    top_rank: str = field(default="", repr=False)
 
     @property
     def description(self) -> str:
@@ -239,13 +246,20 @@ class Join(Recompute):
     """A join. If its statement fails, the pairs of rows for which ``fallible_condition`` fails count as no match.
 
     ``safe_condition`` is the rest of its ``ON``, and ``join_type`` what precedes ``JOIN``. ``has_unused_equality`` says
-    that it equates values of both sides which cannot be a scope.
+    that it equates values of both sides which cannot be a scope. ``has_strict_keys`` says that it has a scope, in which null
+    equals nothing.
     """
 
     join_type: str
     safe_condition: str
     fallible_condition: str
     has_unused_equality: bool = field(default=False, repr=False)
+    has_strict_keys: bool = field(default=False, repr=False)
+
+    @property
+    def is_filter(self) -> bool:
+        """Whether it only chooses among the rows of its first input."""
+        return self.join_type.endswith(("SEMI", "ANTI"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,10 +281,12 @@ class Total(Recompute):
     Attributes:
         groups: the columns of its ``GROUP BY``.
         partials: the meaning of its columns for events. The first one counts the rows.
+        counted_column: the one of ``groups`` whose distinct values a later total counts, if there is one.
     """
 
     groups: tuple[str, ...]
     partials: Mapping[str, Partial]
+    counted_column: str | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -316,6 +332,19 @@ class Reduce(Total):
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
+class Merge(Recompute):
+    """Merges the partial results of the partitions in compiled loops, and stores only its input. See `Total` for its fields."""
+
+    groups: tuple[str, ...]
+    partials: Mapping[str, Partial]
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class TopN(Recompute):
+    """A top N that keeps a copy of the first rows of a scope, if ties or removals make these expensive to find."""
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
 class RunningWindow(Recompute):
     """Window functions over all earlier rows. Instead of these, its statement reads its own preceding rows as ``__input1``."""
 
@@ -338,7 +367,18 @@ class ClockFilter(Recompute):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class DeltaJoin(Join):
-    """An inner join on equal keys. It stores only its inputs, and joins the changes of each with the rows of the other."""
+    """A join on equal keys. It stores only its inputs, and joins the changes of each with the rows of the other."""
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class OuterJoin(DeltaJoin):
+    """A join with `OPTIONAL_SIDES`, and no other condition than equal keys. Any other `DeltaJoin` is an inner join."""
+
+
+def is_unique_in(node: Node, access: Access) -> bool:
+    """Return whether a scope has at most one row of a node, or one partial result of each partition."""
+    is_unique = node.traits.is_unique or (isinstance(node, Exchange) and node.inputs[0].traits.is_unique)
+    return is_unique and set(node.traits.key) <= set(access.scope)
 
 
 def find_functions(node: Node) -> set[str]:

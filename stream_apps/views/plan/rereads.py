@@ -11,7 +11,7 @@ def describe_rereads(view: PlannedView) -> Iterator[str]:
     """Yield what each step reads for an ordinary event, if that grows with the history. Inner joins read only their result."""
     growing, busy = classify_nodes(view)
     for number, node in enumerate(view.nodes, 1):
-        if not isinstance(node, Recompute) or isinstance(node, DeltaJoin) or node.fallback:
+        if not isinstance(node, Recompute) or type(node) is DeltaJoin or node.fallback:
             continue
         for cost in estimate_costs(view, node):
             is_frequent = not cost.is_rare and not busy.isdisjoint(cost.changed_inputs or node.inputs)

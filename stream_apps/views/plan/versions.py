@@ -17,10 +17,15 @@ from fluvial.stream_apps.views.plan.mergeable import is_mergeable
 from fluvial.stream_apps.views.plan.nodes import Node, Recompute, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.pruning import prune_columns
+from fluvial.stream_apps.views.plan.rules.changing_tops import bound_top
 from fluvial.stream_apps.views.plan.rules.distinct_counts import split_distinct_counts
+from fluvial.stream_apps.views.plan.rules.distinct_totals import shorten_distinct_counts
 from fluvial.stream_apps.views.plan.rules.eager_aggregation import aggregate_before_join
 from fluvial.stream_apps.views.plan.rules.folds import fold_totals
+from fluvial.stream_apps.views.plan.rules.joined_totals import aggregate_before_joins
+from fluvial.stream_apps.views.plan.rules.key_joins import join_changes
 from fluvial.stream_apps.views.plan.rules.membership import match_distinct_keys, split_nullable_in
+from fluvial.stream_apps.views.plan.rules.merges import accumulate_wide_sums, compile_merge
 from fluvial.stream_apps.views.plan.rules.ordered_scopes import order_scopes
 from fluvial.stream_apps.views.plan.rules.panes import aggregate_panes
 from fluvial.stream_apps.views.plan.rules.partial_results import keep_partial_results, split_grouping_sets
@@ -55,11 +60,17 @@ def add_version_5(view: PlannedView, upstream: Sequence[PlannedView]) -> Planned
 
 def add_version_6(view: PlannedView, upstream: Sequence[PlannedView]) -> PlannedView:
     """Like `add_version_5`, for a view of version 5."""
+    builder = Builder()
+    builder.types = dict(view.types)
+    builder.labels = dict(view.labels)
+    builder.is_correcting = True
 
     def upgrade(node: Recompute) -> Node:
-        return replace(node, sorts_backlogs=True)
+        return order_scopes(builder.types, replace(node, batches_backlogs=True, sorts_backlogs=True))
 
-    return _add_plan(view, view.nodes[-1], upstream, upgrade)
+    root = _apply(builder, view.nodes[-1], join_changes, shorten_distinct_counts)
+    root = _apply(builder, aggregate_before_joins(builder, root), accumulate_wide_sums, compile_merge, bound_top)
+    return _add_plan(replace(view, types=builder.types, labels=builder.labels), root, upstream, upgrade)
 
 
 def _add_plan(

@@ -162,9 +162,9 @@ def limit_ranking(node: Node, conditions: Sequence[Tree]) -> Node:
             select[POSITION] = "0"
         clauses = f"{node.clauses} QUALIFY {node.select[rank]} <= {head}"
         traits = replace(node.traits, key=access.scope, is_unique=False)
-        return replace(
-            node, kind="top", select=select, clauses=clauses, accesses=(access,), traits=traits, rank_limit=head
-        )
+        top = replace(node, kind="top", select=select, clauses=clauses, accesses=(access,), traits=traits)
+        window = node.select[rank].partition(" OVER ")[2]
+        return replace(top, rank_limit=head, top_rows=head, top_rank=f"rank() OVER {window}")
     return node
 
 
@@ -180,9 +180,14 @@ def plan_limit(builder: Builder, node: Node, orders: Sequence[Tree], limit: int,
         + (" NULLS FIRST" if order["null_order"] == "NULLS FIRST" else "")
         for order in (*orders, BY_ID)
     )
+
+    def take_first(rows: Node, limit_clause: str) -> Recompute:
+        first_rows = _extend_rows(rows, "top", {}, f"FROM __input0 {order_by} {limit_clause}", access)
+        return replace(first_rows, top_rows=limit + offset, top_rank=f"rank() OVER ({order_by})")
+
     if not is_gathered(node, ()):
-        node = exchange(_extend_rows(node, "top", {}, f"FROM __input0 {order_by} LIMIT {limit + offset}", access), ())
-    top = _extend_rows(node, "top", {}, f"FROM __input0 {order_by} LIMIT {limit} OFFSET {offset}", access)
+        node = exchange(take_first(node, f"LIMIT {limit + offset}"), ())
+    top = take_first(node, f"LIMIT {limit} OFFSET {offset}")
     select = {**top.select, POSITION: "0", IDENTITY: f"row_number() OVER ({order_by})"}
     return replace(top, select=select, traits=replace(top.traits, key=(), is_unique=False))
 

@@ -99,6 +99,12 @@ def skip_maps(node: Node) -> Node:
     return skip_maps(node.inputs[0]) if isinstance(node, Map) else node
 
 
+def has_own_events(node: Node) -> bool:
+    """Return whether a node has the events of its partition, after nothing but maps."""
+    source = skip_maps(node)
+    return isinstance(source, Scan) and not source.traits.is_changing
+
+
 def reads_input_again(node: Node) -> bool:
     """Return whether an erasure makes a node read all rows of an earlier one."""
     return isinstance(node, Leaders | Reduce) or (isinstance(node, Accumulate) and not node.can_subtract)

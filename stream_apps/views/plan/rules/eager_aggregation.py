@@ -10,7 +10,18 @@ from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder
 from fluvial.stream_apps.views.plan.infallible import cannot_fail
-from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, DeltaJoin, Map, Node, Total, columns_in
+from fluvial.stream_apps.views.plan.nodes import (
+    ID,
+    IDENTITY,
+    POSITION,
+    SCOPE,
+    DeltaJoin,
+    Map,
+    Node,
+    Partial,
+    Total,
+    columns_in,
+)
 from fluvial.stream_apps.views.plan.rules.summaries import accumulate, can_be_read_again
 from fluvial.stream_apps.views.plan.syntax import parse_expression
 from fluvial.stream_apps.views.plan.totals import BASIC_FUNCTIONS, TotalPlanner
@@ -36,16 +47,18 @@ def aggregate_before_join(builder: Builder, node: Node) -> Node:
         return node
     if not all(cannot_fail(builder, events, parse_expression(text)) for text in of_events.values()):
         return node
-    totals = _aggregate_events(builder, node, _extend(events, of_events), join.accesses[side].scope, join.clauses)
+    totals = _aggregate_events(builder, node, extend_rows(events, of_events), join.accesses[side].scope, join.clauses)
     if totals is None:
         return node
     sides = list(join.inputs)
     sides[side] = exchange_like(sides[side], totals)
     left, right = sides
-    return _merge_totals(builder, node, totals, _extend(_join_sides(join, left, right), of_others))
+    sources = {one: column for column, one in totals.partials.items()}
+    return merge_totals(builder, node, sources, extend_rows(join_sides(join, left, right), of_others))
 
 
-def _extend(node: Node, computed: Mapping[str, str]) -> Node:
+def extend_rows(node: Node, computed: Mapping[str, str]) -> Node:
+    """Return the rows of a node with further columns."""
     if not computed:
         return node
     columns = (*node.columns, *computed)
@@ -70,7 +83,8 @@ def _aggregate_events(
     return replace(planner.build(), inputs=(events,))
 
 
-def _join_sides(join: DeltaJoin, left: Node, right: Node) -> DeltaJoin:
+def join_sides(join: DeltaJoin, left: Node, right: Node) -> DeltaJoin:
+    """Return the same join of other inputs, with all their columns."""
     columns = (*left.columns, *right.columns)
     select = {name: join.select[name] for name in (SCOPE, POSITION)}
     select |= {f"{IDENTITY}{side}": f"__input{side}.{ID}" for side in (0, 1)}
@@ -79,9 +93,8 @@ def _join_sides(join: DeltaJoin, left: Node, right: Node) -> DeltaJoin:
     return replace(join, inputs=(left, right), columns=columns, select=select, traits=traits)
 
 
-def _merge_totals(builder: Builder, total: Total, of_events: Total, joined: Node) -> Node:
-    """Return the rows of a total, from the joined partial results of its events."""
-    sources = {one: column for column, one in of_events.partials.items()}
+def merge_totals(builder: Builder, total: Total, sources: Mapping[Partial, str], joined: Node) -> Node:
+    """Return the rows of a total, from the joined partial results of its events. ``sources`` has their columns."""
     planner = TotalPlanner(builder, joined, total.groups)
     formulas = {
         column: planner.add(parse_expression(f"{'sum' if one.function == 'count' else one.function}({sources[one]})"))

@@ -71,7 +71,7 @@ def accumulate(
         return None
     if not all(can_fold(partial, set(source.columns), types) for partial in partials.values()):
         return None
-    can_subtract = all(one.function in ("count", "sum") and types[name] != "DOUBLE" for name, one in partials.items())
+    can_subtract = are_subtractable(builder, partials)
     if not can_subtract and not can_be_read_again(source):
         return None
     return Accumulate(
@@ -86,6 +86,11 @@ def accumulate(
         partials=partials,
         can_subtract=can_subtract,
     )
+
+
+def are_subtractable(builder: Builder, partials: Mapping[str, Partial]) -> bool:
+    """Return whether all are counts or exact sums."""
+    return all(one.function in ("count", "sum") and builder.types[name] != "DOUBLE" for name, one in partials.items())
 
 
 def can_be_read_again(node: Node) -> bool:

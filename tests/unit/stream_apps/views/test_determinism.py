@@ -28,7 +28,10 @@ WITH running AS (SELECT *, sum(power / 3) OVER (PARTITION BY meter ORDER BY n) A
 SELECT site, stddev(power / 3) AS spread, arg_max(power, n) AS picked FROM readings GROUP BY ALL
 UNION ALL SELECT site, stddev(total), arg_min(power, n) FROM running GROUP BY ALL
 """
-FIXED_VIEWS = {0: (UNDERDETERMINED, {}), 8: (INCREMENTAL, {}), 9: (MERGEABLE, {})}
+OUTER = """
+SELECT site, amount, sum(power / 3 + id) AS total FROM readings FULL JOIN orders ON n = id GROUP BY ALL ORDER BY site LIMIT 2
+"""
+FIXED_VIEWS = {0: (UNDERDETERMINED, {}), 8: (INCREMENTAL, {}), 9: (MERGEABLE, {}), 10: (OUTER, {})}
 
 
 def replay(worker, deployment, place, cuts):
@@ -49,7 +52,7 @@ def replay(worker, deployment, place, cuts):
     return published, stage.ledger()
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(10), default=1, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(11), default=1, unit=0))
 def test_output_is_independent_of_batches_and_restores(seed, monkeypatch):
     use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)

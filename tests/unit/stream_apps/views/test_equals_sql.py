@@ -9,6 +9,9 @@ from zlib import crc32
 
 import pytest
 
+from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
+from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.views.plan.expiry.lifetimes import SAMPLE_CLOCK_MS
 from fluvial.stream_apps.views.plan.nodes import Exchange, Recompute
 from support.view_runs import check_views, naming, plan_catalog, split_groups
 
@@ -35,6 +38,17 @@ def list_digests(view):
     return [version.digest for version in view.versions]
 
 
+def check_rebuild_keeps_history(view):
+    """The frozen states of version 5 must give the newest plan all rows that they give their own."""
+    deployed = view.versions[-2]
+    frozen = {step.digest: None for step in list_first_steps(deployed)}
+    horizons = {"readings": SAMPLE_CLOCK_MS}
+    before, after = (
+        Completeness(one, horizons, frozen, SAMPLE_CLOCK_MS).bounds[one.nodes[-1]] for one in (deployed, view)
+    )
+    assert after == before
+
+
 @pytest.mark.parametrize("names", split_groups(DEFAULT_NAMES, EXTENDED_NAMES, size=15))
 def test_views_equal_sql(names):
     selects = {name: CASES[name][0] for name in names}
@@ -51,6 +65,7 @@ def test_views_equal_sql(names):
             assert view.topics.keys() == view.original.topics.keys()
             assert [kind.split()[0] for kind in kinds] == expected_nodes.split(), kinds
             assert list_digests(view) == digests[identify(select)]
+            check_rebuild_keeps_history(view)
 
 
 @pytest.mark.slow

@@ -33,6 +33,10 @@ VIEWS = {
     "running": f"SELECT n, sum(n) {IN_TIME} AS total FROM changing",
     "nearest": "SELECT e.n, c.t FROM events e ASOF JOIN changing c ON e.a = c.a AND e.b = c.b AND e.t > c.t",
     "join": "SELECT e.n, c.n AS partner FROM events e JOIN changing c USING (a, b)",
+    "outer join": "SELECT e.n, c.n AS m FROM events e FULL JOIN (FROM changing WHERE n IN (2, 10, 11, 15)) c USING (a, b)",
+    "merge": "SELECT a, b, max(n) AS high FROM changing GROUP BY ALL",
+    "merged sums": "SELECT a, b, sum(n) AS total FROM changing GROUP BY ALL",
+    "shortlist": "FROM changing QUALIFY row_number() OVER (PARTITION BY a, b ORDER BY n::TEXT) = 1",
     "contents": "SELECT DISTINCT ON (n % 1) a, b FROM changing ORDER BY t DESC, n",
 }
 
@@ -43,9 +47,11 @@ VIEWS = {
 def test_view_tells_colliding_keys_apart(case, keys, monkeypatch):
     assert len(set(hash_rows(pa.Table.from_pylist(keys), "ab"))) == 1
     monkeypatch.setattr("support.dataflows.PARTITIONS", 1)
+    monkeypatch.setattr("fluvial.stream_apps.views.nodes.top_n.MIN_SAVING", 0)
     [view] = Catalog([Declaration.from_sql(f"{TABLES} CREATE MATERIALIZED VIEW v AS {VIEWS[case]}")]).views
     # In the order of the column a, only the keys with a null still collide.
-    partitions = Partitions(view.corrected if keys is PAIRS else view)
+    has_leading_column = any(access.leading for node in view.nodes for access in getattr(node, "accesses", ()))
+    partitions = Partitions(view.corrected if keys is PAIRS and has_leading_column else view)
     sent = []
 
     def check(records):

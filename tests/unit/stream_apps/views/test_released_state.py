@@ -30,7 +30,7 @@ CASES = [
     for name, recording in read_recordings(release).items()
 ]
 # The recordings of the next release must have these.
-UNRELEASED_NODES = ()
+UNRELEASED_NODES = (nodes.Merge, nodes.OuterJoin, nodes.TopN)
 UNRELEASED_KINDS = set()
 COPY_LAYOUTS = ["fold", "fold, no identity", "accumulate", "no identity", "total", "no version", "change data"]
 # These decide what is published at an offset. The recordings were made with smaller values, and would not notice a change.
@@ -49,6 +49,8 @@ THRESHOLDS = {
     "nodes.portions.ROWS_PER_REFRESH": 400_000,
     "nodes.recomputing.READS_PER_CHANGE": 4,
     "nodes.recomputing.STATEMENTS_PER_REFRESH": 200,
+    "nodes.top_n.MIN_SAVING": 4,
+    "nodes.top_n.SPARE_ROWS": 500,
     "shuffle.PIECE_BYTES": 512 << 10,
     "shuffle.ROWS_PER_STREAM": 20_000,
     "storage.store.LARGE_BYTES": 1 << 20,
@@ -184,6 +186,13 @@ def test_recordings_have_every_kind_of_unfinished_work():
         "nodes.node#.store#.merge",
         "nodes.purges",
     }
+
+
+def test_checkpoint_of_a_plan_that_0_4_lacks_has_a_format_that_stops_it():
+    sql = """CREATE TABLE clicks (page VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'page', time = 't');
+    CREATE MATERIALIZED VIEW v AS SELECT page, count(*) AS clicks FROM clicks GROUP BY page"""
+    formats = [stage.state()["components"]["v"]["format"] for stage in ViewWorker(sql).stages.values()]
+    assert min(formats) >= 3
 
 
 def test_thresholds_that_decide_the_output_are_the_released_ones():

@@ -5,7 +5,7 @@ SELECT meter, arg_max(amount, id) AS a, arg_min(id, placed) AS b, last(weight OR
 SELECT meter, arg_max(c, h) AS c FROM (SELECT meter, date_trunc('hour', t) AS h, count(*) AS c FROM readings GROUP BY ALL) GROUP BY ALL; -- total total
 SELECT meter, stddev(power) AS a, var_pop(power) AS b, variance(n) FILTER (site = 'north') AS c, stddev_pop(power + 1e5) AS d FROM readings GROUP BY ALL; -- total
 SELECT meter, stddev(weight) AS a, var_pop(amount) AS b, avg(amount) AS c FROM orders GROUP BY ALL; -- total exchange merge
-SELECT site, stddev(power) AS a, count(DISTINCT n) AS d, arg_max(n, t) AS l FROM readings GROUP BY ALL; -- total exchange total exchange total total merge
+SELECT site, stddev(power) AS a, count(DISTINCT n) AS d, arg_max(n, t) AS l FROM readings GROUP BY ALL; -- total exchange total exchange total total exchange merge
 SELECT stddev(power) AS a, arg_max(n, t) AS l, bool_and(n > 1) AS b, count_if(n > 1) AS c FROM readings WHERE n > 100; -- total exchange merge
 SELECT meter, date_trunc('hour', t) AS h, bool_and(n > 0) AS a, bool_or(power > 9) AS b, count_if(site = '') AS c FROM readings GROUP BY ALL; -- total
 SELECT meter, bool_and(amount > 0) FILTER (weight > 1) AS a, bool_or(amount > 1) AS b FROM orders GROUP BY ALL; -- total exchange merge

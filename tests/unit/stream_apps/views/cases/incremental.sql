@@ -1,7 +1,7 @@
-SELECT site, count(*) AS c, count(DISTINCT n) AS d, count(DISTINCT meter) FILTER (power > 5) AS m, max(power) AS p FROM readings GROUP BY ALL; -- total exchange total exchange total total total total exchange merge
-SELECT count(DISTINCT meter) AS m, count(DISTINCT amount) FILTER (weight > 1) AS a, max(weight) AS w FROM orders; -- total exchange total exchange total total total exchange total total merge
-SELECT meter, count(DISTINCT tags) AS d FROM readings GROUP BY ALL; -- total total total merge
-SELECT count(DISTINCT site) AS d FROM readings WHERE n > 100; -- total exchange total exchange total total merge
+SELECT site, count(*) AS c, count(DISTINCT n) AS d, count(DISTINCT meter) FILTER (power > 5) AS m, max(power) AS p FROM readings GROUP BY ALL; -- total exchange total exchange total total exchange total total exchange merge
+SELECT count(DISTINCT meter) AS m, count(DISTINCT amount) FILTER (weight > 1) AS a, max(weight) AS w FROM orders; -- total exchange total exchange total total exchange total exchange total total exchange merge
+SELECT meter, count(DISTINCT tags) AS d FROM readings GROUP BY ALL; -- total total
+SELECT count(DISTINCT site) AS d FROM readings WHERE n > 100; -- total exchange total total exchange merge
 SELECT meter, window_end, count(*) AS c, avg(amount) AS a FROM hop(orders, placed, INTERVAL 1 HOUR, INTERVAL 20 MINUTE) GROUP BY ALL; -- total merge exchange merge
 SELECT window_start, count(n) AS c FROM hop(readings, t, INTERVAL 30 MINUTE, INTERVAL 10 MINUTE) GROUP BY ALL; -- total total exchange merge
 SELECT window_start, max(n) AS c FROM hop(readings, t, INTERVAL 25 MINUTE, INTERVAL 10 MINUTE) GROUP BY ALL; -- total exchange merge
@@ -13,3 +13,8 @@ SELECT a.site, max(b.t) AS l, sum(a.power) AS p FROM readings a JOIN readings b 
 SELECT a.t, b.meter FROM readings a JOIN readings b USING (site) QUALIFY row_number() OVER (PARTITION BY a.site, a.t ORDER BY b.power, b.t) <= 2; -- exchange exchange join top
 SELECT t, id, amount FROM readings r JOIN orders o ON r.meter = o.meter AND amount < power; -- exchange exchange join
 SELECT a.id, b.amount FROM orders a JOIN orders b ON a.meter = b.meter AND b.placed BETWEEN a.placed AND a.placed + INTERVAL 1 HOUR; -- exchange exchange join
+SELECT amount, t::DATE AS d, count(*) AS c, count(DISTINCT meter) AS m FROM readings JOIN orders USING (meter) GROUP BY ALL; -- total exchange exchange join total total exchange merge
+SELECT site, max(power) AS p, count(DISTINCT amount) FILTER (n > 2) AS a FROM readings LEFT JOIN orders USING (meter) GROUP BY ALL; -- total exchange exchange join total total exchange total total exchange merge
+SELECT amount, count(*) AS c, count(site) AS s, sum(n) AS n FROM orders LEFT JOIN readings ON id = n GROUP BY ALL; -- exchange total exchange join total exchange merge
+SELECT site, amount, count(*) AS c, avg(power) AS p, min(t) AS t FROM orders FULL JOIN readings ON id = n GROUP BY ALL; -- exchange total exchange join total exchange merge
+SELECT site, sum(x) AS s, avg(y) AS a FROM (SELECT *, (n - 4) * 2000000000000000000 AS x, n * 1300000000000000000 AS y FROM readings) JOIN orders USING (meter) GROUP BY ALL; -- total exchange exchange join total exchange merge

@@ -6,7 +6,7 @@ SELECT sum(n) AS n FROM readings GROUP BY n % 3 HAVING n % 3 = 0; -- total excha
 SELECT n % 3 AS n, count(*) AS c FROM readings GROUP BY n HAVING n > 1; -- total exchange merge
 SELECT n % 3 AS n, count(*) AS c FROM readings GROUP BY 1 HAVING n > 1; -- total exchange merge
 SELECT date_trunc('hour', t) AS t, count(*) AS c FROM readings GROUP BY 1 ORDER BY date_trunc('hour', t) LIMIT 2; -- total exchange merge top exchange top
-SELECT sum(n) AS n, meter FROM readings GROUP BY meter QUALIFY rank() OVER (ORDER BY sum(n)) = 1; -- total exchange top
+SELECT sum(n) AS n, meter FROM readings GROUP BY meter QUALIFY rank() OVER (ORDER BY sum(n)) = 1; -- total top exchange top
 SELECT t, row_number() OVER (PARTITION BY meter ORDER BY t) AS n FROM readings QUALIFY n = 1; -- ranking
 SELECT t, -n AS n FROM readings QUALIFY rank() OVER (ORDER BY n) = 1; -- top exchange top
 SELECT T, LEAD(N) OVER (PARTITION BY METER ORDER BY T) AS a, "LEAD"(n, 3) OVER (PARTITION BY meter ORDER BY t) AS b FROM READINGS; -- window
@@ -24,14 +24,14 @@ SELECT 1 AS one FROM readings HAVING true; -- total exchange merge
 SELECT n + 1 AS m, grouping(n + 1, site) AS g, sum(n + 1) AS s FROM readings GROUP BY CUBE (n + 1, site), meter; -- total total total total
 SELECT sum(n) + 1 AS n FROM readings GROUP BY n % 3 HAVING n % 3 = 0; -- total exchange merge
 SELECT -sum(n) AS n FROM readings GROUP BY n // 3 ORDER BY n // 3 LIMIT 1; -- total exchange merge top exchange top
-SELECT -sum(n) AS n FROM readings GROUP BY n QUALIFY rank() OVER (ORDER BY n) = 1; -- total exchange merge exchange top
+SELECT -sum(n) AS n FROM readings GROUP BY n QUALIFY rank() OVER (ORDER BY n) = 1; -- total exchange merge top exchange top
 SELECT -n AS n FROM readings ORDER BY n, t LIMIT 3; -- top exchange top
 SELECT t AS meter, EXISTS (FROM orders WHERE id = r.n AND meter = 'a') AS e FROM readings r WHERE EXISTS (SELECT 1 WHERE meter = 'a'); -- exchange exchange subquery
 SELECT id FROM orders o WHERE id IN (SELECT n AS id FROM readings WHERE id > 2 AND meter = o.meter); -- exchange total exchange subquery
 SELECT id FROM orders o WHERE 4 IN (SELECT n AS id FROM readings WHERE id > 5 AND meter = o.meter); -- exchange exchange subquery
 SELECT -n AS m, n AS m2, 5 AS k FROM readings GROUP BY m, m2, k ORDER BY k, 1 LIMIT 2; -- total exchange merge top exchange top
-SELECT -sum(n) AS n FROM readings GROUP BY n // 3 QUALIFY rank() OVER (ORDER BY n // 3) = 1; -- total exchange merge exchange top
+SELECT -sum(n) AS n FROM readings GROUP BY n // 3 QUALIFY rank() OVER (ORDER BY n // 3) = 1; -- total exchange merge top exchange top
 SELECT n // 3 AS n, count(*) AS c FROM readings GROUP BY 1 HAVING n // 3 = 0; -- total exchange merge
 SELECT -sum(n) AS n FROM readings GROUP BY n HAVING n > 2; -- total exchange merge
-SELECT date_trunc('hour', t) AS t, meter FROM readings GROUP BY 1, 2 QUALIFY rank() OVER (PARTITION BY date_trunc('hour', t) ORDER BY sum(n)) = 1; -- total exchange top
+SELECT date_trunc('hour', t) AS t, meter FROM readings GROUP BY 1, 2 QUALIFY rank() OVER (PARTITION BY date_trunc('hour', t) ORDER BY sum(n)) = 1; -- total top exchange top
 SELECT #1, item.*, unnest([item, item], recursive := true) FROM readings, unnest([{'a': n, 'b': t}]) u(item) WHERE n > 2; --

@@ -30,11 +30,15 @@ def plan(select):
         ("SELECT sum(power) OVER (PARTITION BY meter ORDER BY t) FROM r", ["the following rows with the same meter"]),
         ("FROM session(r, meter, t, INTERVAL 1 HOUR)", ["the length of a session"]),
         ("FROM r JOIN m USING (meter)", ["the rows of step 2 with the same meter, however old"]),
+        (
+            "FROM m QUALIFY rank() OVER (PARTITION BY site ORDER BY area) < 3",
+            ["the ties in area (after many removals)"],
+        ),
         ("SELECT count(DISTINCT power) FROM r", []),
         ("FROM r a JOIN r b USING (meter)", [f"the rows of step {n} with the same meter, however old" for n in (2, 1)]),
         (
             "FROM r a LEFT JOIN r b USING (meter)",
-            [f"the rows of {side} with the same meter, however old" for side in ("step 2", "both sides")],
+            [f"the rows of {side} with the same meter, however old" for side in ("step 2", "step 1")],
         ),
         (
             "FROM r a JOIN r b ON a.meter = b.meter AND b.t BETWEEN a.t AND a.t + INTERVAL 1 HOUR",

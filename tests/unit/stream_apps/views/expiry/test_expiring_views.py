@@ -37,6 +37,8 @@ VIEWS = [
     ("SELECT time_bucket(INTERVAL 15 MINUTE, t) AS q, count(DISTINCT n) AS c FROM readings GROUP BY ALL", 0),
     ("SELECT * FROM hours QUALIFY row_number() OVER (PARTITION BY h ORDER BY c, meter) <= 2", 16),
     ("SELECT window_start, window_end, median(n) AS n FROM tumble(readings, t, INTERVAL 30 MINUTE) GROUP BY ALL", 0),
+    ("SELECT a.t, b.n FROM readings a FULL JOIN (FROM readings WHERE n > 3) b ON a.t = b.t AND a.site = b.site", 0),
+    ("SELECT c FROM hours QUALIFY row_number() OVER (PARTITION BY h ORDER BY meter) = 1", 16),
 ]
 
 
@@ -86,6 +88,7 @@ def test_erasure_keeps_the_expired_events_of_others(select, expected):
     [
         ("SELECT meter, median(power) AS m FROM readings GROUP BY meter", "group by a time bucket"),
         ("SELECT t - (t - placed) AS u FROM readings JOIN orders USING (meter)", "aggregate the events"),
+        ("SELECT id, count(t) AS c FROM orders LEFT JOIN readings USING (meter) GROUP BY id", "aggregate the events"),
         ("SELECT count(*) AS c FROM readings WHERE t > now() - INTERVAL 1 HOUR", "within the retention"),
         ("SELECT t, rank() OVER (ORDER BY n) AS r FROM readings", "PARTITION BY"),
         ("SELECT t + INTERVAL (n) DAY AS u, median(n) AS m FROM readings GROUP BY 1", "group by a time bucket"),

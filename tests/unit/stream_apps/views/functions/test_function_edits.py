@@ -137,6 +137,6 @@ def test_unchanged_views_accept_the_digests_of_release_0_4(tmp_path):
     declarations = f"{tmp_path / 'views.sql'}, {tmp_path / 'functions.py'}"
     totals, overall = load_undeployed_catalog(Settings.model_validate({"worker": {"declarations": declarations}})).views
     [step] = list_first_steps(totals)
-    assert totals.matches("2b4fc035ee1da24c")
-    assert overall.matches("6a7ca504244165c2")
+    assert "2b4fc035ee1da24c" in totals.digests
+    assert "6a7ca504244165c2" in overall.digests
     assert list_stored_forms(step.digest)[1] == "901800573219baf2"

@@ -6,6 +6,7 @@ import pytest
 
 from fluvial.stream_apps.views.nodes import portions
 from fluvial.stream_apps.views.nodes.joining import Joiner
+from fluvial.stream_apps.views.nodes.outer_joining import OuterJoiner
 from fluvial.stream_apps.views.workspace import Workspace
 from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql
 
@@ -14,13 +15,14 @@ PORTION = 40
 READINGS = [{"meter": "a", "t": START + timedelta(minutes=n), "n": n, "site": "x" * 1_000} for n in range(300)]
 ORDERS = [{"id": n, "version": 0, "meter": "a", "weight": float(n)} for n in range(400)]
 JOIN = "SELECT n, weight FROM readings LEFT JOIN orders USING (meter)"
+RECOMPUTED_JOIN = "SELECT n, weight FROM readings r LEFT JOIN orders o ON r.meter = o.meter AND n + weight >= 0"
 
 
 def measure_change(monkeypatch, select, history, change):
     """Return the most rows that a statement or a join reads or yields after the change."""
     sizes = []
     run = Workspace.run
-    join = Joiner._join
+    joins = {kind: kind._join for kind in (Joiner, OuterJoiner)}
 
     def run_and_measure(workspace, query, inputs, *arguments):
         result = run(workspace, query, inputs, *arguments)
@@ -28,7 +30,7 @@ def measure_change(monkeypatch, select, history, change):
         return result
 
     def join_and_measure(joiner, side, changes, partners, *arguments):
-        result = join(joiner, side, changes, partners, *arguments)
+        result = joins[type(joiner)](joiner, side, changes, partners, *arguments)
         sizes.extend(map(len, [result, changes, partners]))
         return result
 
@@ -42,7 +44,8 @@ def measure_change(monkeypatch, select, history, change):
         partitions.restart()
         partitions.settle()
         monkeypatch.setattr(Workspace, "run", run_and_measure)
-        monkeypatch.setattr(Joiner, "_join", join_and_measure)
+        for kind in joins:
+            monkeypatch.setattr(kind, "_join", join_and_measure)
     assert_same_rows(list(partitions.rows.values()), rows_by_sql(view, records))
     return max(sizes)
 
@@ -54,6 +57,8 @@ def measure_change(monkeypatch, select, history, change):
         (JOIN, ("readings", READINGS[:15]), ("orders", ORDERS[:15])),
         (JOIN.replace("LEFT", "INNER"), ("readings", READINGS), ("orders", ORDERS[:1])),
         (JOIN.replace("LEFT", "INNER"), ("readings", READINGS[:15]), ("orders", ORDERS[:15])),
+        (RECOMPUTED_JOIN, ("readings", READINGS), ("orders", ORDERS[:1])),
+        (RECOMPUTED_JOIN, ("readings", READINGS[:15]), ("orders", ORDERS[:15])),
         (
             "SELECT meter, max(weight) AS most, sum(weight) AS total FROM orders GROUP BY ALL",
             ("orders", ORDERS),
@@ -61,7 +66,16 @@ def measure_change(monkeypatch, select, history, change):
         ),
         ("SELECT id, unnest(range(15)) AS copy FROM orders", ("orders", ORDERS[:1]), ("orders", ORDERS[:20])),
     ],
-    ids=["many matches", "many to many", "inner, many matches", "inner, many to many", "stale total", "unnest"],
+    ids=[
+        "many matches",
+        "many to many",
+        "inner, many matches",
+        "inner, many to many",
+        "recomputed, many matches",
+        "recomputed, many to many",
+        "stale total",
+        "unnest",
+    ],
 )
 def test_large_work_is_divided(monkeypatch, select, history, change):
     monkeypatch.setattr(portions, "ROWS_PER_REFRESH", PORTION)

@@ -1,0 +1,58 @@
+"""Runs a `Merge`: folds the partial results of each changed group, as they were before the changes and as they are after."""
+
+from collections.abc import Mapping, Sequence
+
+import pyarrow as pa
+
+from fluvial.stream_apps.views.nodes.partials import fold_partial
+from fluvial.stream_apps.views.nodes.stateful import StatefulNode
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Merge
+from fluvial.stream_apps.views.storage.changes import (
+    Failure,
+    consolidate,
+    find_difference,
+    numbers_of,
+    take_rows,
+    with_columns,
+)
+from fluvial.stream_apps.views.storage.equality import group_equal_rows
+from fluvial.stream_apps.views.storage.hashing import fingerprint_rows, mix, positions_of, scopes_of
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS, Store
+from fluvial.stream_apps.views.workspace import Workspace
+
+
+class Merger(StatefulNode):
+    """Folds rows in the order of their ids, so a removal repeats a sum of doubles bit by bit."""
+
+    def __init__(self, node: Merge, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        self._node = node
+        self._partition = partition
+        [self._access] = node.accesses
+        schema = workspace.schema_of([*KEY_COLUMNS, *node.columns], types)
+        self.stores = [Store(workspace, schema, is_by_time=self._access.position is not None, policy=FREQUENT_LOOKUPS)]
+
+    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+        del failures, is_backlog  # nothing can fail, and no work is worth postponing
+        [store] = self.stores
+        [changes] = inputs
+        if changes is None or not len(changes):
+            return self._fold(store.empty)
+        scopes = scopes_of(changes, self._access)
+        positions = positions_of(changes, self._access)
+        old = store.read(Regions.of_rows(scopes, positions))
+        changes = store.write(with_columns(changes, {SCOPE: scopes, POSITION: positions}))
+        new = consolidate(pa.concat_tables([old, changes])) if len(old) else changes
+        return find_difference(self._fold(old), self._fold(new), self._node.columns)
+
+    def _fold(self, rows: pa.Table) -> pa.Table:
+        node = self._node
+        if len(rows):
+            index = group_equal_rows(rows.select(node.groups), numbers_of(rows, SCOPE), numbers_of(rows, POSITION))
+            groups = take_rows(rows.select([SCOPE, SIGN, *node.groups]), index.first_rows)
+            hashes = mix(fingerprint_rows(groups, node.groups), numbers_of(groups, SCOPE))
+            columns = {ID: mix(hashes, self._partition)}
+            for column, partial in node.partials.items():
+                columns[column] = fold_partial(partial, pa.nulls(len(groups), rows[column].type), rows, index.numbers)
+            rows = with_columns(groups, columns)
+        return rows.select([ID, SIGN, *node.columns])

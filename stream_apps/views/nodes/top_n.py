@@ -1,0 +1,153 @@
+"""Runs a `TopN`: like any `Recompute`, but from a *shortlist* where the first rows of a scope are expensive to find.
+
+Positions follow only the first column of the order, and only a number or time. So finding the first rows reads all that tie in
+it, and the stored removals before them. A shortlist is a copy of the first rows in the complete order, with some to spare.
+A new row joins it if it precedes its last row. The scope is only read again when the spare rows have left.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.portions import count_portion_rows
+from fluvial.stream_apps.views.nodes.reach import find_needed
+from fluvial.stream_apps.views.nodes.recomputing import Recomputer
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, TopN, columns_in
+from fluvial.stream_apps.views.storage.changes import (
+    ADDED,
+    find_difference,
+    is_among,
+    numbers_of,
+    starts_of,
+    take_rows,
+    with_columns,
+)
+from fluvial.stream_apps.views.storage.hashing import LAST, positions_of
+from fluvial.stream_apps.views.storage.kernels import sort_keys
+from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.store import Store
+from fluvial.stream_apps.views.workspace import Workspace
+
+# A shortlist has up to twice the N rows, and so many more.
+SPARE_ROWS = 500
+# A scope gets one if finding its first rows reads so many times that length.
+MIN_SAVING = 4
+# The position of shortlists in the store of the input, beyond all others. So they expire and are erased with their rows.
+_SHORTLIST = LAST + 1
+_NUMBER = "__number"
+_RANK = "__rank"
+
+
+class TopRecomputer(Recomputer):
+    """Each shortlist has all rows of its scope up to its last one, which ranks after the top N."""
+
+    def __init__(self, node: TopN, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        super().__init__(node, types, workspace, partition)
+        self._counts_rows = True
+        self._input = self.stores[0]
+        [self._access] = node.accesses
+        self._max_length = 2 * node.top_rows + SPARE_ROWS
+        self._rank_query = f"SELECT {_NUMBER}, {node.top_rank} AS {_RANK} FROM __input0"
+        self._rank_types = {**types, _NUMBER: "BIGINT", _RANK: "BIGINT"}
+        self._ranked_columns = [ID, *sorted(columns_in(node.top_rank))]
+        self._listed_scopes: I64 = np.zeros(0, np.int64)
+
+    def _write_input(self, store: Store, access: Access, changes: pa.Table) -> pa.Table:
+        changes = super()._write_input(store, access, changes)
+        is_listed = is_among(numbers_of(changes, SCOPE), self._listed_scopes)
+        if is_listed.any():
+            self._update_shortlists(take_rows(changes, is_listed))
+        return changes
+
+    def _find_needed(self, regions: Regions) -> list[Regions]:
+        is_listed = is_among(regions.scopes, self._listed_scopes)
+        if not is_listed.any():
+            return super()._find_needed(regions)
+        needed = _locate_shortlists(regions.scopes)
+        [unlisted] = super()._find_needed(regions[~is_listed])
+        needed.firsts[~is_listed] = unlisted.firsts
+        needed.lasts[~is_listed] = unlisted.lasts
+        return [self._shared.widen(needed)]
+
+    def _plan_reads(self) -> tuple[list[Regions], I64]:
+        needed, costs = super()._plan_reads()
+        is_expensive = costs > MIN_SAVING * self._max_length
+        is_expensive &= ~is_among(self.dirty.scopes, np.concatenate([self._listed_scopes, self._shared.scopes]))
+        if not is_expensive.any():
+            return needed, costs
+        # Beyond a portion, scopes get theirs with a later change, unless they are too large to do without.
+        portion_rows = count_portion_rows(self._input.row_bytes)
+        is_due = (np.cumsum(costs * is_expensive) <= portion_rows) | (costs > portion_rows)
+        regions = self.dirty[is_expensive & is_due]
+        if self._access.head:
+            regions = find_needed(self._input, replace(self._access, head=self._max_length), regions)
+        shortlists = [
+            self._read_shortlist(regions[number : number + 1], portion_rows) for number in range(len(regions))
+        ]
+        self._replace_shortlists(self._input.empty, pa.concat_tables(shortlists))
+        return super()._plan_reads()
+
+    def _read_shortlist(self, region: Regions, portion_rows: int) -> pa.Table:
+        """Return the ranked first rows of a single region."""
+        shortlist = self._input.empty
+        for rows in self._input.read_in_parts(region, portion_rows):
+            self._observe_keys(rows, self._access)
+            shortlist = self._rank(pa.concat_tables([shortlist.select(rows.schema.names), rows]), self._max_length)
+        return shortlist
+
+    def _update_shortlists(self, changes: pa.Table) -> None:
+        scopes = np.unique(numbers_of(changes, SCOPE))
+        old = self._input.read(_locate_shortlists(scopes))
+        self._observe_keys(old, self._access)
+        is_added = numbers_of(changes, SIGN) == ADDED
+        is_near = numbers_of(changes, POSITION) <= positions_of(old, self._access).max(initial=-LAST)
+        rows = self._rank(pa.concat_tables([take_rows(changes, is_added & is_near), old]))
+        is_old = numbers_of(rows, POSITION) == _SHORTLIST
+        scope_numbers = scopes.searchsorted(numbers_of(rows, SCOPE))
+        # Unlisted rows may precede any row after the former end.
+        former_ends = np.zeros(len(scopes), np.int64)
+        np.maximum.at(former_ends, scope_numbers[is_old], 1 + np.flatnonzero(is_old))
+        is_inside = np.arange(len(rows)) < former_ends[scope_numbers]
+        removals = PairIndex(numbers_of(changes, SCOPE)[~is_added], numbers_of(changes, ID)[~is_added])
+        is_removed = is_old & (removals.find(numbers_of(rows, SCOPE), numbers_of(rows, ID)) != ABSENT)
+        self._listed_scopes = np.setdiff1d(self._listed_scopes, scopes)
+        self._replace_shortlists(old, take_rows(rows, is_inside & ~is_removed))
+
+    def _replace_shortlists(self, old: pa.Table, ranked: pa.Table) -> None:
+        """Store the first rows of each scope, if they reach beyond the top N and its ties."""
+        scopes = numbers_of(ranked, SCOPE)
+        places = np.arange(len(scopes)) - scopes.searchsorted(scopes)
+        is_fitting = places < self._max_length
+        is_beyond_top = (places >= self._node.top_rows) & starts_of(scopes, numbers_of(ranked, _RANK))
+        listed_scopes = np.unique(scopes[is_fitting & is_beyond_top])
+        new = take_rows(ranked.select(old.schema.names), is_fitting & is_among(scopes, listed_scopes))
+        new = with_columns(new, {POSITION: np.full(len(new), _SHORTLIST)})
+        self._input.write(find_difference(old, new, self._node.inputs[0].columns))
+        self._listed_scopes = np.union1d(self._listed_scopes, listed_scopes)
+
+    def _rank(self, rows: pa.Table, max_rows: int | None = None) -> pa.Table:
+        """Return the first rows by scope, rank and id, with their ranks."""
+        ranks = np.zeros(len(rows), np.int64)
+        if len(rows):
+            numbered = with_columns(rows.select(self._ranked_columns), {_NUMBER: np.arange(len(rows))})
+            ranked = self._workspace.run(self._rank_query, [numbered], self._rank_types)
+            ranks[numbers_of(ranked, _NUMBER)] = numbers_of(ranked, _RANK)
+        order = sort_keys((numbers_of(rows, SCOPE), ranks, numbers_of(rows, ID)))
+        return take_rows(with_columns(rows, {_RANK: ranks}), order[:max_rows])
+
+    def state(self) -> State:
+        return super().state() | {"listed_scopes": self._listed_scopes}
+
+    def restore(self, arrays: Arrays) -> None:
+        super().restore(arrays)
+        self._listed_scopes = arrays["listed_scopes"].copy()
+
+
+def _locate_shortlists(scopes: I64) -> Regions:
+    return Regions(scopes, np.full(len(scopes), _SHORTLIST), np.full(len(scopes), _SHORTLIST))
