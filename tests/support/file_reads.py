@@ -2,6 +2,7 @@
 
 import uuid
 import zlib
+from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass
 from unittest import mock
@@ -10,6 +11,7 @@ from fluvial.storage.archive.directory import DirectoryClient
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, RemoteSegment, StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.views.storage import block_index, cache, segments
+from fluvial.stream_apps.views.storage.block_reader import BlockReader
 from fluvial.stream_apps.views.storage.file_format import is_parquet, unpack_rows
 
 
@@ -43,6 +45,28 @@ def count_reads():
         mock.patch.object(segments, "unpack_rows", unpack_file),
     ):
         yield reads
+
+
+@contextmanager
+def count_reads_by_file():
+    """Count the decoded bytes that an empty cache reads of each stored file, as blocks or as a whole."""
+    sizes = Counter()
+    read_blocks = BlockReader._read_blocks
+
+    def count_blocks(reader, index, numbers):
+        rows = read_blocks(reader, index, numbers)
+        sizes[reader._entry.stored_file.name] += rows.nbytes
+        return rows
+
+    def count_file(file):
+        sizes[file.name] += file.size_bytes
+        return file.fetch()
+
+    with (
+        mock.patch.object(BlockReader, "_read_blocks", count_blocks),
+        mock.patch.object(cache, "fetch_file", count_file),
+    ):
+        yield sizes
 
 
 def open_directory(path):
