@@ -17,7 +17,8 @@ from fluvial.declare.alerts import SUPPRESSED
 from fluvial.declare.durations import HOUR_MS
 from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import Column
-from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.checkpoints.chunked_dict import ChunkedDict, join_blocks
+from fluvial.stream_apps.checkpoints.snapshots import State, blocks_of
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.marks import AlertMark
 from fluvial.stream_apps.views.plan.nodes import SIGN
@@ -69,8 +70,8 @@ class ViewAlerts:
         self._view = view
         self._declared = view.declared.alert
         self._origin = {"generation": generation, "source_partition": partition}
-        self._rows: dict[Identity, Rows] = {}
-        self._active: dict[Identity, Alert] = {}
+        self._rows = ChunkedDict[Identity, Rows]()
+        self._active = ChunkedDict[Identity, Alert]()
         self._deferred: dict[Identity, Rows] = {}
         # A rebuilt view repeats epochs whose alerts its predecessor has sent, so it defers rows only after a mark.
         self._has_predecessor = rebuild is not None and bool(rebuild.earlier_digests)
@@ -101,7 +102,7 @@ class ViewAlerts:
 
     def drop_vanished_rows(self) -> None:
         """Forget the deferred rows that are gone. After an erasure, any of them may have an erased id."""
-        for identity in self._deferred.keys() - self._rows.keys():
+        for identity in [identity for identity in self._deferred if identity not in self._rows]:
             del self._deferred[identity]
             self._update_pending(identity)
 
@@ -191,30 +192,27 @@ class ViewAlerts:
         return _ENTRY_BYTES * (len(self._rows) + len(self._active) + len(self.pending) + len(self._deferred))
 
     def state(self) -> State:
-        """Return the state, for a checkpoint."""
-        parts: list[object] = [
-            self.has_begun,
-            self._observed_before,
-            [*self._rows.items()],
-            [*self._active.items()],
-            [*self.pending.items()],
-        ]
+        """Return the state, for a checkpoint: one JSON array, in which unchanged rows and alerts keep their blocks."""
+        last_parts: list[object] = [[*self.pending.items()]]
         if self._deferred or (self._has_replaced_predecessor and not self.has_begun):
             # Only while it is needed: 0.4 stops at a sixth part.
-            parts.append(
+            last_parts.append(
                 {"has_replaced_predecessor": self._has_replaced_predecessor, "rows": [*self._deferred.items()]}
             )
-        return {"alerts": np.frombuffer(json.dumps(parts).encode(), np.uint8)}
+        head = f"[{json.dumps(self.has_begun)}, {self._observed_before}, [".encode()
+        tail = f"], {', '.join(map(json.dumps, last_parts))}]".encode()
+        return {"alerts": join_blocks([head, *self._rows.encode_items(), b"], [", *self._active.encode_items(), tail])}
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self.has_begun, self._observed_before, rows, active, pending, *further = json.loads(arrays["alerts"].tobytes())
+        text = blocks_of(arrays["alerts"]).array.tobytes()
+        self.has_begun, self._observed_before, rows, active, pending, *further = json.loads(text)
         if further:
             [deferred] = further
             self._has_replaced_predecessor = deferred["has_replaced_predecessor"]
             self._deferred = {tuple(identity): Rows(*fields) for identity, fields in deferred["rows"]}
-        self._rows = {tuple(identity): Rows(*fields) for identity, fields in rows}
-        self._active = {tuple(identity): Alert(*fields) for identity, fields in active}
+        self._rows = ChunkedDict((tuple(identity), Rows(*fields)) for identity, fields in rows)
+        self._active = ChunkedDict((tuple(identity), Alert(*fields)) for identity, fields in active)
         self.pending = {tuple(identity): offset for identity, offset in pending}
 
 

@@ -1,8 +1,12 @@
 """Rows of a view fire and resolve alerts."""
 
+import asyncio
+import json
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
+import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
@@ -10,12 +14,16 @@ from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.serving.api.access import series_by_id
 from fluvial.storage.log.versions import MAX_OFFSET
+from fluvial.stream_apps.checkpoints import chunked_dict
 from fluvial.stream_apps.operators.protocol import EncodedRecords
+from fluvial.stream_apps.views.alerts import ViewAlerts
 from fluvial.stream_apps.views.marks import AlertMark, ErasureMark
+from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
 from fluvial.testing import run
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
 from fluvial.transport.deployment import DeploymentRecord, Rebuild
+from support.checkpoint_owners import HERE, Kafka, Owner
 from support.epoch_cluster import Cluster
 from support.markdown import find_file, tutorial_views
 
@@ -181,3 +189,29 @@ def test_rows_that_come_and_go_during_apply_fire_unless_the_predecessor_has_seen
         marks = [mark.as_record(plan, partition, "low", 0) for partition in range(PARTITIONS)]
         cluster._append_copies([EncodedRecords(plan.topic, marks)])
     assert list_states(cluster.run().alerts) == [(key, "resolved") for key in keys]
+
+
+@pytest.mark.parametrize("count", [3_000, 12_000])
+def test_checkpoint_encodes_and_writes_only_the_chunks_of_changed_alerts(count, monkeypatch):
+    [view] = Catalog([declare("SELECT id FROM tanks", "alert = true, key = 'id'")]).views
+    alerts = ViewAlerts(view, 0, 0, None)
+    kafka = Kafka()
+    store = Owner(kafka).store
+
+    def change(keys, sign, offset):
+        names = [SIGN, *view.alert_columns]
+        rows = [dict(zip(names, (sign, str(key), None, 1.0, 1.0), strict=True)) for key in keys]
+        alerts.observe(pa.Table.from_pylist(rows), offset)
+        alerts.update(MAX_OFFSET, offset, 0)
+        return asyncio.run(store.write(kafka, HERE, offset, {"components": {"low": {"arrays": alerts.state()}}}))
+
+    change(range(count), 1, 1)
+    monkeypatch.setattr(chunked_dict, "json", Mock(wraps=json))
+    assert change([7], -1, 2).changed == 3  # the offset, a chunk of rows, and one of alerts
+    assert chunked_dict.json.dumps.call_count == 2
+
+    alerts = ViewAlerts(view, 0, 0, None)
+    alerts.restore(store.load([HERE])[HERE]["components"]["low"]["arrays"])
+    change(range(8, count), -1, 3)
+    _, _, rows, active, pending = json.loads(alerts.state()["alerts"].tobytes())
+    assert (len(rows), len(active), pending) == (7, 7, [])
