@@ -27,7 +27,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.format import block_hashes
-from fluvial.stream_apps.checkpoints.snapshots import arrays_of, blocks_of
+from fluvial.stream_apps.checkpoints.snapshots import Blocks, arrays_of, blocks_of
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.pipelines import aggregates
@@ -195,7 +195,8 @@ def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: W
         snapshot = first.state(first.snapshot_buffer())
         for component in snapshot["components"].values():
             for part in component["arrays"].values():
-                block_hashes(blocks_of(part), seed=1)
+                if isinstance(part, np.ndarray | Blocks):
+                    block_hashes(blocks_of(part), seed=1)
             component["arrays"] = arrays_of(component["arrays"])
         restarted.restore(snapshot)
 

@@ -12,7 +12,7 @@ from itertools import count
 from typing import NamedTuple
 
 from fluvial.stream_apps.checkpoints.format import require_known_manifest
-from fluvial.stream_apps.checkpoints.keys import MANIFEST
+from fluvial.stream_apps.checkpoints.keys import MANIFEST, parse_entry_key
 from fluvial.transport.publisher import ProducerRecord, Publisher
 
 # Missed deletions would take memory for good, so every so many reads of a partition are exact.
@@ -38,11 +38,19 @@ RecordsByKey = dict[bytes, StoredRecord]
 @dataclass(slots=True)
 class _PartitionIndex:
     records: RecordsByKey = field(default_factory=dict)
+    # Each file in Kafka has an entry. Only sweeps need these, so they are not among the records.
+    entered_names: set[str] = field(default_factory=set)
     next_offset: int = 0
     reads: int = 0
 
     def add(self, record: StoredRecord) -> None:
         self.next_offset = record.offset + 1
+        if (name := parse_entry_key(record.key)) is not None:
+            if record.value is None:
+                self.entered_names.discard(name)
+            else:
+                self.entered_names.add(name)
+            return
         self.records.pop(record.key, None)
         if record.value is not None:
             is_chunk = record.key.rpartition(b"|")[2].isdigit()
@@ -90,6 +98,19 @@ class KeyIndex:
         async with self._turn:
             return await asyncio.to_thread(self._update, partitions, ())
 
+    async def read_with_entries(self, partitions: Collection[int]) -> dict[int, tuple[RecordsByKey, set[str]]]:
+        """Like `read`, with the files in Kafka that have an entry as of the same offset."""
+
+        def update() -> dict[int, tuple[RecordsByKey, set[str]]]:
+            with self._thread_lock:
+                indexes = self._read_news(partitions)
+                contents = {number: (one.records.copy(), one.entered_names.copy()) for number, one in indexes.items()}
+                self._finish_read(indexes, ())
+                return contents
+
+        async with self._turn:
+            return await asyncio.to_thread(update)
+
     async def read_exactly(self, partition: int) -> RecordsByKey:
         """Return the records without any that was deleted before the call. Callers that wait together share a read."""
         asked_at = next(self._moments)
@@ -103,20 +124,27 @@ class KeyIndex:
 
     def _update(self, partitions: Collection[int], exact_partitions: Collection[int]) -> dict[int, RecordsByKey]:
         with self._thread_lock:
-            indexes = {number: self._partitions.setdefault(number, _PartitionIndex()) for number in partitions}
-            for record in self._read({number: (index.next_offset, None) for number, index in indexes.items()}):
-                indexes[record.partition].add(record)
+            indexes = self._read_news(partitions)
             records = {number: index.records.copy() for number, index in indexes.items()}
-            for number, index in indexes.items():
-                index.reads += 1
-                if number in exact_partitions or index.reads % READS_PER_EXACT_READ == 0:
-                    self._drop_missed_deletions(number, index)
-                index.require_known_formats()
+            self._finish_read(indexes, exact_partitions)
             for number in exact_partitions:
                 # Both passes count: a slow second one can miss a tombstone that the first has read.
                 second_pass = indexes[number].records
                 records[number] = {key: record for key, record in second_pass.items() if key in records[number]}
             return records
+
+    def _read_news(self, partitions: Collection[int]) -> dict[int, _PartitionIndex]:
+        indexes = {number: self._partitions.setdefault(number, _PartitionIndex()) for number in partitions}
+        for record in self._read({number: (index.next_offset, None) for number, index in indexes.items()}):
+            indexes[record.partition].add(record)
+        return indexes
+
+    def _finish_read(self, indexes: Mapping[int, _PartitionIndex], exact_partitions: Collection[int]) -> None:
+        for number, index in indexes.items():
+            index.reads += 1
+            if number in exact_partitions or index.reads % READS_PER_EXACT_READ == 0:
+                self._drop_missed_deletions(number, index)
+            index.require_known_formats()
 
     def _drop_missed_deletions(self, partition: int, index: _PartitionIndex) -> None:
         """Read a partition again. Kafka removes a record before its tombstone, so a missed deletion shows now."""
@@ -124,6 +152,7 @@ class KeyIndex:
         for record in self._read({partition: (0, None)}):
             second_pass.add(record)
         index.records = second_pass.records
+        index.entered_names = second_pass.entered_names
         index.next_offset = second_pass.next_offset
 
 

@@ -14,12 +14,12 @@ import numpy as np
 from fluvial.errors import CheckpointError, LostFileError, StorageUnavailableError
 from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
 from fluvial.stream_apps.checkpoints.index import ReadTopic, write_keys
+from fluvial.stream_apps.checkpoints.keys import entry_key
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.transport.publisher import ProducerRecord, Publisher
 
 # Before compression. It is part of the format.
 PIECE_BYTES = 512 << 10
-_ENTRY = b"segment|"
 _PIECE_KEY = re.compile(rb"(?P<name>[0-9a-f]+-\d+-\d+)\|\d+")
 
 # Returns the end offset of a partition of the topic with the pieces.
@@ -41,13 +41,6 @@ def size_of(name: str) -> int:
     return int(name.rpartition("-")[2])
 
 
-def list_entered_names(keys: Iterable[bytes]) -> set[str]:
-    """Return the files that have an entry among the keys of the checkpoint topic."""
-    # The chunks and manifests of a topic named "segment" begin like entries, but their keys have more parts.
-    entries = (key for key in keys if key.startswith(_ENTRY) and key.count(b"|") == 1)
-    return {entry.removeprefix(_ENTRY).decode() for entry in entries}
-
-
 class KafkaFiles:
     """The files in one partition."""
 
@@ -61,7 +54,7 @@ class KafkaFiles:
 
     async def upload(self, publisher: Publisher, contents: Mapping[str, bytes]) -> list[StoredFile]:
         """Store files by name."""
-        entries = [_ENTRY + name.encode() for name in contents]
+        entries = [entry_key(name) for name in contents]
         await write_keys(publisher, self._checkpoint_topic, self.partition, entries, b"1")
         end = await asyncio.to_thread(self._find_end, self.partition) if self._find_end else None
         files = []
@@ -116,7 +109,7 @@ class KafkaFiles:
         """Delete the pieces of files, and then their entries."""
         pieces = [key for name in names for key in _list_piece_keys(name)]
         await write_keys(publisher, self._topic, self.partition, pieces, None)
-        entries = [_ENTRY + name.encode() for name in names]
+        entries = [entry_key(name) for name in names]
         await write_keys(publisher, self._checkpoint_topic, self.partition, entries, None)
         for name in names:
             self._surveyed_offsets.pop(name, None)

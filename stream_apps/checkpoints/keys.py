@@ -7,6 +7,7 @@ MANIFEST = "manifest"
 NEWEST_MS = "newest_ms"
 # In a snapshot with several views, which have many equal arrays: equal blocks use the same chunks. 0.3 cannot read that.
 SHARES_BLOCKS = "shares_blocks"
+_ENTRY = b"segment|"
 
 
 def checkpoint_topic(group: str) -> str:
@@ -49,3 +50,15 @@ def claim_key(place: StateId) -> bytes:
 def manifest_key(place: StateId, writer: str, slot: int) -> bytes:
     """Return the key of a manifest."""
     return f"{place.prefix}{writer}|{MANIFEST}{slot}".encode()
+
+
+def entry_key(name: str) -> bytes:
+    """Return the key that says that a file in Kafka may have pieces."""
+    return _ENTRY + name.encode()
+
+
+def parse_entry_key(key: bytes) -> str | None:
+    """Return the file of an `entry_key`; None for any other key."""
+    # The chunks and manifests of a topic named "segment" begin like entries, but their keys have more parts.
+    is_entry = key.startswith(_ENTRY) and key.count(b"|") == 1
+    return key.removeprefix(_ENTRY).decode() if is_entry else None

@@ -5,8 +5,10 @@ records. A manifest lists its links, and is only complete while all of them exis
 """
 
 import zlib
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import filterfalse
 
 from fluvial.errors import CheckpointError
 from fluvial.stream_apps.checkpoints.format import unpack_manifest
@@ -51,9 +53,44 @@ def read_linked_names(records: Iterable[StoredRecord]) -> set[str]:
     return names
 
 
-def has_damaged_link(records: RecordsByKey) -> bool:
-    """Return whether a link cannot be read. It may name any file, and its owner may not be running to write it again."""
-    return any(is_link(key) and not read_linked_names([record]) for key, record in records.items())
+class LinkedNames:
+    """The files that the links of one partition name. A link is only decoded when it appears, and when it disappears."""
+
+    def __init__(self) -> None:
+        self._links: set[StoredRecord] = set()
+        self._damaged_links: set[StoredRecord] = set()
+        self._values: set[bytes | None] = set()
+        self._link_counts = Counter[str]()
+
+    def update(self, records: RecordsByKey) -> None:
+        """Answer for the links among these records from now on."""
+        links = {record for key, record in records.items() if is_link(key)}
+        for link in links - self._links:
+            names = read_linked_names([link])
+            self._link_counts.update(names)
+            if not names:
+                self._damaged_links.add(link)
+        for link in self._links - links:
+            for name in read_linked_names([link]):
+                self._link_counts[name] -= 1
+                if not self._link_counts[name]:
+                    del self._link_counts[name]
+        self._links = links
+        self._damaged_links &= links
+        self._values = {link.value for link in links}
+
+    @property
+    def has_damaged_link(self) -> bool:
+        """Whether a link cannot be read. It may name any file, and its owner may not be running to write it again."""
+        return bool(self._damaged_links)
+
+    def has_link(self, value: bytes) -> bool:
+        """Return whether a link has exactly this result of `pack_link`."""
+        return value in self._values
+
+    def select_unlinked(self, names: Iterable[str]) -> set[str]:
+        """Return the files that no link names."""
+        return set(filterfalse(self._link_counts.__contains__, names))
 
 
 def list_proven_links(records: RecordsByKey) -> set[bytes]:

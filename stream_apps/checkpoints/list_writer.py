@@ -44,7 +44,7 @@ def _write_lists(storage: FileStorage, tables: Sequence[ListedTable]) -> list[st
     paths: list[str] = []
     for table in tables:
         folder = storage.table_folder(table.name, table.partition)
-        if not all(file.name.startswith(f"{folder}/") for file in table.files.values()):
+        if not table.is_in_folder(folder):
             continue  # they are still moving there
         earlier_paths = storage.list_sizes(f"{folder}/{LISTS}")
         if not earlier_paths:  # otherwise, the storage is evidently there

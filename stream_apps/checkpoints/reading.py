@@ -28,7 +28,7 @@ from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
 from fluvial.stream_apps.checkpoints.keys import MANIFEST, StateId, checkpoint_topic, chunk_key
 from fluvial.stream_apps.checkpoints.links import LINKS, link_key, released_link_key
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
-from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS, Immutable
+from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS, Immutable, SegmentGroup, StoredFile
 from fluvial.transport.admin import count_partitions
 from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 
@@ -292,11 +292,18 @@ def _fill(
 def _add_segments(store: SegmentStore, partition: int, stored: StoredCheckpoints, assembly: _Assembly) -> None:
     """Replace the directories of a snapshot by segments. Forks get the same segment for the same file."""
     segments: dict[str, Immutable] = {}
+    groups: dict[tuple[str, str], SegmentGroup] = {}
+
+    def keep(file: StoredFile) -> Immutable:
+        if file.name not in segments:
+            segments[file.name] = store.keep(file)
+        return segments[file.name]
+
     for arrays in assembly.arrays.values():
         for name, file in store.pop_directory(arrays, partition).items():
-            if file.name not in segments:
-                segments[file.name] = store.keep(file)
-            arrays[name] = segments[file.name]
+            arrays[name] = keep(file)
+        for name, group in store.pop_groups(arrays, partition).items():
+            arrays[name] = groups.setdefault((group.folder, group.name), group.with_segments(keep))
     if LINKS not in assembly.listed.manifest.values:
         owner = assembly.place.prefix + assembly.listed.writer
         assembly.links = {released_link_key(owner, name) for name in segments}

@@ -14,11 +14,11 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from math import ceil, inf
 
 from fluvial.stream_apps.checkpoints.index import KeyIndex, RecordsByKey, write_keys
-from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka, list_entered_names
+from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka
 from fluvial.stream_apps.checkpoints.leases import has_expired, is_lease
-from fluvial.stream_apps.checkpoints.links import has_damaged_link, read_linked_names
+from fluvial.stream_apps.checkpoints.links import LinkedNames
 from fluvial.stream_apps.checkpoints.storage import FileStorage, locate_partition
-from fluvial.stream_apps.checkpoints.table_lists import LISTS, select_listed
+from fluvial.stream_apps.checkpoints.table_lists import LISTS, KnownGroups, select_listed
 from fluvial.transport.publisher import Publisher
 
 log = logging.getLogger(__name__)
@@ -56,6 +56,8 @@ class FileRemover:
         self._surveyed_at: dict[int, float] = {}
         # By folder: the candidates that its list needs. They cause no request until a new list or a survey adds candidates there.
         self._listed_names: dict[str, set[str]] = {}
+        self._known_groups: KnownGroups = {}
+        self._links = defaultdict[int, LinkedNames](LinkedNames)
 
     @property
     def has_candidates(self) -> bool:
@@ -69,6 +71,11 @@ class FileRemover:
             if is_in_kafka(name) or (storage and storage.owns(name)):
                 self._candidates[partition].add(name)
                 self._listed_names.pop(locate_partition(name)[0], None)
+
+    def read_links(self, partition: int, records: RecordsByKey) -> LinkedNames:
+        """Return what the links among the records of a partition keep. The next call changes the result."""
+        self._links[partition].update(records)
+        return self._links[partition]
 
     def request_survey(self, partition: int) -> None:
         """Let the next sweep list the storage, because a former owner's candidates are unknown."""
@@ -87,6 +94,9 @@ class FileRemover:
         """
         # Without sweeps, a file may have been used again unnoticed.
         self._unused_since = {partition: self._unused_since.get(partition, {}) for partition in partitions}
+        for revoked_partition in self._links.keys() - partitions:
+            del self._links[revoked_partition]
+            self._known_groups.clear()
         await self._sweep(publisher, partitions, self.grace_seconds)
 
     async def leave_notes(self, publisher: Publisher) -> None:
@@ -114,14 +124,15 @@ class FileRemover:
         examined = {number: self._candidates[number] | self._in_kafka[number].surveyed_names for number in partitions}
         listed_names = await self._select_listed(set().union(*examined.values()))
         remaining_names = []
-        for partition, records in (await self._index.read(partitions)).items():
-            linked_names = read_linked_names(records.values())
-            names = (examined[partition] | list_entered_names(records)) - linked_names - listed_names
-            self._candidates[partition] -= examined[partition] & linked_names
+        for partition, (records, entered_names) in (await self._index.read_with_entries(partitions)).items():
+            links = self.read_links(partition, records)
+            unlinked_names = links.select_unlinked(examined[partition])
+            names = (unlinked_names | links.select_unlinked(entered_names)) - listed_names
+            self._candidates[partition] -= examined[partition] - unlinked_names
             self._unused_since[partition] = self._read_note(records) | self._unused_since.get(partition, {})
             due_names = self._select_due(partition, names, grace_seconds)
             leases = [record for record in records.values() if is_lease(record.key)]
-            if due_names and has_damaged_link(records):
+            if due_names and links.has_damaged_link:
                 log.warning("unused files stay until a damaged link in %s[%d] is replaced", self._topic, partition)
                 remaining_names += due_names
             elif all(map(has_expired, leases)):
@@ -144,7 +155,7 @@ class FileRemover:
         # If `add_candidates` drops one of these sets during the read, the outdated answer is dropped with it.
         names_by_folder = {folder: self._listed_names.setdefault(folder, set()) for folder in folders.values()}
         unknown_names = {name for name in names if name not in names_by_folder[folders[name]]}
-        for name in await asyncio.to_thread(select_listed, self._storage, unknown_names):
+        for name in await asyncio.to_thread(select_listed, self._storage, unknown_names, self._known_groups):
             names_by_folder[folders[name]].add(name)
         return {name for name in names if name in names_by_folder[folders[name]]}
 

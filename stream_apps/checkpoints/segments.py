@@ -1,7 +1,7 @@
 """The segments of checkpoints: large parts of a state that never change, and so are uploaded once, as files.
 
 In a stored snapshot, a *directory* takes their place. That is an ordinary array, so the manifest does not grow with each file.
-A load downloads none of them.
+A load downloads none of them. Most segments of a large state are in `groups`, each with an array and a link of its own.
 
 Writers share files, so that a rebalance repeats no upload. A file exists as long as it has a link (`links`), or is in the list
 of its table (`table_lists`). The order of the checkpoint topic settles races between a partition's former and current owner:
@@ -17,16 +17,18 @@ import logging
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property, partial
 from itertools import count
 from typing import Any
 
 import numpy as np
 
 from fluvial.errors import LostFileError, StorageError
+from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.index import KeyIndex
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka, segment_topic, size_of
-from fluvial.stream_apps.checkpoints.links import link_key, list_proven_links, pack_link, read_linked_names
-from fluvial.stream_apps.checkpoints.snapshots import FileSource, Immutable, RemoteSegment, StoredFile
+from fluvial.stream_apps.checkpoints.links import LinkedNames, link_key, list_proven_links, pack_link, read_linked_names
+from fluvial.stream_apps.checkpoints.snapshots import FileSource, Immutable, RemoteSegment, SegmentGroup, StoredFile
 from fluvial.stream_apps.checkpoints.storage import SHARED_HINT, FileStorage, locate_partition
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, select_listed, select_tables
 from fluvial.transport.publisher import ProducerRecord, Publisher
@@ -38,6 +40,8 @@ log = logging.getLogger(__name__)
 # The array of a component that lists its files, as JSON, and that of 0.3.
 DIRECTORY = ":files"
 RELEASED_DIRECTORY = ":segments"
+# It begins the name of the array of a group.
+GROUP_PREFIX = ":group:"
 # So many bytes of segments are packed at a time, and so many files are uploaded at once.
 BATCH_BYTES = 32 << 20
 CONCURRENT_UPLOADS = 4
@@ -49,6 +53,41 @@ FILES_PER_LINK = 2_000
 
 _Components = Mapping[str, Mapping[str, Any]]
 _Files = dict[Immutable, StoredFile]
+_Part = Immutable | SegmentGroup
+
+
+@dataclass(frozen=True)
+class FileNames:
+    """The files of a snapshot: single ones, and groups."""
+
+    singles: frozenset[str] = frozenset()
+    groups: tuple[StoredGroup, ...] = ()
+
+    @classmethod
+    def of(cls, parts: Collection[StoredFile | StoredGroup]) -> "FileNames":
+        """Return those of the stored parts of a snapshot."""
+        singles = frozenset(part.name for part in parts if isinstance(part, StoredFile))
+        return cls(singles, tuple(part for part in parts if isinstance(part, StoredGroup)))
+
+    def __bool__(self) -> bool:
+        return bool(self.singles or self.groups)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self.singles or name in self._grouped_names
+
+    @cached_property
+    def group_links(self) -> Collection[frozenset[str]]:
+        """The names that the link of each group has, in the order of the groups."""
+        return dict.fromkeys(group.linked_names for group in self.groups)
+
+    @cached_property
+    def _grouped_names(self) -> frozenset[str]:
+        return frozenset[str]().union(*self.group_links)
+
+    def are_linked(self, links: LinkedNames) -> bool:
+        """Return whether some link keeps each of them."""
+        doubtful_names = [group.linked_names for group in self.groups if not links.has_link(group.link_value)]
+        return not any(map(links.select_unlinked, [self.singles, *doubtful_names]))
 
 
 @dataclass(slots=True)
@@ -62,6 +101,8 @@ class Uploads:
         owner: begins the keys of the current writer.
         links: the files of its links, by owner and number. Each link was written while its files could not be removed.
         names: the files of the last stored or loaded snapshot.
+        group_folders: the folders for which the last stored snapshot has checked its groups.
+        copied_files: how many files the process had uploaded a second time before that.
         is_moving: whether further checkpoints are needed until no file is left in the wrong place.
         unmovable_names: files that are lost. They stay in the state, so that only what reads them fails.
         sent_bytes: what the current checkpoint has uploaded.
@@ -72,7 +113,9 @@ class Uploads:
     claim: bytes
     owner: str = ""
     links: dict[tuple[str, int], frozenset[str]] = field(default_factory=dict)
-    names: frozenset[str] = frozenset()
+    names: FileNames = field(default_factory=FileNames)
+    group_folders: Mapping[StoredGroup, str] = field(default_factory=dict)
+    copied_files: int = 0
     is_moving: bool = False
     unmovable_names: set[str] = field(default_factory=set)
     sent_bytes: int = 0
@@ -82,9 +125,13 @@ class Uploads:
         """The name of the current writer."""
         return self.owner.rpartition("|")[2]
 
-    def select_links(self, names: frozenset[str]) -> dict[int, frozenset[str]]:
-        """Return the links of the current writer that keep only these files, by number."""
-        return {number: part for (owner, number), part in self.links.items() if owner == self.owner and part <= names}
+    def select_links(self, names: FileNames) -> dict[int, frozenset[str]]:
+        """Return the links of the current writer that keep one of these groups, or only such single files, by number."""
+        return {
+            number: part
+            for (owner, number), part in self.links.items()
+            if owner == self.owner and (part in names.group_links or part <= names.singles)
+        }
 
     def forget_deleted(self, existing_keys: Collection[bytes]) -> None:
         """Forget all other links."""
@@ -108,35 +155,93 @@ class SegmentStore:
         self._in_kafka = in_kafka
         self._storage = storage
         self._numbers = count()
+        self._copied_files = 0
 
     async def store(self, publisher: Publisher, uploads: Uploads, components: _Components) -> _Components:
-        """Return components with a `StoredFile` for each segment, when these exist and the writer has links to them.
+        """Return components with stored files and groups, when the files exist and the writer has links to them.
 
         What a failed or cancelled call has uploaded is not uploaded again.
         """
+        copied_files = self._copied_files
         folders = self._choose_folders(uploads, components)
+        unchanged_groups = self._find_unchanged_groups(uploads, folders)
+        other_parts = {part: folder for part, folder in folders.items() if part not in unchanged_groups}
+        segment_folders = _ungroup(other_parts)
         files = {
             segment: file
-            for segment in folders
+            for segment in segment_folders
             if (file := segment.stored_file) is not None and self._can_link(uploads, file)
         }
-        files |= await self._move(publisher, uploads, folders)
+        files |= await self._move(publisher, uploads, segment_folders)
+        endangered_names = frozenset[str]()
         while True:
-            new_folders = {segment: folder for segment, folder in folders.items() if segment not in files}
+            new_folders = {segment: folder for segment, folder in segment_folders.items() if segment not in files}
             files |= await self._upload(publisher, uploads, new_folders)
-            names = frozenset(file.name for file in files.values())
+            groups = await self._store_groups(publisher, uploads, other_parts, files, endangered_names)
+            groups |= unchanged_groups
+            stored_parts: dict[_Part, StoredFile | StoredGroup] = {
+                part: groups[part] if isinstance(part, SegmentGroup) else files[part] for part in folders
+            }
+            names = FileNames.of(stored_parts.values())
             endangered_names = await self._adopt(publisher, uploads, names)
             if not endangered_names:
                 break
             files = {segment: file for segment, file in files.items() if file.name not in endangered_names}
         uploads.names = names
-        return replace_segments(components, files.__getitem__)
+        uploads.group_folders = {stored: folders[group] for group, stored in groups.items()}
+        uploads.copied_files = copied_files
+        return replace_segments(components, stored_parts.__getitem__)
+
+    def _find_unchanged_groups(self, uploads: Uploads, folders: Mapping[_Part, str]) -> dict[SegmentGroup, StoredGroup]:
+        """Return the groups that this writer has stored and linked, and whose segments need no visit."""
+        # A segment that was uploaded again reads its new file, so every group that has it must name that.
+        if uploads.is_moving or uploads.copied_files != self._copied_files:
+            return {}
+        links = set(uploads.select_links(uploads.names).values())
+        return {
+            part: part.stored
+            for part, folder in folders.items()
+            if isinstance(part, SegmentGroup) and part.stored is not None
+            if uploads.group_folders.get(part.stored) == folder and part.stored.linked_names in links
+        }
+
+    async def _store_groups(
+        self,
+        publisher: Publisher,
+        uploads: Uploads,
+        parts: Iterable[_Part],
+        files: _Files,
+        endangered_names: frozenset[str],
+    ) -> dict[SegmentGroup, StoredGroup]:
+        """Return the stored forms of the groups among some parts. One with other files than before gets a new name."""
+        groups = {}
+        new_paths = []
+        for group in (part for part in parts if isinstance(part, SegmentGroup)):
+            group_files = tuple(files[segment] for segment in group.segments)
+            stored = group.stored
+            if stored is None or stored.files != group_files or not endangered_names.isdisjoint(stored.own_paths):
+                name = f"{uploads.writer}-{next(self._numbers)}"
+                stored = group.stored = StoredGroup.encode(name, group_files, group.details)
+                new_paths += stored.own_paths
+            groups[group] = stored
+        if new_paths:  # as for an upload, the link precedes the file
+            uploads.links |= await self._write_links(publisher, uploads, _divide_names(new_paths, FILES_PER_LINK))
+        return groups
 
     def note_loaded(self, uploads: Uploads, components: _Components) -> None:
         """Take note of the files of a loaded snapshot."""
         folders = self._choose_folders(uploads, components)
-        uploads.names = frozenset(segment.stored_file.name for segment in folders if segment.stored_file)
-        uploads.is_moving = any(self._find_misplaced(uploads, folders))
+        uploads.names = FileNames.of(list(map(stored_form_of, folders)))
+        uploads.is_moving = any(self._find_misplaced(uploads, _ungroup(folders)))
+
+    def pop_groups(self, arrays: dict[str, Any], partition: int) -> dict[str, StoredGroup]:
+        """Like `pop_directory`, for the groups."""
+        find_source = partial(self._find_source, partition=partition)
+        return {
+            name.removeprefix(GROUP_PREFIX): StoredGroup.from_array(arrays.pop(name), find_source)
+            for name in list(arrays)
+            if name.startswith(GROUP_PREFIX)
+        }
 
     def pop_directory(self, arrays: dict[str, Any], partition: int) -> dict[str, StoredFile]:
         """Remove the directory from the arrays of a component, and return its files by their names in the state.
@@ -159,22 +264,24 @@ class SegmentStore:
             raise StorageError(f"storage.url is not set, but a checkpoint needs its file {name}", hint=SHARED_HINT)
         return self._storage
 
-    def _choose_folders(self, uploads: Uploads, components: _Components) -> dict[Immutable, str]:
-        """Return the table's folder of each segment; empty for those that no list has, and without a storage."""
-        folders: dict[Immutable, str] = {}
+    def _choose_folders(self, uploads: Uploads, components: _Components) -> dict[_Part, str]:
+        """Return the table's folder of each segment and group; empty for those that no list has, and without a storage."""
+        folders: dict[_Part, str] = {}
         for name, component in {**components, **select_tables(components)}.items():
             folder = ""
             if self._storage is not None and name.startswith(TABLE_PREFIX):
                 folder = self._storage.table_folder(name.removeprefix(TABLE_PREFIX), uploads.source_partition)
             for part in component["arrays"].values():
-                if isinstance(part, Immutable):
+                if isinstance(part, _Part):
                     folders[part] = folders.get(part) or folder  # forks share segments
         return folders
 
     def _can_link(self, uploads: Uploads, file: StoredFile) -> bool:
         """Return whether those who would remove a file read the links of this state."""
-        if file.name in uploads.names:
-            return True
+        # The last test collects the names of all groups.
+        return file.name in uploads.names.singles or self._is_in_partition(uploads, file) or file.name in uploads.names
+
+    def _is_in_partition(self, uploads: Uploads, file: StoredFile) -> bool:
         if isinstance(file.source, KafkaFiles):
             return file.source.partition == uploads.partition
         has_same_url = isinstance(file.source, FileStorage) and self._storage and file.source.url == self._storage.url
@@ -203,18 +310,21 @@ class SegmentStore:
                 uploads.unmovable_names.add(file_of(segment).name)
         return files
 
-    async def _adopt(self, publisher: Publisher, uploads: Uploads, names: frozenset[str]) -> frozenset[str]:
+    async def _adopt(self, publisher: Publisher, uploads: Uploads, names: FileNames) -> frozenset[str]:
         """Give the writer links to exactly these files. Return those that may be removed nevertheless."""
         links = uploads.select_links(names)
+        linked_parts = set(links.values())
+        new_parts = [part for part in names.group_links if part not in linked_parts]
+        links = {number: part for number, part in links.items() if part not in names.group_links}
         small_numbers = [number for number, part in links.items() if len(part) < FILES_PER_LINK // 2]
         combined_numbers = small_numbers if len(small_numbers) > MAX_SMALL_LINKS else []
         for number in combined_numbers:
             del links[number]
-        adopted_names = names.difference(*links.values())
-        if not adopted_names:
+        new_parts += _divide_names(sorted(names.singles.difference(*links.values())), FILES_PER_LINK)
+        if not new_parts:
             return frozenset()
-        new_links = await self._write_links(publisher, uploads, sorted(adopted_names), FILES_PER_LINK)
-        endangered_names = await self._find_endangered(uploads, adopted_names)
+        new_links = await self._write_links(publisher, uploads, new_parts)
+        endangered_names = await self._find_endangered(uploads, frozenset[str]().union(*new_parts))
         uploads.links |= {link: part for link, part in new_links.items() if part.isdisjoint(endangered_names)}
         if not endangered_names:
             for number in combined_numbers:
@@ -238,12 +348,9 @@ class SegmentStore:
         return names - await asyncio.to_thread(select_listed, self._storage, names)
 
     async def _write_links(
-        self, publisher: Publisher, uploads: Uploads, names: Sequence[str], files_per_link: int
+        self, publisher: Publisher, uploads: Uploads, parts: Iterable[frozenset[str]]
     ) -> dict[tuple[str, int], frozenset[str]]:
-        links = {
-            (uploads.owner, next(self._numbers)): frozenset(names[first : first + files_per_link])
-            for first in range(0, len(names), files_per_link)
-        }
+        links = {(uploads.owner, next(self._numbers)): part for part in parts}
         records = [
             ProducerRecord(link_key(*link), pack_link(part), partition=uploads.partition)
             for link, part in links.items()
@@ -260,13 +367,14 @@ class SegmentStore:
             for segment in segments:
                 content = await asyncio.to_thread(segment.pack)
                 contents[self._name_file(uploads, folders[segment], len(content))] = content
-            uploads.links |= await self._write_links(publisher, uploads, list(contents), files_per_link=1)
+            uploads.links |= await self._write_links(publisher, uploads, _divide_names(list(contents), 1))
             if self._storage is None:
                 new_files = await self._in_kafka[uploads.partition].upload(publisher, contents)
             else:
                 new_files = await _put_files(self._storage, contents)
             for segment, file in zip(segments, new_files, strict=True):
                 files[segment] = file._replace(size_bytes=segment.size_bytes)
+                self._copied_files += segment.stored_file is not None
                 segment.mark_stored(files[segment])
                 uploads.sent_bytes += file.stored_bytes
         return files
@@ -285,26 +393,50 @@ def file_of(segment: Immutable) -> StoredFile:
     return segment.stored_file
 
 
-def replace_segments(components: _Components, find_file: Callable[[Immutable], StoredFile]) -> _Components:
-    """Return components with a `StoredFile` in place of each segment."""
+def stored_form_of(part: _Part) -> StoredFile | StoredGroup:
+    """Like `file_of`, also for a group."""
+    if isinstance(part, Immutable):
+        return file_of(part)
+    if not isinstance(part.stored, StoredGroup):
+        raise ValueError("the group was never stored")
+    return part.stored
+
+
+def replace_segments(
+    components: _Components, find_stored: Callable[[_Part], StoredFile | StoredGroup] = stored_form_of
+) -> _Components:
+    """Return components with a `StoredFile` in place of each segment, and a `StoredGroup` in place of each group."""
 
     def replace(arrays: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: find_file(part) if isinstance(part, Immutable) else part for name, part in arrays.items()}
+        return {name: find_stored(part) if isinstance(part, _Part) else part for name, part in arrays.items()}
 
     return {name: {**component, "arrays": replace(component["arrays"])} for name, component in components.items()}
 
 
 def with_directory(arrays: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the arrays of a component with a directory in place of their files."""
+    """Return the arrays of a component with a directory in place of their files, and groups under their stored names."""
     entries = {
         name: (part.name, part.checksum, part.size_bytes, part.stored_bytes, part.offset)
         for name, part in arrays.items()
         if isinstance(part, StoredFile)
     }
-    if not entries:
+    groups = {GROUP_PREFIX + name: part for name, part in arrays.items() if isinstance(part, StoredGroup)}
+    if not entries and not groups:
         return arrays
-    others = {name: part for name, part in arrays.items() if name not in entries}
-    return others | {DIRECTORY: np.frombuffer(json.dumps(entries).encode(), np.uint8)}
+    others = {name: part for name, part in arrays.items() if not isinstance(part, StoredFile | StoredGroup)}
+    return others | groups | {DIRECTORY: np.frombuffer(json.dumps(entries).encode(), np.uint8)}
+
+
+def _ungroup(folders: Mapping[_Part, str]) -> dict[Immutable, str]:
+    segment_folders: dict[Immutable, str] = {}
+    for part, folder in folders.items():
+        for segment in part.segments if isinstance(part, SegmentGroup) else [part]:
+            segment_folders[segment] = segment_folders.get(segment) or folder
+    return segment_folders
+
+
+def _divide_names(names: Sequence[str], files_per_link: int) -> list[frozenset[str]]:
+    return [frozenset(names[first : first + files_per_link]) for first in range(0, len(names), files_per_link)]
 
 
 async def _put_files(storage: FileStorage, contents: Mapping[str, bytes]) -> list[StoredFile]:

@@ -108,7 +108,32 @@ class RemoteSegment(Immutable):
         return self.stored_file.fetch()
 
 
-State = dict[str, "NDArray[Any] | Blocks | Immutable"]
+@dataclass(slots=True, eq=False)
+class SegmentGroup:
+    """Hundreds of segments as one part of a state. Only the first checkpoint that has this object visits them.
+
+    Attributes:
+        details: what their owner needs to restore them.
+        stored: its `StoredGroup` in the last checkpoint that had it, or None. Nothing else ever changes.
+    """
+
+    segments: tuple[Immutable, ...]
+    details: bytes
+    stored: Any = None
+
+
+State = dict[str, "NDArray[Any] | Blocks | Immutable | SegmentGroup"]
+
+
+def list_segments(state: Mapping[str, Any]) -> list[Immutable]:
+    """Return all segments of a state, including those of its groups."""
+    segments: list[Immutable] = []
+    for part in state.values():
+        if isinstance(part, SegmentGroup):
+            segments += part.segments
+        elif isinstance(part, Immutable):
+            segments.append(part)
+    return segments
 
 
 def blocks_of(part: NDArray[Any] | Blocks) -> Blocks:

@@ -22,7 +22,7 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import chain, takewhile
@@ -30,6 +30,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from fluvial.diagnostics import failpoints
 from fluvial.errors import CheckpointError, FluvialError, PublishError
+from fluvial.formats.versions import FORMAT_FIELD
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.format import (
     Manifest,
@@ -37,9 +38,11 @@ from fluvial.stream_apps.checkpoints.format import (
     StoredBlock,
     block_hashes,
     digest,
+    find_required_format,
     pack_block,
     pack_manifest,
 )
+from fluvial.stream_apps.checkpoints.groups import GROUPED_CHECKPOINT_FORMAT, StoredGroup
 from fluvial.stream_apps.checkpoints.index import KeyIndex, ReadTopic, RecordsByKey, StoredRecord, write_keys
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, segment_topic
 from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS, StateId, chunk_key, claim_key, manifest_key
@@ -55,8 +58,8 @@ from fluvial.stream_apps.checkpoints.reading import (
 )
 from fluvial.stream_apps.checkpoints.registration import register_storage, require_same_storage
 from fluvial.stream_apps.checkpoints.removal import FileRemover
-from fluvial.stream_apps.checkpoints.segments import SegmentStore, Uploads, file_of, replace_segments, with_directory
-from fluvial.stream_apps.checkpoints.snapshots import Blocks, Immutable, blocks_of
+from fluvial.stream_apps.checkpoints.segments import SegmentStore, Uploads, replace_segments, with_directory
+from fluvial.stream_apps.checkpoints.snapshots import Blocks, Immutable, SegmentGroup, blocks_of
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import (
     LISTS,
@@ -81,12 +84,14 @@ log = logging.getLogger(__name__)
 
 
 _T = TypeVar("_T")
+# The number and the bytes of each.
+_Chunks = list[tuple[int, bytes]]
 
 CHUNK_BYTES = 900_000
 # A snapshot and the state that is restored from it exist at the same time.
 LOADED_BYTES = 100 << 20
 # Bytes that are compressed at a time, and bytes that may wait for their acknowledgement.
-GROUP_BYTES = 2 << 20
+BATCH_BYTES = 2 << 20
 IN_FLIGHT_BYTES = 8 << 20
 # How often a checkpoint is written or read while another worker interferes.
 MAX_ATTEMPTS = 5
@@ -133,6 +138,7 @@ class _WriterState:
     seed: int = 0
     chunks: int = 0
     known: Mapping[Hashable, StoredBlock] = field(default_factory=dict)
+    known_groups: Mapping[StoredGroup, StoredArray] = field(default_factory=dict)
     turn: int = 0
     unconfirmed: _SentCheckpoint | None = None
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -251,6 +257,8 @@ class CheckpointStore:
             values["components"] = {n: {k: v for k, v in p.items() if k != "arrays"} for n, p in parts}
             if link_numbers:
                 values[LINKS] = link_numbers
+            if uploads.names.groups:
+                values[FORMAT_FIELD] = max(find_required_format([values]), GROUPED_CHECKPOINT_FORMAT)
             manifest = Manifest(next_offset, values, writing.arrays)
             packed = pack_manifest(manifest)
             key = manifest_key(place, line.writer, line.turn)
@@ -260,6 +268,7 @@ class CheckpointStore:
             tables = {**values, "components": select_tables(components)}
             line.unconfirmed = _SentCheckpoint(key, packed, frozenset({key, *chunks, *links}), tables)
             line.known = writing.known
+            line.known_groups = writing.known_groups
             failpoints.hit("checkpoint.between-manifest-and-clean-up")
             size = uploads.sent_bytes + writing.bytes + len(packed)
             return CheckpointStats(writing.blocks, writing.changed, size, writing.cpu_seconds)
@@ -270,16 +279,17 @@ class CheckpointStore:
         line.writer = writer
         line.seed = self._rng.getrandbits(64)
         line.known = {}
+        line.known_groups = {}
 
     async def _chunks(self, publisher: Publisher, place: StateId, line: _WriterState, writing: "_Writing") -> None:
         waiting: list[tuple[Delivery, int]] = []
-        groups = writing.groups()
-        while (group := await asyncio.to_thread(writing.timed, lambda: next(groups, None))) is not None:
+        batches = writing.form_batches()
+        while (batch := await asyncio.to_thread(writing.timed, lambda: next(batches, None))) is not None:
             partition = self._at(place)
             records = [
-                ProducerRecord(chunk_key(place, line.writer, n), piece, partition=partition) for n, piece in group
+                ProducerRecord(chunk_key(place, line.writer, n), piece, partition=partition) for n, piece in batch
             ]
-            waiting.append((await publisher.publish_records(self.topic, records), sum(len(p) for _, p in group)))
+            waiting.append((await publisher.publish_records(self.topic, records), sum(len(p) for _, p in batch)))
             failpoints.hit("checkpoint.amid-chunks")
             while sum(size for _, size in waiting) > IN_FLIGHT_BYTES:
                 await waiting.pop(0)[0]
@@ -411,7 +421,8 @@ class CheckpointStore:
             line = self._lines[place]
             if line.has_rival(place, by_key):  # a suspended process may have missed its deletions
                 by_key = await self._index.read_exactly(self._at(place))
-            if line.uploads.names is names[place] and not names[place] <= read_linked_names(by_key.values()):
+            links = self.remover.read_links(self._at(place), by_key)
+            if line.uploads.names is names[place] and not names[place].are_linked(links):
                 unlinked_places.append(place)
         return unlinked_places
 
@@ -453,7 +464,7 @@ class CheckpointStore:
                 snapshot = chosen[place].snapshot
                 self.segments.note_loaded(line.uploads, snapshot["components"])
                 # Its writer may have ended before the lists, and an idle partition gets no further checkpoint.
-                tables = {**snapshot, "components": replace_segments(select_tables(snapshot["components"]), file_of)}
+                tables = {**snapshot, "components": replace_segments(select_tables(snapshot["components"]))}
                 line.lists.pending = self._list_tables(place, tables, chosen[place].manifest_offset)
         return {place: chosen[place].snapshot if place in chosen else None for place in found}
 
@@ -501,8 +512,8 @@ def _find_end(connect: Callable[[], KafkaAdmin], topic: str, partition: int) -> 
 
 
 def _has_segments(snapshot: Mapping[str, Any]) -> bool:
-    components = snapshot["components"].values()
-    return any(isinstance(part, Immutable) for component in components for part in component["arrays"].values())
+    parts = (part for component in snapshot["components"].values() for part in component["arrays"].values())
+    return any(isinstance(part, Immutable | SegmentGroup) for part in parts)
 
 
 def contested_error(place: StateId) -> CheckpointError:
@@ -523,6 +534,9 @@ class _Writing:
         self._shares_blocks = SHARES_BLOCKS in snapshot
         self.known: dict[Hashable, StoredBlock] = {}
         self.arrays: dict[str, dict[str, StoredArray]] = {}
+        self.known_groups: dict[StoredGroup, StoredArray] = {}
+        self._batch: _Chunks = []
+        self._batch_bytes = 0
         self.blocks = 0
         self.changed = 0
         self.bytes = 0
@@ -536,37 +550,47 @@ class _Writing:
         finally:
             self.cpu_seconds += self._cpu_clock() - before
 
-    def groups(self) -> Iterator[list[tuple[int, bytes]]]:
-        """Yield the numbers and bytes of the chunks to send, some megabytes at a time."""
-        group: list[tuple[int, bytes]] = []
-        size = 0
-        for component, part in self._snapshot["components"].items():
+    def form_batches(self) -> Iterator[_Chunks]:
+        """Yield the chunks to send, some megabytes at a time."""
+        for component, state in self._snapshot["components"].items():
             arrays = self.arrays[component] = {}
-            for name, array in with_directory(part["arrays"]).items():
-                parts = blocks_of(array)
-                layout = (parts.array.dtype.str, parts.array.shape[1:], parts.shuffled)
-                bounds = parts.bounds.tolist()
-                blocks = []
-                for i, mark in enumerate(block_hashes(parts, self._line.seed).tolist()):
-                    rows = bounds[i + 1] - bounds[i]
-                    key = (mark, rows, layout, None if self._shares_blocks else (component, name, i))
-                    block = self.known.get(key) or self._line.known.get(key)
-                    if block is None:
-                        pieces = self._pack(parts, i)
-                        block = StoredBlock(rows, self._line.chunks, len(pieces), digest(pieces))
-                        self._line.chunks += len(pieces)
-                        group += enumerate(pieces, block.chunk)
-                        size += parts.block(i).nbytes
-                    self.known[key] = block
-                    blocks.append(block)
-                    if size >= GROUP_BYTES:
-                        yield group
-                        group = []
-                        size = 0
-                self.blocks += len(blocks)
-                arrays[name] = StoredArray(parts.array.dtype.str, parts.array.shape, parts.shuffled, tuple(blocks))
-        if group:
-            yield group
+            for name, part in with_directory(state["arrays"]).items():
+                if isinstance(part, StoredGroup):
+                    arrays[name] = yield from self._add_group(part)
+                else:
+                    arrays[name] = yield from self._add_array(blocks_of(part), (component, name))
+                self.blocks += len(arrays[name].blocks)
+        if self._batch:
+            yield self._batch
+
+    def _add_group(self, group: StoredGroup) -> Generator[_Chunks, None, StoredArray]:
+        array = self.known_groups.get(group) or self._line.known_groups.get(group)
+        if array is None:
+            array = yield from self._add_array(blocks_of(group.to_array()), group.name)
+        self.known_groups[group] = array
+        return array
+
+    def _add_array(self, parts: Blocks, name: Hashable) -> Generator[_Chunks, None, StoredArray]:
+        layout = (parts.array.dtype.str, parts.array.shape[1:], parts.shuffled)
+        bounds = parts.bounds.tolist()
+        blocks = []
+        for i, mark in enumerate(block_hashes(parts, self._line.seed).tolist()):
+            rows = bounds[i + 1] - bounds[i]
+            key = (mark, rows, layout, None if self._shares_blocks else (name, i))
+            block = self.known.get(key) or self._line.known.get(key)
+            if block is None:
+                pieces = self._pack(parts, i)
+                block = StoredBlock(rows, self._line.chunks, len(pieces), digest(pieces))
+                self._line.chunks += len(pieces)
+                self._batch += enumerate(pieces, block.chunk)
+                self._batch_bytes += parts.block(i).nbytes
+            self.known[key] = block
+            blocks.append(block)
+            if self._batch_bytes >= BATCH_BYTES:
+                yield self._batch
+                self._batch = []
+                self._batch_bytes = 0
+        return StoredArray(parts.array.dtype.str, parts.array.shape, parts.shuffled, tuple(blocks))
 
     def _pack(self, parts: Blocks, number: int) -> list[bytes]:
         data = pack_block(parts.block(number), parts.shuffled)

@@ -5,6 +5,7 @@ yet are in it twice: as the arrays of the checkpoint, and as a Parquet file for 
 
     _lists/VERSION-CHECKSUM.json
     _lists/VERSION-recent-N.parquet
+    _groups/NAME.json                 hundreds of files of a large table, for all lists that have these
 
 Workers never replace a list: the one with the greatest name counts. The version follows from the offset of the checkpoint's
 manifest, so a former owner cannot set a table back, however late its upload arrives.
@@ -18,7 +19,8 @@ from base64 import b64decode, b64encode
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Self
+from functools import partial
+from typing import Any, Self, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,6 +29,7 @@ from fluvial.errors import LostFileError
 from fluvial.formats.versions import CHECKPOINT, FORMAT_FIELD, TABLE_LIST
 from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
 from fluvial.stream_apps.checkpoints.frozen_states import with_frozen_states
+from fluvial.stream_apps.checkpoints.groups import GROUPS, StoredGroup, locate_group
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile, arrays_of
 from fluvial.stream_apps.checkpoints.storage import LOST_HINT, FileStorage, locate_partition
 
@@ -34,12 +37,20 @@ log = logging.getLogger(__name__)
 
 FORMAT = 1
 VERSIONED_STATE_FORMAT = 2
+GROUPED_FORMAT = 3
+# With more grouped files, a list refers other tools to its groups. One that expects only Parquet files fails at these.
+MAX_REPEATED_NAMES = 10_000
 # It begins the names of the components that are tables.
 TABLE_PREFIX = "table:"
 LISTS = "_lists"
 _LIST_PATH = re.compile(r".*/_lists/(?P<version>[\d.]+)-(?P<checksum>[0-9a-f]{8})\.json")
 # The names of the segments with rows, among the arrays of a table.
 _ROWS = re.compile(r"rows\.\d+\.\d+")
+_ROW_GROUPS = re.compile(r"rows\.group\.\d+")
+
+_T = TypeVar("_T")
+# By folder and name: what each group of the last list that was read there keeps.
+KnownGroups = dict[str, dict[str, frozenset[str]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +60,7 @@ class ListedTable:
     Attributes:
         partitions: how many its topic had.
         description: that of the declaration with which it is stored.
-        component: as in a snapshot. Until `with_segments`, its arrays have a `StoredFile` in place of each segment.
+        component: as in a snapshot. Until `with_segments`, its arrays have stored files and groups in place of segments.
         recent_files: those of the list that was read, which only other tools need.
     """
 
@@ -65,12 +76,35 @@ class ListedTable:
 
     @property
     def files(self) -> dict[str, StoredFile]:
-        """Its files, by their names in the state."""
+        """All its files, by their names in the state. Those of a group are numbered."""
+        grouped_files = {
+            f"{name}.{number}": file for name, group in self.groups.items() for number, file in enumerate(group.files)
+        }
+        return grouped_files | self.single_files
+
+    @property
+    def single_files(self) -> dict[str, StoredFile]:
+        """The files that are in no group, by their names in the state."""
         return {name: part for name, part in self.component["arrays"].items() if isinstance(part, StoredFile)}
+
+    @property
+    def groups(self) -> dict[str, StoredGroup]:
+        """Its groups, by their names in the state."""
+        return {name: part for name, part in self.component["arrays"].items() if isinstance(part, StoredGroup)}
+
+    def is_in_folder(self, folder: str) -> bool:
+        """Return whether all its files are in a folder."""
+        has_groups_there = all(group.folder == folder for group in self.groups.values())
+        return has_groups_there and all(file.name.startswith(f"{folder}/") for file in self.single_files.values())
+
+    def locate_groups(self, folder: str) -> dict[str, StoredGroup]:
+        """Return its groups by the paths that they have with a list in a folder."""
+        return {f"{folder}/{locate_group(group.name)}": group for group in self.groups.values()}
 
     def with_segments(self, keep: Callable[[StoredFile], Immutable]) -> Self:
         """Return it with a component that an operator can restore."""
-        arrays = self.component["arrays"] | {name: keep(file) for name, file in self.files.items()}
+        arrays = self.component["arrays"] | {name: keep(file) for name, file in self.single_files.items()}
+        arrays |= {name: group.with_segments(keep) for name, group in self.groups.items()}
         return replace(self, component={**self.component, "arrays": arrays})
 
 
@@ -81,6 +115,14 @@ def format_version(generation: int, checkpoint_partitions: int, manifest_offset:
 
 def write_list(storage: FileStorage, table: ListedTable) -> str:
     """Write a list, and return its path. The table's folder must have its files. Blocking."""
+    folder = storage.table_folder(table.name, table.partition)
+    groups = table.locate_groups(folder)
+    sizes = storage.list_sizes(f"{folder}/{GROUPS}") if groups else {}
+    for path, group in groups.items():
+        if path not in sizes:
+            storage.put(path, group.content)
+        elif sizes[path] != len(group.content):
+            storage.overwrite(path, group.content)
     return _write_list(storage, table, storage.put)
 
 
@@ -91,6 +133,8 @@ def rewrite_list(storage: FileStorage, table: ListedTable) -> None:
         if storage.get(path) != content:
             storage.overwrite(path, content)
 
+    for path, group in table.locate_groups(storage.table_folder(table.name, table.partition)).items():
+        put_or_repair(path, group.content)
     new_path = _write_list(storage, table, put_or_repair)
     for path in storage.list_sizes(new_path.rpartition("/")[0]):
         if path != new_path and choose_newest_list([path]) == (path, table.version):
@@ -101,9 +145,11 @@ def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, by
     folder = storage.table_folder(table.name, table.partition)
     files = {
         name: (file.name.rpartition("/")[2], file.checksum, file.size_bytes, file.stored_bytes)
-        for name, file in table.files.items()
+        for name, file in table.single_files.items()
     }
-    arrays = arrays_of({name: part for name, part in table.component["arrays"].items() if name not in files})
+    groups = {name: (group.name, group.checksum, len(group.content)) for name, group in table.groups.items()}
+    parts = table.component["arrays"].items()
+    arrays = arrays_of({name: part for name, part in parts if name not in files and name not in groups})
     row_files = [entry[0] for name, entry in files.items() if _ROWS.fullmatch(name)]
     recent_files = {}
     if recent_segments := [array for name, array in arrays.items() if _ROWS.fullmatch(name)]:
@@ -122,16 +168,26 @@ def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, by
         "topic_id": table.topic_id,
         "partitions": table.partitions,
         "declared": table.description,
-        "files": [*row_files, *recent_files],
+        "files": [*_name_grouped_rows(table), *row_files, *recent_files],
         "recent": recent_files,
         "state": {name: value for name, value in table.component.items() if name != "arrays"},
         "segments": files,
         "arrays": {name: _encode_array(array) for name, array in arrays.items()},
     }
+    if groups:
+        document |= {FORMAT_FIELD: GROUPED_FORMAT, "groups": groups}
     content = json.dumps(document, separators=(",", ":")).encode()
     path = f"{folder}/{LISTS}/{table.version}-{zlib.crc32(content):08x}.json"
     put(path, content)
     return path
+
+
+def _name_grouped_rows(table: ListedTable) -> list[str]:
+    """Return the paths by which other tools find the rows in groups."""
+    groups = [group for name, group in table.groups.items() if _ROW_GROUPS.fullmatch(name)]
+    if sum(len(group.files) for group in groups) > MAX_REPEATED_NAMES:
+        return [locate_group(group.name) for group in groups]
+    return [file.name.rpartition("/")[2] for group in groups for file in group.files]
 
 
 def find_newest_list(storage: FileStorage, folder: str) -> tuple[str, str]:
@@ -152,23 +208,48 @@ def read_list(storage: FileStorage, folder: str) -> ListedTable | None:
         StorageError: the storage does not answer, or the list is damaged.
         UnknownFormatError: a newer release has written it.
     """
+    return _read_newest(storage, folder, partial(_decode_list, storage, folder))
+
+
+def _read_newest(storage: FileStorage, folder: str, decode: Callable[[Mapping[str, Any], str], _T]) -> _T | None:
+    """Apply ``decode`` to the document and the version of the newest list."""
     path, version = find_newest_list(storage, folder)
     if not path and storage.was_marked:
         storage.require_marker()
         path, version = find_newest_list(storage, folder)  # the directory may have been mounted just now
     if not path:
         return None
+    try:
+        return decode(_read_document(storage, path), version)
+    except LostFileError:
+        if find_newest_list(storage, folder)[0] == path:
+            raise
+    # It was replaced during the read, and it or one of its groups was removed.
+    return _read_newest(storage, folder, decode)
+
+
+def _read_document(storage: FileStorage, path: str) -> Mapping[str, Any]:
     content = storage.get(path)
-    if content is None and find_newest_list(storage, folder)[0] != path:
-        return read_list(storage, folder)
     if content is None or not path.endswith(f"-{zlib.crc32(content):08x}.json"):
         raise LostFileError(f"the file {storage.url}/{path} is damaged: wrong checksum", hint=LOST_HINT)
     location = f"{storage.url}/{path}"
-    document = TABLE_LIST.parse(content, location)
+    document: Mapping[str, Any] = TABLE_LIST.parse(content, location)
     CHECKPOINT.require_known(document["state"], location)
+    return document
+
+
+def _read_group(storage: FileStorage, folder: str, name: str, checksum: int, size_bytes: int) -> StoredGroup:
+    path = f"{folder}/{locate_group(name)}"
+    content = StoredFile(path, checksum, size_bytes, size_bytes, None, storage).fetch()
+    return StoredGroup.decode(name, folder, content, lambda _: storage)
+
+
+def _decode_list(storage: FileStorage, folder: str, document: Mapping[str, Any], version: str) -> ListedTable:
     arrays: dict[str, Any] = {name: _decode_array(*encoded) for name, encoded in document["arrays"].items()}
     for part, (name, checksum, size_bytes, stored_bytes) in document["segments"].items():
         arrays[part] = StoredFile(f"{folder}/{name}", checksum, size_bytes, stored_bytes, None, storage)
+    for part, entry in document.get("groups", {}).items():
+        arrays[part] = _read_group(storage, folder, *entry)
     return ListedTable(
         name=document["table"],
         partition=document["partition"],
@@ -198,8 +279,12 @@ def find_table(storage: FileStorage, name: str, partition: int, topic_id: str) -
     )
 
 
-def select_listed(storage: FileStorage, paths: Iterable[str]) -> set[str]:
-    """Return the files that the newest lists need, and those of lists that are being written. Blocking."""
+def select_listed(storage: FileStorage, paths: Iterable[str], known_groups: KnownGroups | None = None) -> set[str]:
+    """Return the files that the newest lists need, and those of lists that are being written. Blocking.
+
+    It updates ``known_groups``, with which further calls only download new groups.
+    """
+    known_groups = {} if known_groups is None else known_groups
     paths_by_folder = defaultdict(set)
     for path in paths:
         if path.startswith(f"{storage.root}/tables/"):
@@ -207,17 +292,31 @@ def select_listed(storage: FileStorage, paths: Iterable[str]) -> set[str]:
     listed_paths: set[str] = set()
     for folder, folder_paths in sorted(paths_by_folder.items()):
         try:
-            table = read_list(storage, folder)
+            needs = _read_newest(storage, folder, partial(_list_needed_paths, storage, folder, known_groups))
         except LostFileError as error:
-            log.warning("%s; all files beside it stay until the next list", error.message)
+            log.warning("%s; all files beside it stay until it is replaced", error.message)
             listed_paths |= folder_paths
             continue
         prefix = f"{folder}/{LISTS}/"
-        first_path = prefix + (table.version if table else "")
+        version, needed_parts = needs or ("", [])
+        first_path = prefix + version
         listed_paths |= {path for path in folder_paths if path.startswith(prefix) and path >= first_path}
-        if table is not None:
-            listed_paths |= folder_paths & {file.name for file in table.files.values()}
+        for needed_paths in needed_parts:
+            listed_paths |= folder_paths & needed_paths
     return listed_paths
+
+
+def _list_needed_paths(
+    storage: FileStorage, folder: str, known_groups: KnownGroups, document: Mapping[str, Any], version: str
+) -> tuple[str, list[frozenset[str]]]:
+    """Return the version of a list, the paths of its single files, and those of each group."""
+    former_groups = known_groups.get(folder, {})
+    groups = known_groups[folder] = {
+        name: former_groups.get(name) or _read_group(storage, folder, name, checksum, size_bytes).linked_names
+        for name, checksum, size_bytes in document.get("groups", {}).values()
+    }
+    single_paths = frozenset(f"{folder}/{name}" for name, *_ in document["segments"].values())
+    return version, [single_paths, *groups.values()]
 
 
 def select_tables(components: Mapping[str, Any]) -> dict[str, Any]:

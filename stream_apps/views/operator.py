@@ -323,18 +323,18 @@ class ViewOperator(Operator):
 
     def _needs_alert_mark(self, part: ViewPart) -> bool:
         """Return whether alerts are pending that the end of no epoch would update."""
-        if part.alerts is None or not self._list_pending_alerts():
+        if part.alerts is None or self._find_pending_alert() is None:
             return False
         return not part.alerts.has_begun or not part.epochs.is_dirty
 
-    def _list_pending_alerts(self) -> list[int]:
-        """Return the ascending offsets of the changes whose alerts this worker must bring about."""
+    def _find_pending_alert(self) -> int | None:
+        """Return the offset of the first change whose alert this worker must bring about."""
         if (alerts := self.parts[-1].alerts) is None:
-            return []
+            return None
         rebuild = self._context.deployment.rebuilds.get(self.name)
         # `fluvial apply` writes the `AlertMark`, when the rows are complete.
         is_held = rebuild is not None and rebuild.is_unfinished and not alerts.has_begun
-        return [] if is_held else list(alerts.pending.values())
+        return None if is_held else next(iter(alerts.pending.values()), None)
 
     def _request_refresh(self, output: StageOutput, parts: Sequence[ViewPart]) -> None:
         context = self._context
@@ -388,7 +388,8 @@ class ViewOperator(Operator):
         counts = {outcome: self._counts[outcome] for outcome in (*_OUTCOMES, "late")}
         if oversized := sum(part.dataflow.count_oversized() for part in self.parts):
             counts["oversized"] = oversized
-        offsets = self._list_pending_alerts()[:1]
+        alert_offset = self._find_pending_alert()
+        offsets = [] if alert_offset is None else [alert_offset]
         offsets += [part.published_before for part in self.parts if part.epochs.is_dirty or part.needs_memory_mark]
         return counts | ({"holds_rows": 1, "published_before": min(offsets)} if offsets else {})
 
@@ -431,9 +432,9 @@ class ViewOperator(Operator):
     def state_bytes(self) -> int:
         """Return the size of what every checkpoint reads. Large segments are uploaded once, and never copied."""
         dirty_bytes = sum(one.state_bytes() for part in self.parts for one in part.dataflow.stateful.values())
-        segments = (segment for store in self._list_stores(self.parts) for segment in store.segments)
+        inline_bytes = sum(store.inline_bytes for store in self._list_stores(self.parts))
         alert_bytes = sum(part.alerts.state_bytes() for part in self.parts if part.alerts)
-        return dirty_bytes + alert_bytes + sum(segment.size_bytes for segment in segments if segment.is_small)
+        return dirty_bytes + alert_bytes + inline_bytes
 
     def _list_stores(self, parts: Sequence[ViewPart]) -> list[Store]:
         stores = [store for part in parts for own in part.dataflow.stores.values() for store in own]

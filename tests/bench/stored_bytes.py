@@ -15,7 +15,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import pack_block
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
-from fluvial.stream_apps.checkpoints.snapshots import Immutable
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup
 
 
 def topic_bytes(cluster: LocalCluster, topic: str) -> int:
@@ -51,7 +51,9 @@ def _list_checkpoint_parts(settings: Settings) -> Iterator[tuple[str, Any]]:
     places = [stored.place for stored in read_all_checkpoints(settings)]
     for snapshot in open_checkpoints(settings).load(places).values():
         for name, component in snapshot["components"].items():
-            yield from ((name, part) for part in component["arrays"].values())
+            for part in component["arrays"].values():
+                members = [*part.segments, part.stored.to_array()] if isinstance(part, SegmentGroup) else [part]
+                yield from ((name, member) for member in members)
 
 
 def measure_needed_files(settings: Settings) -> int:

@@ -7,7 +7,6 @@ import shutil
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import duckdb
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 
@@ -16,13 +15,14 @@ from fluvial.stream_apps.checkpoints.table_lists import read_list
 from fluvial.transport.admin import admin_client
 from support.commands import Commands
 from support.deployment import configured
+from support.many_files import use_small_groups
 from support.minio import minio_server
+from support.storage_recipes import query_files, read_recipe
 from support.view_deployments import deployed_views
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
-PAGE = Path(__file__).parents[2] / "docs" / "storage.md"
 NOON = datetime(2024, 3, 30, 12, tzinfo=UTC)
 SALES = """
 CREATE TABLE sales (shop VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, pieces BIGINT)
@@ -44,17 +44,6 @@ def expire(views):
     admin = admin_client(views.settings.kafka)
     for deletion in admin.delete_records(ends).values():
         deletion.result(60)
-
-
-def read_recipe(title, table_folder):
-    [code] = re.findall(rf'title="{title}"\n(.*?)```', PAGE.read_text(), re.DOTALL)
-    return code.replace("FOLDER/tables/NAME", str(table_folder))
-
-
-def query_files(table_folder, query):
-    with duckdb.connect(config={"autoinstall_known_extensions": False}) as database:
-        database.execute(read_recipe("current-files.sql", table_folder))
-        return database.execute(query).fetchall()
 
 
 def restore(views, backup):
@@ -156,3 +145,36 @@ def test_files_move_from_kafka_to_s3_and_an_outage_loses_nothing(cluster_setting
             views.catch_up()
             assert views.differences() == {}
             views.commands.run("storage", "backup", f"{minio.url}-backup")
+
+
+def test_grouped_files_are_queried_backed_up_and_restored(cluster_settings, tmp_path, monkeypatch):
+    use_small_groups(monkeypatch, 1)
+    monkeypatch.setattr("fluvial.stream_apps.checkpoints.table_lists.MAX_REPEATED_NAMES", 0)
+    storage = tmp_path / "storage"
+    backup = tmp_path / "backup"
+    with deployed_views(configured(cluster_settings, storage={"url": str(storage)}), tmp_path, SALES) as views:
+        run = views.commands.run
+        sell(views, 0, 777)
+        views.catch_up()
+        assert "777" in run("sql", "SELECT count(pieces) FROM sales").out
+        for _ in range(2):
+            run("storage", "backup", str(backup))
+        assert query_files(backup / "tables" / "sales", "SELECT count(*) FROM stored") == [(777,)]
+
+        [document] = storage.rglob(min(backup.glob("tables/sales/*/_groups/*.json")).name)
+        row_file = document.parents[1] / json.loads(document.read_text())["files"][0]
+        for path in (document, row_file):
+            path.write_bytes(path.read_bytes()[::-1])
+        problems = run("storage", "verify", code=1).out
+        assert document.name in problems
+        assert row_file.name in problems
+        run("storage", "restore", str(backup))
+        run("storage", "verify")
+
+        expire(views)
+        shutil.rmtree(storage)
+        restore(views, str(backup))
+        sell(views, 770, 800)
+        views.catch_up()
+        assert views.differences() == {}
+        run("storage", "verify")

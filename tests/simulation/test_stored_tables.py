@@ -7,6 +7,7 @@ import pytest
 from fluvial.stream_apps.checkpoints import removal
 from fluvial.stream_apps.views.epochs.flow import EpochFlow
 from support.dataflows import use_tiny_thresholds
+from support.many_files import use_small_groups
 from support.simulated.sql_deployments import STORAGE_URL
 from support.simulated.stored_tables import STEPS, RandomViews
 
@@ -28,7 +29,8 @@ def run_steps(seed, steps, storage_url=STORAGE_URL):
     return deployment
 
 
-def test_views_and_tables_equal_sql_after_each_step(seed):
+def test_views_and_tables_equal_sql_after_each_step(seed, monkeypatch):
+    use_small_groups(monkeypatch)
     deployment = run_steps(seed, random.Random(seed).sample(STEPS, len(STEPS)))
 
     assert deployment.find_violations() == []
@@ -37,7 +39,8 @@ def test_views_and_tables_equal_sql_after_each_step(seed):
         assert set(+deployment.occurrences) == faults
 
 
-def test_kafka_holds_the_files_without_a_store():
+def test_kafka_holds_the_files_without_a_store(monkeypatch):
+    use_small_groups(monkeypatch)
     assert run_steps(2, ["add view"], storage_url=None).find_violations() == []
 
 
@@ -52,8 +55,8 @@ def test_changes_that_are_lost_during_a_backfill_are_found(monkeypatch):
 
 
 def test_removal_of_needed_files_is_found(monkeypatch):
-    monkeypatch.setattr(removal, "read_linked_names", lambda records: set())
-    monkeypatch.setattr(removal, "select_listed", lambda storage, names: set())
+    monkeypatch.setattr(removal.LinkedNames, "update", lambda *arguments: None)
+    monkeypatch.setattr(removal, "select_listed", lambda *arguments: set())
 
     assert "missing" in run_steps(2, []).find_violations()[0]
 

@@ -64,7 +64,7 @@ class StoredFormat:
 
 
 # In Kafka.
-CHECKPOINT = StoredFormat("checkpoint", 3, error_class=UnknownCheckpointFormatError)
+CHECKPOINT = StoredFormat("checkpoint", 4, error_class=UnknownCheckpointFormatError)
 STORAGE_REGISTRATION = StoredFormat("storage registration", 1)
 DEPLOYMENT_RECORD = StoredFormat("deployment record", 3, error_class=UnknownDeploymentFormatError)
 ERASURE_ENTRY = StoredFormat("erasure entry", 1)
@@ -78,7 +78,7 @@ COMMIT_METADATA = StoredFormat("commit metadata", 1)
 
 # In the storage and in backups.
 STORAGE_FOLDER = StoredFormat("storage folder", 1)
-TABLE_LIST = StoredFormat("table list", 2, error_class=UnknownListFormatError)
+TABLE_LIST = StoredFormat("table list", 3, error_class=UnknownListFormatError)
 ROW_FILE = StoredFormat("row file", 3)
 
 # In Cassandra.

@@ -11,8 +11,8 @@ from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.frontiers import Cutoff, NodeCutoffs
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access, Node, Reach
+from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import numbers_of
-from fluvial.stream_apps.views.storage.hashing import positions_of
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import Store
 
@@ -26,15 +26,12 @@ def expire_rows(node: Node, runner: StatefulNode, cutoffs: NodeCutoffs) -> None:
     for store, cutoff in stores:
         if cutoff is None:
             continue
-        if cutoff.column == POSITION and not cutoff.kept_rows:
-            store.drop_before(cutoff.time)
-        else:
-            store.drop_rows(partial(_find_expired, store.fork(), cutoff))
+        keeps_rows = cutoff.column == POSITION and cutoff.kept_rows
+        select = partial(_find_unreachable, store.fork(), cutoff) if keeps_rows else None
+        store.drop_expired(Expiry.before(cutoff.column, cutoff.time, select))
 
 
-def _find_expired(store: Store, cutoff: Cutoff, rows: pa.Table) -> Mask:
-    if cutoff.column != POSITION:
-        return positions_of(rows, Access(position=cutoff.column)) < cutoff.time
+def _find_unreachable(store: Store, cutoff: Cutoff, rows: pa.Table) -> Mask:
     scopes, scope_of_row = np.unique(numbers_of(rows, SCOPE), return_inverse=True)
     times = np.full(len(scopes), cutoff.time)
     needed = Regions(scopes, times, times)

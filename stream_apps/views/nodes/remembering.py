@@ -17,6 +17,7 @@ from fluvial.stream_apps.views.nodes.mapping import Mapper
 from fluvial.stream_apps.views.plan.expiry.bounds import Bounds
 from fluvial.stream_apps.views.plan.memory_meter import Limits
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Map, is_time
+from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     Failure,
@@ -99,7 +100,9 @@ class RememberingMapper(Mapper):
         cutoffs = np.maximum(self._cutoffs, np.array([bounds.get(column, -LAST) for column in self._times], np.int64))
         if (cutoffs > self._cutoffs).any():
             self._cutoffs = cutoffs
-            self.store.drop_rows(self._find_expired)
+            for column, cutoff in zip(self._times, cutoffs.tolist(), strict=True):
+                if cutoff > -LAST:
+                    self.store.drop_expired(Expiry.before(column, cutoff))
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""

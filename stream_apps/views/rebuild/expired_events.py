@@ -22,7 +22,7 @@ from fluvial.stream_apps.checkpoints.frozen_states import (
     rank_completeness,
     select_frozen_state,
 )
-from fluvial.stream_apps.checkpoints.snapshots import Immutable
+from fluvial.stream_apps.checkpoints.snapshots import list_segments
 from fluvial.stream_apps.shared_state import SOURCE_HISTORY
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness, FrozenTimes, name_old_rows
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep, list_first_steps
@@ -183,9 +183,8 @@ class ExpiredEvents:
         if component.get(FROZEN_AT) != source.horizon_ms:
             return None
         try:
-            for part in select_frozen_state(component["arrays"], source.stored_digest).values():
-                if isinstance(part, Immutable):
-                    part.read()
+            for segment in list_segments(select_frozen_state(component["arrays"], source.stored_digest)):
+                segment.read()
         except LostFileError:
             return None
         return component

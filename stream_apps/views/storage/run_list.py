@@ -1,16 +1,25 @@
-"""Which runs and pages a store has, and their form in a checkpoint."""
+"""Which runs and pages a store has, and their form in a checkpoint.
+
+The *recent* runs are a plain list, and a checkpoint has each of their pages by itself. Most stores have no others. Beyond a few
+hundred pages, the older runs move into `sections`. No list is ever changed in place, so forks share all of them.
+"""
 
 import copy
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
-from itertools import accumulate
-from typing import NamedTuple
+from itertools import accumulate, takewhile
+from math import inf
+from typing import Any, NamedTuple, TypeVar, overload
 
 import numpy as np
+from numpy.typing import NDArray
 
-from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, State, part_of
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.storage import sections
+from fluvial.stream_apps.views.storage.page_bounds import BoundsSearch
 from fluvial.stream_apps.views.storage.page_format import PageFormat
+from fluvial.stream_apps.views.storage.page_groups import PageGroup
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import (
     KeyedRows,
@@ -18,21 +27,23 @@ from fluvial.stream_apps.views.storage.runs import (
     compute_statistics,
     find_extent,
 )
+from fluvial.stream_apps.views.storage.sections import Run, RunTotals, Section, SectionList, list_pages
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.workspace import Workspace
 
-# The array with the statistics of all pages. Checkpoints of 0.3 lack it.
+__all__ = ["Run", "RunList", "RunSize", "list_pages"]
+
+# The array with the statistics of the recent pages. Checkpoints of 0.3 lack it.
 STATISTICS = "statistics"
+# Followed by a number, it names a group of older pages.
+GROUP = "group"
+# So many recent pages stay when the others move into sections, because the next writes merge them.
+NEWEST_PAGES = 128
+# From so many pages on, searching the bounds of a run is cheaper than visiting each.
+LONG_RUN_PAGES = 16
 
-
-class Run:
-    """Its sizes do not depend on where it is cut."""
-
-    def __init__(self, pages: Sequence[Page]) -> None:
-        self.pages = pages
-        self.rows = sum(page.rows for page in pages)
-        self.removals = sum(page.removals for page in pages)
-        self.value_bytes = sum(page.value_bytes for page in pages)
+_T = TypeVar("_T")
+_NO_SECTIONS = SectionList()
 
 
 class RunSize(NamedTuple):
@@ -44,57 +55,141 @@ class RunSize(NamedTuple):
     least_scope: int
 
 
-class RunTotals(NamedTuple):
-    """Sums over a run and all older ones, so that no batch has to visit the whole history."""
+class _JoinedSequence(Sequence[_T]):
+    """So many older items, which are looked up on demand, and then the recent ones."""
 
-    rows: int = 0
-    removals: int = 0
-    value_bytes: int = 0
-    size_bytes: int = 0
-    greatest_position: int = -(1 << 63)
+    def __init__(self, older_count: int, find_older: Callable[[int], _T], recent: Sequence[_T]) -> None:
+        self._older_count = older_count
+        self._find_older = find_older
+        self._recent = recent
+        self._numbers = range(older_count + len(recent))
 
-    def add(self, run: Run) -> "RunTotals":
-        """Return the totals through the next run."""
-        return RunTotals(
-            self.rows + run.rows,
-            self.removals + run.removals,
-            self.value_bytes + run.value_bytes,
-            self.size_bytes + sum(page.segment.size_bytes for page in run.pages),
-            max(self.greatest_position, *(page.greatest_position for page in run.pages)),
-        )
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    @overload
+    def __getitem__(self, index: int) -> _T: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[_T]: ...
+
+    def __getitem__(self, index: int | slice) -> _T | list[_T]:
+        if isinstance(index, slice):
+            return [self[number] for number in self._numbers[index]]
+        number = self._numbers[index]
+        return self._find_older(number) if number < self._older_count else self._recent[number - self._older_count]
 
 
 class RunList:
-    """The runs of one store, the oldest first."""
+    """The runs of one store. Each change replaces both attributes.
+
+    Attributes:
+        runs: the oldest first.
+        totals: item n covers the first n runs.
+    """
+
+    runs: Sequence[Run]
+    totals: Sequence[RunTotals]
 
     def __init__(self, workspace: Workspace, page_format: PageFormat) -> None:
         self._workspace = workspace
         self._format = page_format
-        self.runs: list[Run] = []
-        # Item n covers the first n runs.
-        self.totals = [RunTotals()]
+        self._assign(_NO_SECTIONS, [])
 
-    def replace_runs(self, first: int, end: int, runs: list[Run]) -> None:
+    def _assign(self, older: SectionList, recent: list[Run], known_totals: Sequence[RunTotals] = ()) -> None:
+        """Take over all runs. ``known_totals`` are the first items of `_recent_totals`, as far as these stay."""
+        totals = list(known_totals or [older.totals])
+        totals[-1:] = accumulate(recent[len(totals) - 1 :], RunTotals.add, initial=totals[-1])
+        if totals[-1].pages - older.totals.pages >= sections.GROUP_PAGES + NEWEST_PAGES:
+            moved_runs = bisect_left(totals, totals[-1].pages - NEWEST_PAGES, key=lambda sums: sums.pages)
+            older = older.rebuild([*older.sections, *recent[:moved_runs]])
+            recent = recent[moved_runs:]
+            totals = totals[moved_runs:]
+        self._older = older
+        self._recent = recent
+        self._recent_totals = totals
+        self.runs = _JoinedSequence(older.run_count, older.find_run, recent) if older.run_count else recent
+        self.totals = _JoinedSequence(older.run_count, older.sum_runs_before, totals) if older.run_count else totals
+
+    @property
+    def inline_bytes(self) -> int:
+        """The size of the segments that `state` has as arrays. Those of groups get files, however small they are."""
+        return sum(page.segment.size_bytes for page in list_pages(self._recent) if page.segment.is_small)
+
+    def replace_runs(self, first: int, end: int, runs: Sequence[Run]) -> None:
         """Replace the runs ``first`` to ``end`` − 1."""
-        self.runs[first:end] = runs
-        self.totals[first:] = accumulate(self.runs[first:], RunTotals.add, initial=self.totals[first])
+        older = self._older
+        # Runs that replace themselves keep their sections, and so their stored groups.
+        pairs = zip(range(first, min(end, older.run_count)), runs, strict=False)
+        unchanged_count = sum(takewhile(bool, (older.find_run(number) is run for number, run in pairs)))
+        first += unchanged_count
+        runs = runs[unchanged_count:]
+        recent_first = first - older.run_count
+        recent_end = end - older.run_count
+        if recent_first >= 0:
+            recent = [*self._recent[:recent_first], *runs, *self._recent[recent_end:]]
+            self._assign(older, recent, self._recent_totals[: recent_first + 1])
+        elif recent_end <= 0:
+            self._assign(older.replace_runs(first, end, runs), self._recent)
+        else:
+            self._assign(older.replace_runs(first, older.run_count, []), [*runs, *self._recent[recent_end:]])
 
     def find_pages(self, regions: Regions) -> list[Page]:
-        """Return the pages that may have positions of some regions, the oldest first."""
+        """Return the pages that may have rows of some regions, the oldest first."""
         if not len(regions):
             return []
         least, greatest, slots = find_extent(regions.firsts, regions.lasts)
-        first_run = bisect_left(self.totals, least, lo=1, key=lambda totals: totals.greatest_position) - 1
+        search = BoundsSearch(regions)
+        pages = self._older.find_pages(search) if least <= self._older.totals.greatest_position else []
+        first_run = bisect_left(self._recent_totals, least, lo=1, key=lambda totals: totals.greatest_position) - 1
+        for run in self._recent[first_run:]:
+            if len(run.pages) < LONG_RUN_PAGES:
+                pages += run.pages
+            else:
+                pages += [run.pages[number] for number in search.select(run.bounds)]
         return [
             page
-            for page in list_pages(self.runs[first_run:])
+            for page in pages
             if page.greatest_position >= least and page.least_position <= greatest and page.slots & slots
         ]
 
-    def replace_pages(self, replace_page: Callable[[Page], list[Page]]) -> None:
-        """Replace each page with any number of others."""
-        runs = [Run([new for page in run.pages for new in replace_page(page)]) for run in self.runs]
-        self.replace_runs(0, len(self.runs), [run for run in runs if run.pages])
+    def find_runs_before(self, position: int) -> list[int]:
+        """Return the ascending numbers of the runs that have earlier positions."""
+        candidates: list[tuple[int, Run]] = []
+        for section, first_run in zip(self._older.sections, self._older.first_runs, strict=False):
+            if section.least_position < position:
+                candidates += enumerate(section.runs, first_run)
+        candidates += enumerate(self._recent, self._older.run_count)
+        return [number for number, run in candidates if run.least_position < position]
+
+    def rewrite_runs(self, rewrite: Callable[[Run], list[Page]], end_position: float = inf) -> None:
+        """Give the runs with positions before an end other pages. Those without any are dropped."""
+
+        def rewrite_all(runs: Sequence[Run]) -> list[Run]:
+            new_runs = []
+            for run in runs:
+                if run.least_position >= end_position or (pages := rewrite(run)) == list(run.pages):
+                    new_runs.append(run)
+                elif pages:
+                    new_runs.append(Run(pages))
+            return new_runs
+
+        parts: list[Section | Run] = []
+        for section in self._older.sections:
+            if section.least_position >= end_position or (runs := rewrite_all(section.runs)) == section.runs:
+                parts.append(section)
+            else:
+                parts += runs
+        self._assign(self._older.rebuild(parts), rewrite_all(self._recent))
+
+    def replace_pages(self, replace_page: Callable[[Page], list[Page]], end_position: float = inf) -> None:
+        """Replace each page with any number of others, in the runs with positions before an end."""
+
+        def rewrite(run: Run) -> list[Page]:
+            # Where pages overlap, their order can change.
+            return sorted((new for page in run.pages for new in replace_page(page)), key=lambda page: page.last_key)
+
+        self.rewrite_runs(rewrite, end_position)
 
     def drop_before(self, position: int, cut_page: Callable[[Page], list[Page]]) -> None:
         """Drop the pages before a position, and cut those that span it."""
@@ -106,42 +201,36 @@ class RunList:
                 return []
             return cut_page(page)
 
-        self.replace_pages(shorten)
+        self.replace_pages(shorten, position)
 
     def fork(self) -> "RunList":
         """Return a list that changes independently of this one."""
-        fork = copy.copy(self)
-        fork.runs = self.runs[:]
-        fork.totals = self.totals[:]
-        return fork
+        return copy.copy(self)
 
     def state(self) -> State:
         """Return the segments, for a checkpoint."""
-        state: State = {
-            f"{run_number}.{number}": page.segment.state()
-            for run_number, run in enumerate(self.runs)
-            for number, page in enumerate(run.pages)
-        }
-        if pages := list_pages(self.runs):
+        state: State = {f"{GROUP}.{number}": group.state() for number, group in enumerate(self._older.groups)}
+        for run_number, run in enumerate(self._recent):
+            state |= {f"{run_number}.{number}": page.segment.state() for number, page in enumerate(run.pages)}
+        if pages := list_pages(self._recent):
             statistics = b"".join(page.statistics for page in pages)
             state[STATISTICS] = np.frombuffer(statistics, np.int64).reshape(len(pages), -1)
         return state
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
+        states: dict[str, Any] = part_of(GROUP, arrays)
+        groups = [PageGroup.restore(states[str(number)], self._restore_page) for number in range(len(states))]
         runs: dict[int, list[Page]] = {}
         places = sorted(tuple(map(int, name.split("."))) for name in arrays if name[0].isdigit())
         for row, (run, number) in enumerate(places):
-            segment = Segment.of_state(self._workspace, arrays[f"{run}.{number}"])
-            if STATISTICS in arrays:
-                statistics = arrays[STATISTICS][row].tobytes()
-            else:
-                rows = self._format.deserialize(segment.read())
-                statistics = compute_statistics(KeyedRows.of(rows), self._format.measure(rows))
-            runs.setdefault(run, []).append(Page(segment, statistics, self._format, self._workspace.page_memory))
-        self.replace_runs(0, len(self.runs), [Run(pages) for pages in runs.values()])
+            statistics = arrays[STATISTICS][row].tobytes() if STATISTICS in arrays else None
+            runs.setdefault(run, []).append(self._restore_page(arrays[f"{run}.{number}"], statistics))
+        self._assign(SectionList.of_groups(groups), [Run(pages) for pages in runs.values()])
 
-
-def list_pages(runs: Sequence[Run]) -> list[Page]:
-    """Return the pages of some runs, in their order."""
-    return [page for run in runs for page in run.pages]
+    def _restore_page(self, state: NDArray[Any] | Immutable, statistics: bytes | None) -> Page:
+        segment = Segment.of_state(self._workspace, state)
+        if statistics is None:
+            rows = self._format.deserialize(segment.read())
+            statistics = compute_statistics(KeyedRows.of(rows), self._format.measure(rows))
+        return Page(segment, statistics, self._format, self._workspace.page_memory)

@@ -102,6 +102,8 @@ class Page:
         self.rows, self.value_bytes, self.removals, self.least_position, self.greatest_position = numbers[:5]
         self.first_key: Key = tuple(numbers[5:8])
         self.last_key: Key = tuple(numbers[8:])
+        # The least and the greatest value of each column by which an expiry has read it.
+        self.known_times: dict[str, tuple[int, int]] = {}
         self.slots = int.from_bytes(slots, "little")
         self._may_have_blocks = segment.size_bytes > MIN_BLOCKED_BYTES and not segment.is_in_memory
 

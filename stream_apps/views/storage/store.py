@@ -19,6 +19,7 @@ from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.spare_thread import run_jobs
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
 from fluvial.stream_apps.views.storage import lookups
+from fluvial.stream_apps.views.storage.age_layers import Expiry, expire_run
 from fluvial.stream_apps.views.storage.cache import FREQUENT_SHARE
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
@@ -150,6 +151,11 @@ class Store:
         return [page.segment for page in list_pages(self._list.runs[:])]
 
     @property
+    def inline_bytes(self) -> int:
+        """The size of the segments that a checkpoint has as arrays. Safe to read during a write."""
+        return self._list.inline_bytes
+
+    @property
     def size_bytes(self) -> int:
         """The decoded size of all segments."""
         return self._list.totals[-1].size_bytes
@@ -257,6 +263,16 @@ class Store:
         )
         self._long_merge = None
 
+    def drop_expired(self, expiry: Expiry) -> None:
+        """Like `drop_rows`, for a horizon that keeps moving. Afterwards, the pages of a run may overlap; see `age_layers`."""
+        expire = partial(expire_run, expiry=expiry, columns=self._format.names, cut=self._cut)
+        self._list.rewrite_runs(expire, expiry.end_position)
+        self._long_merge = None
+
+    def find_runs_before(self, position: int) -> list[int]:
+        """Return the ascending numbers of the runs that have earlier positions."""
+        return self._list.find_runs_before(position)
+
     def _filter_page(self, page: Page, select: Callable[[pa.Table], Mask]) -> list[Page]:
         rows = page.open(self.schema.names)
         is_selected = select(rows)
@@ -315,7 +331,7 @@ class Store:
             rows, value_bytes, is_brief=len(rows) < SMALL_ROWS, is_cold=is_cold, is_large=is_large
         )
 
-    def _limit_fan_in(self, runs: list[Run]) -> list[Run]:
+    def _limit_fan_in(self, runs: Sequence[Run]) -> Sequence[Run]:
         """Return runs with the same changes, of which the cache can hold a page each, by merging neighbours.
 
         One pass over more runs would decode every page again for every range of keys.
@@ -333,7 +349,7 @@ class Store:
             runs = [run for run in (*runs[:first], merged, *runs[first + fan_in :]) if run.pages]
         return runs
 
-    def _merge_runs(self, runs: list[Run]) -> Run:
+    def _merge_runs(self, runs: Sequence[Run]) -> Run:
         pages = list_pages(runs)
         return Run(self._merge_ranges(pages, divide_keys(pages, SEGMENT_BYTES)))
 

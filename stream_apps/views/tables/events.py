@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
+from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
@@ -86,9 +87,7 @@ class EventTable(StoredTable):
     def expire(self, horizon_ms: int) -> None:
         """Drop the events before a later horizon."""
         if IDENTITIES in self.stores and len(bounds := self._list_expiring_ids(horizon_ms)):
-            self.stores[IDENTITIES].drop_rows(
-                lambda entries: bounds.searchsorted(numbers_of(entries, ID), "right") % 2 == 1
-            )
+            self.stores[IDENTITIES].drop_expired(Expiry(ID, bounds))
         self.store.drop_before(1000 * horizon_ms)
         # A column that only expired rows lacked is complete. The last period shows that the table has had records.
         periods = self.history.periods
@@ -101,10 +100,9 @@ class EventTable(StoredTable):
             yield take_rows(events, is_expiring)
 
     def _read_expiring_parts(self, horizon_ms: int) -> Iterator[tuple[pa.Table, Mask]]:
-        for number, run in enumerate(self.store.runs):
-            if any(page.least_position < 1000 * horizon_ms for page in run.pages):
-                events = self.read_part(number)
-                yield events, self._find_times(events) < 1000 * horizon_ms
+        for number in self.store.find_runs_before(1000 * horizon_ms):
+            events = self.read_part(number)
+            yield events, self._find_times(events) < 1000 * horizon_ms
 
     def _list_expiring_ids(self, horizon_ms: int) -> I64:
         """Return ascending ranges as first id, end, first id and so on. The ids themselves might not fit into the memory."""

@@ -128,5 +128,4 @@ class TableOperator(Operator):
         return {metrics.TABLE_BYTES: sum(store.size_bytes for store in self.table.stores.values())}
 
     def state_bytes(self) -> int:
-        segments = (segment for store in self.table.stores.values() for segment in store.segments)
-        return sum(segment.size_bytes for segment in segments if segment.is_small)
+        return sum(store.inline_bytes for store in self.table.stores.values())

@@ -22,7 +22,7 @@ from fluvial.stream_apps.checkpoints.index import StoredRecord
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints
 from fluvial.stream_apps.checkpoints.reading import scan
-from fluvial.stream_apps.checkpoints.snapshots import Immutable
+from fluvial.stream_apps.checkpoints.snapshots import SegmentGroup, list_segments
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
@@ -179,17 +179,17 @@ class SqlDeployment(SimulatedDeployment):
     def _find_wrong_files(self) -> Iterator[str]:
         """Compare the store with what checkpoints and lists name, without regard to links."""
         storage = open_checkpoints(self.settings).storage
-        needed_names = {
-            part.stored_file.name
-            for snapshot in self._load_last_two_checkpoints(storage)
-            for component in snapshot["components"].values()
-            for part in component["arrays"].values()
-            if isinstance(part, Immutable)
-        }
+        snapshots = self._load_last_two_checkpoints(storage)
+        states = [component["arrays"] for snapshot in snapshots for component in snapshot["components"].values()]
+        needed_names = {segment.stored_file.name for state in states for segment in list_segments(state)}
+        # A group only has a file once a list has named it.
+        groups = [part.stored for state in states for part in state.values() if isinstance(part, SegmentGroup)]
+        needed_names.update(path for group in groups for path in group.own_paths if path in self.store.files)
         needed_names.update(name for name in self.store.files if name.rpartition("/")[0] == storage.root)  # markers
         for folder in storage.list_table_folders():
             if table := read_list(storage, folder):
                 needed_names.update(file.name for file in table.files.values())
+                needed_names.update(table.locate_groups(folder))
                 needed_names.update(name for name in self.store.files if f"{folder}/{LISTS}/{table.version}" in name)
         if missing_names := needed_names - self.store.files.keys():
             raise ViolationError(f"{len(missing_names)} needed files are missing, such as {min(missing_names)}")

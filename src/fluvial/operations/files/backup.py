@@ -116,7 +116,7 @@ def _back_up_partition(
     if table is None:
         return CopiedPartition(partition)
     folder = storage.table_folder(*partition)
-    if not all(file.name.startswith(f"{folder}/") for file in table.files.values()):
+    if not table.is_in_folder(folder):
         return CopiedPartition(partition, failure=f"workers have not moved all its files to {storage} yet")
     try:
         return _copy_partition(partition, table, backup)
@@ -148,7 +148,7 @@ def _copy_partition(partition: TablePartition, table: ListedTable, backup: FileS
     new_files = [*missing_files, *damaged_files]
     copy_files(new_files, backup, folder)
     replace_lists(backup, table)
-    for path in existing_paths - files.keys():
+    for path in existing_paths - files.keys() - table.locate_groups(folder).keys():
         if not path.startswith(f"{folder}/{LISTS}/"):
             backup.delete(path)
     return CopiedPartition(partition, table, new_files, len(damaged_files))

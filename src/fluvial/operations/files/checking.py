@@ -8,7 +8,7 @@ from fluvial.errors import LostFileError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.segments import DIRECTORY, RELEASED_DIRECTORY, file_of
-from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
+from fluvial.stream_apps.checkpoints.snapshots import StoredFile, list_segments
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import read_list
@@ -24,7 +24,7 @@ class LostFile:
 
 def list_files(component: Mapping[str, Any]) -> list[StoredFile]:
     """Return the files of a loaded component."""
-    return [file_of(part) for part in component["arrays"].values() if isinstance(part, Immutable)]
+    return list(map(file_of, list_segments(component["arrays"])))
 
 
 def find_needed_files(settings: Settings, store: CheckpointStore) -> Iterator[tuple[str, StoredFile]]:

@@ -19,8 +19,8 @@ from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
-from fluvial.stream_apps.checkpoints.segments import file_of
-from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
+from fluvial.stream_apps.checkpoints.segments import replace_segments
+from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage, locate_partition
 from fluvial.stream_apps.checkpoints.table_lists import (
     TABLE_PREFIX,
@@ -131,12 +131,10 @@ class Restore:
                 continue
             place = StateId(declared.topic, partition, self._settings.worker.generation)
             snapshot = self._store.load([place]).get(place, {"components": {}})
-            tables = {**snapshot, "components": select_tables(snapshot["components"])}
+            tables = {**snapshot, "components": replace_segments(select_tables(snapshot["components"]))}
             for table in list_tables_of(tables, declared.topic, partition, version):
                 if table.name == name:
-                    arrays = table.component["arrays"]
-                    files = {key: file_of(part) for key, part in arrays.items() if isinstance(part, Immutable)}
-                    return replace(table, component={**table.component, "arrays": arrays | files})
+                    return table
         return None
 
     def _has_other_storage(self) -> bool:

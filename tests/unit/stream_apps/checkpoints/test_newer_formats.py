@@ -14,6 +14,7 @@ from fluvial.stream_apps.checkpoints import format as checkpoint_format
 from fluvial.stream_apps.checkpoints import table_lists
 from fluvial.stream_apps.checkpoints.reading import group_by_place
 from fluvial.stream_apps.checkpoints.removal import SURVEY_SECONDS
+from fluvial.stream_apps.checkpoints.snapshots import SegmentGroup
 from support.checkpoint_owners import CHECKPOINTS, HERE, Bucket, Kafka, Owner, SegmentInMemory
 from support.old_releases import RELEASE_0_4, build_command, extract_release
 
@@ -33,6 +34,12 @@ def write_as_newer_release(kafka, bucket, number_is_in="body"):
         store = Owner(kafka, storage=bucket.open(), component=TABLE).store
         asyncio.run(store.write(kafka, HERE, 5, {"topic": HERE.topic, "components": {TABLE: component}}))
         assert store.load([HERE])[HERE]["components"][TABLE]["arrays"]["sums"].tolist() == [0, 1, 2]
+
+
+def write_group(kafka, bucket):
+    owner = Owner(kafka, storage=bucket.open(), component=TABLE)
+    owner.segments = {"g": SegmentGroup((SegmentInMemory(b"n"),), b"")}
+    owner.write(5, "g")
 
 
 def list_records(kafka):
@@ -105,10 +112,11 @@ print(sum(record.value is None for record in records))
 
 
 @pytest.mark.extended
-def test_release_0_4_stops_and_deletes_nothing(tmp_path, tmp_path_factory):
+@pytest.mark.parametrize("write", [write_as_newer_release, write_group])
+def test_release_0_4_stops_and_deletes_nothing(write, tmp_path, tmp_path_factory):
     kafka = Kafka()
     bucket = Bucket()
-    write_as_newer_release(kafka, bucket)
+    write(kafka, bucket)
     for path, content in bucket.files.items():
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_bytes(content)

@@ -20,7 +20,7 @@ from fluvial.stream_apps.checkpoints import segments
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.links import read_linked_names
 from fluvial.stream_apps.checkpoints.segments import segment_topic
-from fluvial.stream_apps.checkpoints.snapshots import Immutable
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StoredRecord
 from support.checkpoint_owners import Bucket, SegmentInMemory
 
@@ -132,6 +132,10 @@ class Race:
         for name, part in arrays.items():
             if isinstance(part, Immutable):
                 cached_arrays[name].stored_file = part.stored_file
+            elif isinstance(part, SegmentGroup):
+                cached_arrays[name].stored = part.stored
+                for segment, loaded in zip(cached_arrays[name].segments, part.segments, strict=True):
+                    segment.stored_file = loaded.stored_file
             else:
                 assert part.tobytes() == cached_arrays[name].tobytes()
         return store, offset, cached_arrays
@@ -157,17 +161,24 @@ class Race:
 
 
 def state_at(offset):
-    """Return blocks and segments that change always, sometimes and never. The name of each determines its content."""
+    """Return blocks, segments and groups that change always, sometimes and never. The name of each determines its content."""
     arrays = {}
     for period in (1, 7, 10_000):
         name = f"{offset // period} of {period}"
         arrays[f"block {name}"] = np.frombuffer(name.encode(), np.uint8).copy()
         arrays[f"segment {name}"] = SegmentInMemory(name.encode())
+        if period > 1:
+            arrays[f"group {name}"] = SegmentGroup((arrays[f"segment {name}"], SegmentInMemory(b"member")), b"")
     return arrays
 
 
 def as_bytes(arrays):
-    return {name: part.read() if isinstance(part, Immutable) else part.tobytes() for name, part in arrays.items()}
+    def read(part):
+        if isinstance(part, SegmentGroup):
+            return list(map(read, part.segments))
+        return part.read() if isinstance(part, Immutable) else part.tobytes()
+
+    return {name: read(part) for name, part in arrays.items()}
 
 
 async def call_directly(function, *arguments):
@@ -189,7 +200,7 @@ def test_no_order_of_records_loses_a_checkpoint_or_leaves_garbage(seeds, monkeyp
         assert sum(b"manifest" in record.key for record in race.topics[CHECKPOINTS]) == 2
         names = {record.key.decode().partition("|")[0] for record in race.topics[SEGMENTS]}
         names |= {path for path in race.bucket.files if path.endswith(".parquet")} if race.bucket else set()
-        assert names == read_linked_names(race.topics[CHECKPOINTS])
+        assert names == {name for name in read_linked_names(race.topics[CHECKPOINTS]) if "/_groups/" not in name}
 
 
 @pytest.mark.parametrize("moment", ["recovery", "first checkpoint"])
