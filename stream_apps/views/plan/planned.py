@@ -133,7 +133,7 @@ class PlannedView:
 
     @property
     def has_improved_plan(self) -> bool:
-        """Of a view with the newest plan: whether it has other steps than `original`."""
+        """Of a view with the newest plan: whether `corrected` has other steps than `original`."""
         return replace(self.corrected, earlier_plans=()).digest != self.original.digest
 
     @property

@@ -43,7 +43,7 @@ def advise_rebuild(view: PlannedView, deployed_digest: str) -> None:
     name = view.name
     if warning := _describe_faults(view, deployed_digest):
         log.warning("%s", warning)
-    elif view.as_deployed([deployed_digest]) is not view and view.has_improved_plan:
+    elif view.as_deployed([deployed_digest]) is not view and (view.has_improved_plan or view.sorts_backlogs):
         log.info("view %s keeps its earlier plan; `fluvial apply --rebuild %s` gives it a better one", name, name)
 
 

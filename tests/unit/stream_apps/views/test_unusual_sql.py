@@ -189,6 +189,14 @@ def test_limit_of_several_rows_gets_an_order(select):
     assert view.declared.select.endswith(" ORDER BY COLUMNS(*) LIMIT 1")
 
 
+def test_only_an_earlier_plan_with_state_gets_the_advice_to_rebuild(caplog):
+    with caplog.at_level(logging.INFO):
+        for view in (plan("SELECT t, id FROM readings LEFT JOIN orders USING (meter)"), plan("FROM readings")):
+            for version in view.versions[-2:]:
+                advise_rebuild(view, version.digest)
+    assert caplog.messages == ["view v keeps its earlier plan; `fluvial apply --rebuild v` gives it a better one"]
+
+
 def test_only_a_deployed_plan_with_a_fault_gets_a_warning(caplog):
     means = "SELECT meter, avg(amount) AS mean FROM orders GROUP BY ALL"
     for view, warnings in ((plan("FROM means", means=means), 3), (plan(means.replace("avg", "sum")), 0)):
