@@ -18,7 +18,10 @@ from fluvial.formats.columnar.hashing import xxh64
 from fluvial.formats.columnar.records import I64, U8, Mask
 
 Keys = tuple[I64, I64, I64]
-_MOST_STRETCHES: int = 64
+_MOST_STRETCHES: int = 8
+# Ties of up to so many rows are sorted by insertion, and those of more than so many by their further bits.
+_SMALL_TIE_ROWS: int = 16
+_LARGE_TIE_ROWS: int = 4_096
 _FEW_ROWS: int = 512
 _LEAST_ID: int = -(1 << 63)
 
@@ -31,9 +34,13 @@ def sort_keys(keys: Keys) -> I64:
     # NumPy sorts single words several times as fast.
     if _prefix_keys(scopes, positions, ids, row_bits, order):
         order.sort()
-        order &= (1 << row_bits) - 1
-    merged: I64 = _merge_sort(scopes, positions, ids, order)
-    return merged
+        max_tie_rows = _LARGE_TIE_ROWS
+    else:  # all have the same, empty prefix
+        max_tie_rows = len(order)
+    for begin, end in _sort_ties(scopes, positions, ids, row_bits, max_tie_rows, order).tolist():
+        rows = order[begin:end]
+        order[begin:end] = rows[sort_keys((scopes[rows], positions[rows], ids[rows]))]
+    return order
 
 
 def search_keys(keys: Keys, sought: Keys) -> I64:
@@ -60,20 +67,23 @@ def _is_less(scope: int, position: int, row_id: int, other_scope: int, other_pos
 
 @kernel
 def _prefix_keys(scopes: I64, positions: I64, ids: I64, row_bits: int, rows: I64) -> bool:
-    """Put the high bits of the first key that varies before the number of each row, unless it has few sorted stretches."""
+    """Put the high bits of the first key that varies before the number of each row, unless there are few sorted stretches."""
     if len(rows) <= _FEW_ROWS:
+        return False
+    descents = 0
+    for row in range(len(rows) - 1):
+        descents += _is_less(scopes[row + 1], positions[row + 1], ids[row + 1], scopes[row], positions[row], ids[row])
+        if descents > _MOST_STRETCHES:
+            break
+    if descents <= _MOST_STRETCHES:
         return False
     for numbers in (scopes, positions, ids):
         least = greatest = numbers[0]
-        descents = 0
         for row in range(len(numbers) - 1):
             least = min(least, numbers[row + 1])
             greatest = max(greatest, numbers[row + 1])
-            descents += numbers[row + 1] < numbers[row]
         if least == greatest:
             continue
-        if descents <= _MOST_STRETCHES:
-            return False
         # The sign bit stays free.
         dropped_bits = np.uint64(max(1 + row_bits - leading_zeros(np.uint64(greatest) - np.uint64(least)), 0))
         for row in range(len(numbers)):
@@ -84,7 +94,7 @@ def _prefix_keys(scopes: I64, positions: I64, ids: I64, row_bits: int, rows: I64
 
 @allocating
 def _merge_sort(scopes: I64, positions: I64, ids: I64, order: I64) -> I64:
-    count = len(scopes)
+    count = len(order)
     merged = np.empty(count, np.int64)
     bounds = np.zeros(count + 2, np.int64)
     stretches = 0
@@ -116,6 +126,45 @@ def _merge_sort(scopes: I64, positions: I64, ids: I64, order: I64) -> I64:
         stretches = (stretches + 1) // 2
         order, merged = merged, order
     return order
+
+
+@inlined
+def _insertion_sort(scopes: I64, positions: I64, ids: I64, order: I64, begin: int, end: int) -> None:
+    for unsorted in range(begin + 1, end):
+        row = order[unsorted]
+        place = unsorted
+        while place > begin:
+            before = order[place - 1]
+            if not _is_less(scopes[row], positions[row], ids[row], scopes[before], positions[before], ids[before]):
+                break
+            order[place] = before
+            place -= 1
+        order[place] = row
+
+
+@allocating
+def _sort_ties(scopes: I64, positions: I64, ids: I64, row_bits: int, max_rows: int, order: I64) -> I64:
+    """Remove sorted prefixes, and sort the rows that had the same. Return the begin and end of each tie with more rows."""
+    large_ties = np.empty((len(order) // (max_rows + 1), 2), np.int64)
+    count = 0
+    end = 0
+    while end < len(order):
+        begin = end
+        prefix = order[begin] >> row_bits
+        while end < len(order) and order[end] >> row_bits == prefix:
+            order[end] &= (1 << row_bits) - 1
+            end += 1
+        if end - begin > max_rows:
+            large_ties[count, 0] = begin
+            large_ties[count, 1] = end
+            count += 1
+        elif end - begin > _SMALL_TIE_ROWS:
+            merged = _merge_sort(scopes, positions, ids, order[begin:end])
+            for place in range(len(merged)):
+                order[begin + place] = merged[place]
+        elif end - begin > 1:
+            _insertion_sort(scopes, positions, ids, order, begin, end)
+    return large_ties[:count]
 
 
 @kernel

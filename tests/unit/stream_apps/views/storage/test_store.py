@@ -183,6 +183,14 @@ def test_many_keys_are_sorted_stably(bits):
     assert sort_keys(keys).tolist() == np.lexsort(keys[::-1]).tolist()
 
 
+@pytest.mark.parametrize("tie_rows", [3, 100, 10_000])
+def test_ties_of_any_size_are_sorted_by_their_further_bits_and_keys(tie_rows):
+    draw = np.random.default_rng(tie_rows)
+    scopes = draw.choice(draw.integers(-1 << 62, 1 << 62, 30_000 // tie_rows), 30_000) + draw.integers(2, size=30_000)
+    keys = (scopes, *draw.integers(-2, 2, (2, 30_000)))
+    assert sort_keys(keys).tolist() == np.lexsort(keys[::-1]).tolist()
+
+
 def find_end(positions, start, reach):
     """Return the greatest position that a row at ``start`` reads."""
     later = sorted(position for position in positions if position > start)
