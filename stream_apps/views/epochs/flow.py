@@ -102,7 +102,7 @@ class EpochFlow:
         self._aligner = Aligner(workspace, senders, frozenset(self.view_scans))
         self._recent = RecentChanges(workspace, sorted(view.fields_of(place)) if dataflow.reads_table else [])
         self._collected: list[pa.Table] = []
-        self._outbox = Outbox(workspace, view.nodes[-1].columns, view.types)
+        self._outbox = Outbox(workspace, view)
         self._holds_output = view.has_transient_rows
         self._holds_updates = view.has_transient_rows and view.batches_backlogs
         self.has_epochs = view.begins_with_epochs

@@ -1,6 +1,5 @@
 """Holds the changes of a view until their epoch is finished. Rows that come and go meanwhile are never published."""
 
-from collections.abc import Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -10,13 +9,14 @@ from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefi
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.portions import count_portion_rows
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import drop_unchanged, numbers_of, with_columns
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
-from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, READ_ONCE, MergePolicy, Store
 from fluvial.stream_apps.views.workspace import Workspace
 
-# Its removals are those of published rows, so no merge would get rid of them.
+# That of plans before version 6. Its removals are those of published rows, so no merge would get rid of them.
 _POLICY = MergePolicy(max_removed_share=1.0)
 # Only the ids order its rows.
 _ALL_ROWS = Regions(*np.zeros((3, 1), np.int64))
@@ -25,10 +25,12 @@ _ALL_ROWS = Regions(*np.zeros((3, 1), np.int64))
 class Outbox:
     """A large epoch waits on disk, and leaves in portions."""
 
-    def __init__(self, workspace: Workspace, columns: Sequence[str], types: Mapping[str, str]) -> None:
+    def __init__(self, workspace: Workspace, view: PlannedView) -> None:
+        columns = view.nodes[-1].columns
         self._names = [ID, SIGN, *columns]
-        schema = workspace.schema_of([*KEY_COLUMNS, *columns], types)
-        self._new_store = partial(Store, workspace, schema, is_by_time=False, policy=_POLICY)
+        schema = workspace.schema_of([*KEY_COLUMNS, *columns], view.types)
+        policy = READ_ONCE if view.sorts_backlogs else _POLICY
+        self._new_store = partial(Store, workspace, schema, is_by_time=False, policy=policy)
         self._held = self._new_store()
         self._leaving = self._new_store()
         self._next_key: Key = ()

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Fold
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Fold, Scan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
@@ -77,8 +77,15 @@ def _find_lists(packs: pa.Table) -> list[str]:
 
 def open_projection(view: PlannedView, table_name: str) -> Projection:
     """Return what gives the changes of a table the form that the nodes of a view read."""
-    fold = view.fold_of(table_name)
-    return Projection(sorted(view.fields_of(table_name))) if fold is None else Packer(view, fold)
+    if (fold := view.fold_of(table_name)) is not None:
+        return Packer(view, fold)
+    fields = set(view.fields_of(table_name))
+    if view.sorts_backlogs:  # in earlier plans, the unread fields count towards the size of a portion
+        table = view.tables[table_name]
+        scans = (node for node in view.nodes if isinstance(node, Scan) and node.table == table_name)
+        # Dead letters name their rows by the keys.
+        fields &= {table.key, *table.primary_key, *(field for scan in scans for field in scan.fields.values())}
+    return Projection(sorted(fields))
 
 
 class Packer(Projection):
