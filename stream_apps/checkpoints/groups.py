@@ -83,6 +83,11 @@ class StoredGroup:
         """That of the document."""
         return zlib.crc32(self.content)
 
+    @cached_property
+    def file_names(self) -> list[str]:
+        """Those of its files, without their folders."""
+        return [file.name.rpartition("/")[2] for file in self.files]
+
     @property
     def own_paths(self) -> list[str]:
         """The path at which a list may write the document, if there is one."""

@@ -20,6 +20,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import Any, Self, TypeVar
 
 import numpy as np
@@ -38,8 +39,6 @@ log = logging.getLogger(__name__)
 FORMAT = 1
 VERSIONED_STATE_FORMAT = 2
 GROUPED_FORMAT = 3
-# With more grouped files, a list refers other tools to its groups. One that expects only Parquet files fails at these.
-MAX_REPEATED_NAMES = 10_000
 # It begins the names of the components that are tables.
 TABLE_PREFIX = "table:"
 LISTS = "_lists"
@@ -183,11 +182,9 @@ def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, by
 
 
 def _name_grouped_rows(table: ListedTable) -> list[str]:
-    """Return the paths by which other tools find the rows in groups."""
+    """Return the paths by which other tools find the rows in groups. These tools know only ``files``."""
     groups = [group for name, group in table.groups.items() if _ROW_GROUPS.fullmatch(name)]
-    if sum(len(group.files) for group in groups) > MAX_REPEATED_NAMES:
-        return [locate_group(group.name) for group in groups]
-    return [file.name.rpartition("/")[2] for group in groups for file in group.files]
+    return list(chain.from_iterable(group.file_names for group in groups))
 
 
 def find_newest_list(storage: FileStorage, folder: str) -> tuple[str, str]:

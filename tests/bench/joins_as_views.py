@@ -26,7 +26,7 @@ from fluvial.formats.columnar.records import RecordColumns
 from fluvial.library.events import encode_table_rows
 from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import partition_tick
-from fluvial.stream_apps.checkpoints.snapshots import Immutable, blocks_of
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup, blocks_of
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput
@@ -212,6 +212,7 @@ class Stages:
             component for stage in self._stages.values() for component in stage.state()["components"].values()
         ]
         parts = [part for component in components for part in component["arrays"].values()]
+        parts = [one for part in parts for one in (part.segments if isinstance(part, SegmentGroup) else [part])]
         return sum(part.size_bytes if isinstance(part, Immutable) else blocks_of(part).array.nbytes for part in parts)
 
     def _encode(self, source: Input, rows: pa.Table) -> EncodedColumns:

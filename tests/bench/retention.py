@@ -16,7 +16,7 @@ from view_stages import Stages
 
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.checkpoints.snapshots import Immutable, arrays_of
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup, arrays_of, list_segments
 from fluvial.stream_apps.views.workspace import open_workspace
 
 TARGET = 1.2
@@ -55,15 +55,15 @@ class Readings:
 def measure_sizes(stages: Stages) -> dict[str, float]:
     """Return megabytes, right after a checkpoint."""
     gc.collect()
-    components = (one for stage in stages.stages.values() for one in stage.state()["components"].values())
+    components = [one for stage in stages.stages.values() for one in stage.state()["components"].values()]
     parts = [part for component in components for part in arrays_of(component["arrays"]).values()]
-    files = {part for part in parts if isinstance(part, Immutable)}
+    files = {file for component in components for file in list_segments(component["arrays"])}
     settings = WorkerSettings()
     cache = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb).cache
     return {
         "files": sum(len(file.pack()) for file in files) / 1e6,
         "cache": cache.used_bytes / 1e6,
-        "checkpoints": sum(part.nbytes for part in parts if not isinstance(part, Immutable)) / 1e6,
+        "checkpoints": sum(part.nbytes for part in parts if not isinstance(part, Immutable | SegmentGroup)) / 1e6,
         "peak memory": processes.peak_mb("self"),
     }
 

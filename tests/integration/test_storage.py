@@ -149,7 +149,6 @@ def test_files_move_from_kafka_to_s3_and_an_outage_loses_nothing(cluster_setting
 
 def test_grouped_files_are_queried_backed_up_and_restored(cluster_settings, tmp_path, monkeypatch):
     use_small_groups(monkeypatch, 1)
-    monkeypatch.setattr("fluvial.stream_apps.checkpoints.table_lists.MAX_REPEATED_NAMES", 0)
     storage = tmp_path / "storage"
     backup = tmp_path / "backup"
     with deployed_views(configured(cluster_settings, storage={"url": str(storage)}), tmp_path, SALES) as views:

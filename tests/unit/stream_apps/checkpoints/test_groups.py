@@ -1,7 +1,6 @@
 """Files in groups are kept, moved, listed and removed like single ones."""
 
 import asyncio
-import json
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -9,7 +8,7 @@ import pytest
 
 from fluvial.errors import LostFileError
 from fluvial.operations.files.checking import FileChecker
-from fluvial.stream_apps.checkpoints import segments, table_lists
+from fluvial.stream_apps.checkpoints import segments
 from fluvial.stream_apps.checkpoints.links import is_link
 from fluvial.stream_apps.checkpoints.list_writer import LIST_SECONDS
 from fluvial.stream_apps.checkpoints.removal import SURVEY_SECONDS
@@ -142,9 +141,7 @@ def pack_number(number):
     return sink.getvalue().to_pybytes()
 
 
-@pytest.mark.parametrize(("max_names", "suffixes"), [(2, ["parquet"] * 3), (1, ["json", "parquet"])])
-def test_documented_recipes_read_groups(max_names, suffixes, tmp_path, monkeypatch):
-    monkeypatch.setattr(table_lists, "MAX_REPEATED_NAMES", max_names)
+def test_documented_recipes_read_groups(tmp_path):
     bucket = Bucket()
     owner = Owner(Kafka(), storage=bucket.open(), component=TABLE)
     owner.segments = {
@@ -158,8 +155,6 @@ def test_documented_recipes_read_groups(max_names, suffixes, tmp_path, monkeypat
         (tmp_path / path).write_bytes(content)
     folder = tmp_path / "group/1/tables/t"
 
-    [newest] = folder.glob("*/_lists/*.json")
-    assert [name.rpartition(".")[2] for name in json.loads(newest.read_text())["files"]] == suffixes
     assert query_files(folder, "FROM stored ORDER BY ALL") == [(1,), (2,), (3,)]
     variables = {}
     exec(read_recipe("read_table.py", folder), variables)

@@ -7,7 +7,6 @@ from itertools import accumulate
 import numpy as np
 import pytest
 
-from fluvial.stream_apps.checkpoints import table_lists
 from fluvial.stream_apps.checkpoints.snapshots import RemoteSegment, SegmentGroup, StoredFile
 from fluvial.stream_apps.views.storage.page_format import PageFormat, match_positions
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -111,16 +110,17 @@ def measure_steps(file_count):
     return costs
 
 
-def test_no_step_costs_a_call_or_a_byte_for_each_file(monkeypatch):
+def test_unchanged_file_costs_only_its_name_in_a_list(monkeypatch):
     async def call_directly(function, *arguments):
         return function(*arguments)
 
     monkeypatch.setattr("asyncio.to_thread", call_directly)
-    monkeypatch.setattr(table_lists, "MAX_REPEATED_NAMES", 0)
     further_files = 4_096
     small = measure_steps(1_000)
     large = measure_steps(1_000 + further_files)
 
     assert all(small[name].all() for name in ("checkpoint", "list", "list after the step"))
-    growth = {name: (large[name] - small[name]).max() / further_files for name in small}
-    assert max(growth.values()) < 0.7, growth
+    for name in small:
+        calls, written_bytes = (large[name] - small[name]) / further_files
+        assert calls < 0.7, name
+        assert written_bytes < (40 if name.startswith("list") else 0.7), name
