@@ -220,6 +220,7 @@ class Operator(ABC):
             to them, and the repair service recomputes them from the log. None if `process` leaves no row outdated.
         lag_metric: the gauge for the age of the oldest record that it has not read or published, if it has one.
         dirty_since_ms: for that, Kafka's timestamp of the oldest processed record that its output does not cover yet.
+        has_temporary_files: whether a checkpoint would now upload much that it is about to discard.
         erasures: how often an erasure has changed its state in this process. No earlier checkpoint may stay after that.
         shares: the name of its `Step.source`, once it has given up its own copy of that state.
     """
@@ -229,6 +230,7 @@ class Operator(ABC):
     repairs: "Repairs | None" = None
     lag_metric: MetricSpec | None = None
     dirty_since_ms: int | None = None
+    has_temporary_files = False
     erasures: int = 0
     shares: str | None = None
 

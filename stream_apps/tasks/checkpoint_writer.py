@@ -22,7 +22,6 @@ from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId
 from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, CheckpointStore, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.usage import USAGE
-from fluvial.stream_apps.views.epochs.progress import list_progress
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.app import BatchApp
 from fluvial.transport.clients import Clients
@@ -239,7 +238,7 @@ class CheckpointWriter:
 
 def _postpone(state: PartitionState, now: float) -> bool:
     """Put off the regular checkpoint of a partition if that saves uploads, and return whether it does."""
-    if not any(progress.has_temporary_files for progress in list_progress([state.stage])):
+    if not any(branch.head.has_temporary_files for branch in state.stage.branches):
         return False
     if state.postponed_since is None:
         state.postponed_since = now

@@ -356,6 +356,7 @@ class ViewOperator(Operator):
         self.dirty_since_ms = min(
             (part.dirty_since_ms for part in dirty if part.dirty_since_ms is not None), default=None
         )
+        self.has_temporary_files = any(part.epochs.has_sorted for part in dirty)
         self.progress = ViewProgress(
             view=self.view,
             place=self._place,
@@ -377,7 +378,6 @@ class ViewOperator(Operator):
             finished_epoch=own.finished_epoch,
             left_out_epoch=max(part.epochs.failed_epoch for part in self.parts),
             refreshes=sum(part.epochs.refreshes for part in self.parts if part.epochs is own or part.can_continue),
-            has_temporary_files=any(part.epochs.has_sorted for part in dirty),
             published_before=min((part.published_before for part in dirty), default=0),
         )
 

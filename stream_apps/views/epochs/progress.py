@@ -30,7 +30,6 @@ class ViewProgress:
         newest_change_ms: the timestamp through which an epoch would have all its changes.
         newest_scanned_epoch: that of the views that it reads. Its next epoch must be later.
         published_before: while it is dirty, the offset before which it is not.
-        has_temporary_files: whether a checkpoint would upload much that the end of its epoch discards.
     """
 
     view: PlannedView
@@ -52,7 +51,6 @@ class ViewProgress:
     left_out_epoch: int
     published_before: int
     refreshes: int
-    has_temporary_files: bool = False
 
     def find_position(self, next_offset: int) -> ViewPosition:
         """Return what it has published, of the records before an offset."""

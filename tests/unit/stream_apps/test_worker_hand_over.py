@@ -16,7 +16,6 @@ from fluvial.stream_apps.hand_over import HandOver
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.tasks import catch_up
 from fluvial.stream_apps.tasks.checkpoint_writer import LONG_PAUSE_SECONDS, MAX_POSTPONED_SECONDS, CheckpointWriter
-from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.transport.timeouts import running_timeout
@@ -173,7 +172,7 @@ async def test_costly_checkpoint_does_not_hold_up_the_end_of_a_rebuild(is_backlo
 
 async def test_checkpoint_waits_for_the_end_of_a_sorted_backlog_but_not_for_ever() -> None:
     sorting, other = partition(), partition()
-    sorting.stage.branches = [Mock(step=Mock(spec=ViewStep), **{"head.progress.has_temporary_files": True})]
+    sorting.stage.branches = [Mock(head=Mock(has_temporary_files=True))]
     writer = Mock(states=lambda: [sorting, other], _last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
     for now, expected in ((0, [other]), (60, [other]), (MAX_POSTPONED_SECONDS, [sorting, other])):
         writer.clients.clock.return_value = now

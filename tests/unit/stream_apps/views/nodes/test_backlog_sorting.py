@@ -8,7 +8,6 @@ from functools import cache
 import pytest
 
 from fluvial.stream_apps.views.dataflow import TABLE
-from fluvial.stream_apps.views.epochs.progress import list_progress
 from fluvial.stream_apps.views.nodes import backlog_sorting, portions
 from fluvial.stream_apps.views.storage import store
 from fluvial.transport.messages import columns_of
@@ -104,7 +103,7 @@ def replay(run, place, batch_records):
         output = stage.process(columns_of(*place, records, first + len(records)))
         published += [(changes.offset, changes.rows.to_pylist()) for changes in output.changes]
         sent += [sending for records in output.plain for sending in records.sendings]
-        has_sorted |= any(progress.has_temporary_files for progress in list_progress([stage]))
+        has_sorted |= any(branch.head.has_temporary_files for branch in stage.branches)
         state = stage.state()
         stage = run._new_stage(*place)
         stage.restore(state)
@@ -119,7 +118,7 @@ def test_output_does_not_depend_on_fetches_and_restarts(name):
     run.publish(records, 0, None)
     run.catch_up()
     assert_same_rows(run.rows["v"].values(), rows_by_sql(view, records))
-    assert not any(progress.has_temporary_files for progress in list_progress(run._stages.values()))
+    assert not any(branch.head.has_temporary_files for stage in run._stages.values() for branch in stage.branches)
     replays = {place: replay(run, place, 7) for place in run._stages}
     assert any(has_sorted for _, has_sorted in replays.values())
     for place, (output, _) in replays.items():
