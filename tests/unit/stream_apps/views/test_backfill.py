@@ -78,8 +78,8 @@ def test_portions_of_later_changes_do_not_depend_on_how_the_log_was_fetched(monk
     assert list_results(1) == list_results(8)
 
 
-@pytest.mark.parametrize("name", ["fold", "maximum"])
-def test_backfill_reads_only_its_columns_and_leaves_the_cache_to_other_views(name, monkeypatch):
+@pytest.mark.parametrize(("name", "fields"), [("fold", "meter power t"), ("maximum", "meter power site")])
+def test_backfill_reads_only_its_columns_and_leaves_the_cache_to_other_views(name, fields, monkeypatch):
     use_tiny_thresholds(monkeypatch)
     view = plan(VIEWS[name])
     records = random_records(random.Random(1), count=120)
@@ -100,5 +100,5 @@ def test_backfill_reads_only_its_columns_and_leaves_the_cache_to_other_views(nam
     partitions.settle()
 
     assert opened_columns
-    assert all(columns == [ID, SIGN, *sorted(view.fields_of("readings"))] for columns in opened_columns)
+    assert all(columns == [ID, SIGN, *fields.split()] for columns in opened_columns)
     assert_same_rows(list(partitions.rows.values()), rows_by_sql(view, records))
