@@ -341,6 +341,8 @@ class Dataflow:
         if results and len(result := chain_changes(results)):
             refreshed.last_changes = result
         if self.purges.pending:
+            for node_sorter in self._sorters.values():
+                node_sorter.forget_scopes()
             dirty = filter(self._has_work, self.stateful)
             refreshed.purged = self.purges.advance(self.stores, [*dirty, *self._unfinished_nodes])
         return refreshed

@@ -101,6 +101,10 @@ class BacklogSorter:
         is_narrow = int(scopes[-1]) - int(scopes[0]) < 0.9 * (1 << 64)
         return has_advanced and is_narrow and len(self._node.inputs) == 1
 
+    def forget_scopes(self) -> None:
+        """Forget those of earlier batches, for an erasure. The scope of an integer key can be that key itself."""
+        self._median_scopes[:] = _LEAST_SCOPE
+
     def add(self, inputs: Inputs) -> None:
         """Let changes wait."""
         for side, changes in enumerate(inputs):

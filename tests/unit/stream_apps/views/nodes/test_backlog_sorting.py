@@ -5,6 +5,7 @@ from collections import Counter
 from datetime import timedelta
 from functools import cache
 
+import numpy as np
 import pytest
 
 from fluvial.stream_apps.views.dataflow import TABLE
@@ -91,6 +92,23 @@ def test_rows_equal_sql_after_restarts_and_an_erasure_in_the_middle_of_a_sort(na
     assert_same_rows(partitions.rows.values(), rows_by_sql(partitions.view, remaining))
 
 
+def test_stored_rows_move_to_other_scopes_in_a_sort():
+    """A node may then get the new row before the removal of the old one."""
+    records = draw_records(seed=3)
+    records["orders"].sort(key=lambda row: row["version"])
+    partitions = open_partitions(SELECTS["matches"])
+    channels = partitions.open_channels
+    for first in (0, 72):
+        for table, rows in records.items():
+            partitions.send(table, rows[first : first + 72])
+        partitions.open_channels = channels
+        partitions.refresh(is_backlog=False)
+        assert is_sorting(partitions)
+        partitions.open_channels = set()
+        partitions.settle()
+    assert_same_rows(partitions.rows.values(), rows_by_sql(partitions.view, records))
+
+
 def replay(run, place, batch_records):
     """Return the output for a log, with a restart after each batch, and whether any has left temporary files."""
     log = run._logs[place]
@@ -175,3 +193,21 @@ def test_only_many_scattered_keys_are_sorted(choose_group, expected):
     partitions = open_partitions("SELECT n, max(power) AS peak FROM readings GROUP BY ALL")
     send_rounds(partitions, lambda second, key: {"meter": f"m{key}", "n": choose_group(second, key)})
     assert partitions.flows["readings", 0].is_sorting == expected
+
+
+@pytest.mark.usefixtures("larger_portions")
+def test_no_sorter_remembers_an_erased_integer_key():
+    partitions = open_partitions("SELECT n, max(power) AS peak FROM readings GROUP BY ALL")
+    send_rounds(partitions, lambda second, key: {"meter": f"m{key}", "n": 7_654_000 + key})
+    partitions.open_channels = set()
+    partitions.settle()
+
+    def list_remembered_keys():
+        state = partitions.flows["readings", 0].state()
+        return np.ravel([array for name, array in state.items() if name.startswith("sorter")]).tolist()
+
+    [key] = list_remembered_keys()
+    assert key in dict(partitions.rows.values())
+    partitions.erase("n", str(key))
+    partitions.settle()
+    assert key not in list_remembered_keys()
