@@ -1,6 +1,6 @@
 """What each view has cost in one partition: CPU time, changed rows and the size of its state.
 
-These are measurements, so they are no part of a stage's state, and decide nothing. The writer of checkpoints adds them to the
+These are measurements, so they are no part of a stage's state, and decide no output. The writer of checkpoints adds them to the
 manifest, where commands find those of all workers, and the next owner of the partition continues the totals.
 """
 
@@ -91,3 +91,11 @@ class PartitionUsage:
         """Continue the totals of a report."""
         for view in self.meters.keys() & report["views"].keys():
             self.meters[view].restore(report["views"][view])
+
+
+def count_changed_rows(manifest_values: Mapping[str, Any], view: str) -> int:
+    """Return how many changes a view and its steps had made in a partition, as of a checkpoint."""
+    report = manifest_values.get(USAGE, {}).get("views", {}).get(view)
+    if report is None:
+        return 0
+    return sum(changed_rows for _, _, changed_rows, _ in (report["total"], *report["steps"].values()))

@@ -23,7 +23,7 @@ from fluvial.transport.groups import GroupProgress, Patience
 POLL_SECONDS = 0.5
 # How long services may take to stop, and then to be back in their groups.
 STOP_SECONDS, START_SECONDS = 90.0, 45.0
-# After this time without progress, a service is considered stuck. Large checkpoints are a minute apart.
+# After this time without progress, a service is considered stuck. In a backlog, checkpoints can be three minutes apart.
 STUCK_SECONDS = 300.0
 # New late events can keep the number of due repairs from reaching zero.
 REPAIRS_STUCK_SECONDS = 60.0
@@ -156,7 +156,7 @@ class Services:
 
     def _poll(self, progress: RebuildProgress, stall: _Stall) -> Backlog | None:
         while (backlog := progress.poll()) is not None:
-            position = backlog.done, -backlog.former_events, -backlog.repairs
+            position = backlog.done, -backlog.former_events, -backlog.repairs, backlog.changed_rows
             seconds = stall.seconds((backlog.name, backlog.operator), *position)
             if backlog.has_only_new_repairs and seconds > REPAIRS_STUCK_SECONDS:
                 progress.skip()

@@ -16,6 +16,7 @@ from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, plan_steps
+from fluvial.stream_apps.usage import count_changed_rows
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.transport.admin import partition_counts
@@ -37,6 +38,7 @@ class Backlog:
         former_events: how many late events from before it caught up are not repaired yet. Newer ones make up for them.
         is_outdated: whether a worker that knows of the rebuild has left it out.
         pause: why workers have paused the view, if they have.
+        changed_rows: the work of a view in its unfinished partitions. Most of it may follow the last record of a backlog.
     """
 
     name: str
@@ -47,6 +49,7 @@ class Backlog:
     former_events: int = 0
     is_outdated: bool = False
     pause: str = ""
+    changed_rows: int = 0
 
     @property
     def has_only_new_repairs(self) -> bool:
@@ -145,6 +148,7 @@ class RebuildProgress:
             for place, one in deployed.manifests.items()
             if one.values.get("revision", 0) == self._deployment.revision
         }
+        unfinished_partitions = (self._stretches.keys() - self._complete) & reached.keys() & checkpoints.keys()
         return Backlog(
             name,
             operator,
@@ -157,6 +161,7 @@ class RebuildProgress:
                 for partition, manifest in checkpoints.items()
             ),
             next((paused.reason for paused in find_paused_views(manifests) if paused.view == name), ""),
+            sum(count_changed_rows(checkpoints[partition].values, name) for partition in unfinished_partitions),
         )
 
 

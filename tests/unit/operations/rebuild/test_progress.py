@@ -3,10 +3,14 @@
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-from fluvial.operations.rebuild import progress
+import pytest
+
+from fluvial.operations.rebuild import UnfinishedError, progress
 from fluvial.operations.rebuild.progress import RebuildProgress
+from fluvial.run import waiting
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.usage import USAGE, PartitionUsage, Usage, ViewMeter
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.deployment import Rebuild
 
@@ -58,3 +62,30 @@ def test_views_under_traffic_need_one_checkpoint_for_each_topic_of_their_longest
         checkpoints += 1
 
     assert checkpoints == 3
+
+
+def test_view_that_has_read_its_log_is_only_stuck_when_its_steps_change_no_rows(monkeypatch):
+    log = SimpleNamespace(first_offsets=(0,), end_offsets=(10,))
+    step = Usage()
+    usage = PartitionUsage({"totals": ViewMeter("digest", 0, {1: step})})
+    ledger = {"totals": {"holds_rows": 1}}
+    deployed = Mock(manifests={})
+    deployed.checkpoints_of = lambda topic: {0: SimpleNamespace(values={USAGE: usage.report()}, ledger=ledger)}
+    deployed.current.return_value = [SimpleNamespace(topic="readings", partition=0, is_left_out=False, next_offset=10)]
+    monkeypatch.setattr(progress, "partition_counts", lambda kafka, topics: dict.fromkeys(topics, 1))
+    monkeypatch.setattr(progress, "read_logs", lambda settings, topics: dict.fromkeys(topics, log))
+    monkeypatch.setattr(progress, "CheckpointFollower", Mock())
+    monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=clock))
+    view = Mock(PlannedView, route=["readings"])
+    view.name = "totals"
+    rebuild = RebuildProgress(Settings(), Mock(rebuilds={}), [view])
+    stall = waiting._Stall()
+
+    for _ in range(3):
+        step.changed_rows += 1_000
+        assert waiting.Services._poll(Mock(), rebuild, stall).done == 9
+        clock.return_value += waiting.STUCK_SECONDS + 1
+    with pytest.raises(UnfinishedError, match="no progress with totals"):
+        waiting.Services._poll(Mock(), rebuild, stall)
