@@ -53,6 +53,11 @@ class PartitionState:
         """The topic and the number of the partition."""
         return TP(self.stage.plan.topic, self.stage.partition)
 
+    @property
+    def has_new_erasures(self) -> bool:
+        """Whether its last checkpoint may have an erased id."""
+        return _count_erasures(self.stage) != self.checkpointed_erasures
+
     def replace_stage(self, stage: PartitionStage) -> None:
         """Continue with a stage that was restored from the present one. The caller holds both locks."""
         self.checkpointed_erasures += _count_erasures(stage) - _count_erasures(self.stage)

@@ -238,7 +238,7 @@ class CheckpointWriter:
 
 def _postpone(state: PartitionState, now: float) -> bool:
     """Put off the regular checkpoint of a partition if that saves uploads, and return whether it does."""
-    if not any(branch.head.has_temporary_files for branch in state.stage.branches):
+    if not any(branch.head.has_temporary_files for branch in state.stage.branches) or state.has_new_erasures:
         return False
     if state.postponed_since is None:
         state.postponed_since = now

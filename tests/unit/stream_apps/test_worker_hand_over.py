@@ -11,6 +11,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from fluvial.errors import PublishError
+from fluvial.operations.files.table_progress import CHECKPOINT_WAIT_SECONDS
+from fluvial.run.waiting import STUCK_SECONDS
 from fluvial.stream_apps.admission import UNFINISHED_BATCHES, Admission
 from fluvial.stream_apps.hand_over import HandOver
 from fluvial.stream_apps.partition_state import PartitionState, start_task
@@ -170,9 +172,22 @@ async def test_costly_checkpoint_does_not_hold_up_the_end_of_a_rebuild(is_backlo
     assert writer.write_each.await_count == checkpoints
 
 
+def test_commands_wait_for_a_postponed_checkpoint() -> None:
+    assert min(CHECKPOINT_WAIT_SECONDS, STUCK_SECONDS) > MAX_POSTPONED_SECONDS + LONG_PAUSE_SECONDS
+
+
+async def test_sorted_backlog_does_not_postpone_the_checkpoint_of_an_erasure() -> None:
+    state = partition()
+    state.stage.branches = [Mock(head=Mock(has_temporary_files=True), operators=[Mock(erasures=1)])]
+    writer = Mock(states=lambda: [state], _last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
+    writer.clients.clock.return_value = 0
+    await CheckpointWriter.write_if_due(writer, 0.05)
+    writer.write_each.assert_awaited_with([state])
+
+
 async def test_checkpoint_waits_for_the_end_of_a_sorted_backlog_but_not_for_ever() -> None:
     sorting, other = partition(), partition()
-    sorting.stage.branches = [Mock(head=Mock(has_temporary_files=True))]
+    sorting.stage.branches = [Mock(head=Mock(has_temporary_files=True), operators=[])]
     writer = Mock(states=lambda: [sorting, other], _last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
     for now, expected in ((0, [other]), (60, [other]), (MAX_POSTPONED_SECONDS, [sorting, other])):
         writer.clients.clock.return_value = now

@@ -27,8 +27,8 @@ from fluvial.transport.record_batches import TICK_HEADER
 
 log = logging.getLogger(__name__)
 
-# How long running workers get for a checkpoint, beyond their interval. Large states are checkpointed less often.
-CHECKPOINT_WAIT_SECONDS = 120.0
+# How long running workers get for a checkpoint, beyond their interval. A sorted backlog postpones it by up to three minutes.
+CHECKPOINT_WAIT_SECONDS = 300.0
 POLL_SECONDS = 0.5
 # Under traffic, some records are always unprocessed. Older ones mean that the workers are down or far behind.
 MAX_UNPROCESSED_SECONDS = 3_600.0
