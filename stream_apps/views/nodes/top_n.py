@@ -122,9 +122,14 @@ class TopRecomputer(Recomputer):
     def _replace_shortlists(self, old: pa.Table, ranked: pa.Table) -> None:
         """Store the first rows of each scope, if they reach beyond the top N and its ties."""
         scopes = numbers_of(ranked, SCOPE)
-        places = np.arange(len(scopes)) - scopes.searchsorted(scopes)
+        scope_starts = scopes.searchsorted(scopes)
+        places = np.arange(len(scopes)) - scope_starts
         is_fitting = places < self._max_length
-        is_beyond_top = (places >= self._node.top_rows) & starts_of(scopes, numbers_of(ranked, _RANK))
+        starts_rank = starts_of(scopes, numbers_of(ranked, _RANK))
+        if self._node.has_dense_ranks:
+            rank_numbers = np.cumsum(starts_rank)
+            places = rank_numbers - rank_numbers[scope_starts]
+        is_beyond_top = (places >= self._node.top_rows) & starts_rank
         listed_scopes = np.unique(scopes[is_fitting & is_beyond_top])
         new = take_rows(ranked.select(old.schema.names), is_fitting & is_among(scopes, listed_scopes))
         new = with_columns(new, {POSITION: np.full(len(new), _SHORTLIST)})

@@ -145,7 +145,8 @@ def _total_costs(view: PlannedView, node: Total) -> Iterator[Cost]:
 
 def _top_costs(view: PlannedView, node: TopN) -> list[Cost]:
     [access] = node.accesses
-    usual = Cost(f"a change reads the first {node.top_rows} rows{_describe_scope(view, access)}, and some spare ones")
+    first_rows = f"rows of the first {node.top_rows} ranks" if node.has_dense_ranks else f"first {node.top_rows} rows"
+    usual = Cost(f"a change reads the {first_rows}{_describe_scope(view, access)}, and some spare ones")
     cause = "removing all spare rows"
     rare = _read_all(view, cause, "rows", access)
     if access.head:

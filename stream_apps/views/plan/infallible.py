@@ -1,5 +1,7 @@
 """Recognises common expressions that fail for no row. A rule may move these without changing the dead letters."""
 
+import re
+
 from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of
 from fluvial.stream_apps.views.plan.nodes import Node, can_be_scope, is_number, is_time
 from fluvial.stream_apps.views.plan.syntax import (
@@ -16,6 +18,10 @@ _OF_ANY_TYPE = ("OPERATOR_IS_NULL", "OPERATOR_IS_NOT_NULL")
 _OF_BOOLEANS = ("OPERATOR_NOT", "CONJUNCTION_AND", "CONJUNCTION_OR")
 _ARITHMETIC = ("+", "-", "*", "/", "abs")
 _OF_TIMES = ("time_bucket", "date_trunc", "timezone", "date_part")
+_OF_ONE_TYPE = ("COMPARE_IN", "COMPARE_NOT_IN", "OPERATOR_COALESCE")
+_OF_TEXTS = ("~~", "!~~", "~~*", "!~~*", "lower", "upper", "trim", "length", "contains", "starts_with", "ends_with")
+# Decimals of up to 18 digits. Any two of these types have a common one that holds all their values.
+_NARROW_NUMBER = re.compile(r"TINYINT|SMALLINT|INTEGER|BIGINT|FLOAT|DOUBLE|DECIMAL\((\d|1[0-8]),\d+\)")
 
 
 def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
@@ -41,3 +47,29 @@ def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
     if function_of(expression) in _OF_TIMES or (expression["class"] == "CAST" and result_type == "DATE"):
         return all(is_time(sql_type) for operand, sql_type in zip(operands, types, strict=True) if columns_of(operand))
     return expression["type"] in _OF_ANY_TYPE or (function_of(expression) in _ARITHMETIC and is_floating)
+
+
+def is_safe_condition(builder: Builder, node: Node, condition: Tree) -> bool:
+    """Like `cannot_fail`, which released plans depend on, but it also knows ``IN``, ``LIKE`` and narrow decimals."""
+    return _list_types(builder, node, [condition]) == {"BOOLEAN"} and _is_safe(builder, node, condition)
+
+
+def _is_safe(builder: Builder, node: Node, expression: Tree) -> bool:
+    if cannot_fail(builder, node, expression):
+        return True
+    unifies_types = expression["class"] in ("COMPARISON", "BETWEEN") or expression["type"] in _OF_ONE_TYPE
+    reads_texts = function_of(expression) in _OF_TEXTS
+    if not (unifies_types or reads_texts or expression["type"] in _OF_BOOLEANS):
+        return False
+    operands = find(list(expression.values()), lambda part: part["class"] != "TYPE")
+    if not all(_is_safe(builder, node, operand) for operand in operands):
+        return False
+    types = _list_types(builder, node, operands)
+    if unifies_types:
+        return len(types) == 1 or all(map(_NARROW_NUMBER.fullmatch, types))
+    return types == {"VARCHAR" if reads_texts else "BOOLEAN"}
+
+
+def _list_types(builder: Builder, node: Node, expressions: list[Tree]) -> set[str]:
+    query = f"SELECT {', '.join(map(print_expression, expressions))} FROM __input0"
+    return {sql_type for _, sql_type in builder.describe([node], query)}

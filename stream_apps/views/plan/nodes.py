@@ -218,6 +218,8 @@ class Recompute(Node):
         reads_top_rows: whether its input has only the rows of a top N.
         top_rows: how many first rows of a scope decide its output, if it is a top N by rank or with a limit.
         top_rank: the ``rank()`` in the order of these rows.
+        has_dense_ranks: whether rows that tie count as one of ``top_rows``.
+        qualify: the condition in ``clauses``, if it is a window that filters its output.
     """
 
     kind: Kind
@@ -234,6 +236,8 @@ class Recompute(Node):
     reads_top_rows: bool = field(default=False, repr=False)
     top_rows: int = field(default=0, repr=False)
     top_rank: str = field(default="", repr=False)
+    has_dense_ranks: bool = field(default=False, repr=False)
+    qualify: str = field(default="", repr=False)
 
     @property
     def description(self) -> str:
@@ -346,7 +350,12 @@ class TopN(Recompute):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class RunningWindow(Recompute):
-    """Window functions over all earlier rows. Instead of these, its statement reads its own preceding rows as ``__input1``."""
+    """Window functions over all earlier rows. Instead of these, its statement reads its own preceding rows as ``__input1``.
+
+    ``calls`` has the window function that each result stands for.
+    """
+
+    calls: Mapping[str, str] = field(repr=False)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

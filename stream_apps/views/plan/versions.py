@@ -22,6 +22,7 @@ from fluvial.stream_apps.views.plan.rules.distinct_counts import split_distinct_
 from fluvial.stream_apps.views.plan.rules.distinct_totals import shorten_distinct_counts
 from fluvial.stream_apps.views.plan.rules.eager_aggregation import aggregate_before_join
 from fluvial.stream_apps.views.plan.rules.folds import fold_totals
+from fluvial.stream_apps.views.plan.rules.join_conditions import move_conditions_into_key
 from fluvial.stream_apps.views.plan.rules.joined_totals import aggregate_before_joins
 from fluvial.stream_apps.views.plan.rules.key_joins import join_changes
 from fluvial.stream_apps.views.plan.rules.membership import match_distinct_keys, split_nullable_in
@@ -29,6 +30,7 @@ from fluvial.stream_apps.views.plan.rules.merges import accumulate_wide_sums, co
 from fluvial.stream_apps.views.plan.rules.ordered_scopes import order_scopes
 from fluvial.stream_apps.views.plan.rules.panes import aggregate_panes
 from fluvial.stream_apps.views.plan.rules.partial_results import keep_partial_results, split_grouping_sets
+from fluvial.stream_apps.views.plan.rules.rank_filters import limit_filtered_ranks, limit_sorted_ranks
 from fluvial.stream_apps.views.plan.rules.running_values import carry_running_values
 from fluvial.stream_apps.views.plan.rules.shared_subplans import share_subplans
 from fluvial.stream_apps.views.plan.rules.summaries import drop_stored_input, summarize
@@ -68,8 +70,9 @@ def add_version_6(view: PlannedView, upstream: Sequence[PlannedView]) -> Planned
     def upgrade(node: Recompute) -> Node:
         return order_scopes(builder.types, replace(node, batches_backlogs=True, sorts_backlogs=True))
 
-    root = _apply(builder, view.nodes[-1], join_changes, shorten_distinct_counts)
-    root = _apply(builder, aggregate_before_joins(builder, root), accumulate_wide_sums, compile_merge, bound_top)
+    root = _apply(builder, view.nodes[-1], move_conditions_into_key, join_changes, shorten_distinct_counts)
+    root = _apply(builder, aggregate_before_joins(builder, root), accumulate_wide_sums, compile_merge)
+    root = _apply(builder, root, bound_top, limit_filtered_ranks, limit_sorted_ranks)
     return _add_plan(replace(view, types=builder.types, labels=builder.labels), root, upstream, upgrade)
 
 

@@ -1,4 +1,4 @@
-"""Bounds what a top N over changing rows reads and sends.
+"""Bounds what a top N that stores its input reads and sends.
 
 rows → top                              becomes     rows → TopN
 rows → Exchange by day → top by day     becomes     rows → TopN → Exchange by day → TopN
@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder
 from fluvial.stream_apps.views.plan.expiry.first_steps import has_own_events
+from fluvial.stream_apps.views.plan.expiry.links import list_links
 from fluvial.stream_apps.views.plan.nodes import (
     ID,
     IDENTITY,
@@ -25,8 +26,11 @@ from fluvial.stream_apps.views.plan.syntax import column_of, parse_expression
 
 
 def bound_top(builder: Builder, node: Node) -> Node:
-    """Replace a top N that stores its input. A first step stays, so that a rebuild continues its frozen state."""
-    if type(node) is not Recompute or not node.top_rows or has_own_events(node.inputs[0]):
+    """Replace a top N that stores its input."""
+    if type(node) is not Recompute or not node.top_rows:
+        return node
+    # A rebuild must continue the frozen state of a first step. Without a time, it allows no retention, and so has none.
+    if has_own_events(node.inputs[0]) and any(list_links(node, builder.types)):
         return node
     [source] = node.inputs
     [access] = node.accesses

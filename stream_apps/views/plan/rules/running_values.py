@@ -46,7 +46,8 @@ def carry_running_values(builder: Builder, node: Node) -> Node:
     planner = _RunningPlanner(builder, source, next(iter(calls.values())))
     results = {column: planner.add(call) for column, call in calls.items()}
     select = {**node.select, **results, **planner.carried}
-    return replace(RunningWindow(**vars(node)), select=select, clauses=planner.print_clauses())
+    window = RunningWindow(**vars(node), calls={column: node.select[column] for column in calls})
+    return replace(window, select=select, clauses=planner.print_clauses())
 
 
 def _is_running(builder: Builder, source: Node, call: Tree) -> bool:

@@ -42,7 +42,8 @@ def filter_in_window(builder: Builder, node: Node) -> Node:
     inlined = rewrite(
         condition, lambda part: parse_expression(window.select[name]) if (name := column_of(part)) else None
     )
-    filtered = replace(window, clauses=f"{window.clauses} QUALIFY {print_expression(inlined)}")
+    qualify = print_expression(inlined)
+    filtered = replace(window, clauses=f"{window.clauses} QUALIFY {qualify}", qualify=qualify)
     return replace(node, inputs=(filtered,), where="")
 
 

@@ -9,9 +9,11 @@ from zlib import crc32
 
 import pytest
 
+from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.plan.expiry.lifetimes import SAMPLE_CLOCK_MS
+from fluvial.stream_apps.views.plan.expiry.links import list_links
 from fluvial.stream_apps.views.plan.nodes import Exchange, Recompute
 from support.view_runs import check_views, naming, plan_catalog, split_groups
 
@@ -38,10 +40,14 @@ def list_digests(view):
     return [version.digest for version in view.versions]
 
 
+def allows_retention(step):
+    return name_stored_rows(step.node) == "output" or any(list_links(step.node, step.part.types))
+
+
 def check_rebuild_keeps_history(view):
     """The frozen states of version 5 must give the newest plan all rows that they give their own."""
     deployed = view.versions[-2]
-    frozen = {step.digest: None for step in list_first_steps(deployed)}
+    frozen = {step.digest: None for step in list_first_steps(deployed) if allows_retention(step)}
     horizons = {"readings": SAMPLE_CLOCK_MS}
     before, after = (
         Completeness(one, horizons, frozen, SAMPLE_CLOCK_MS).bounds[one.nodes[-1]] for one in (deployed, view)

@@ -23,6 +23,16 @@ POPULAR_VIEWS = {
     "text": "SELECT id FROM orders ORDER BY meter, id LIMIT 3",
     "ranks": "SELECT id FROM orders QUALIFY rank() OVER (PARTITION BY meter ORDER BY amount, id) <= 3",
     "removed leaders": "SELECT id FROM orders ORDER BY weight LIMIT 3",
+    "optional condition": "SELECT t, id FROM readings r LEFT JOIN orders o ON r.meter = o.meter AND amount = 1",
+    "preserved condition": "SELECT t, id FROM readings r LEFT JOIN orders o ON r.meter = o.meter AND n IN (1, 2)",
+    "both conditions": "SELECT t, id FROM readings r FULL JOIN orders o ON n = amount AND o.meter LIKE 'a%' AND n > 0",
+    "several distinct": "SELECT amount, count(DISTINCT lower(meter)) AS m, count(DISTINCT weight) FILTER (id > 9) AS w "
+    "FROM orders GROUP BY ALL HAVING w > 1",
+    "joined distinct": "SELECT n, count(DISTINCT id) AS d FROM readings LEFT JOIN orders USING (meter) GROUP BY ALL",
+    "dense ranks": "SELECT id FROM orders QUALIFY dense_rank() OVER (PARTITION BY meter ORDER BY id // 2) <= 3",
+    "range of ranks": "FROM (SELECT id, rank() OVER (ORDER BY weight) AS r FROM orders) WHERE r BETWEEN 2 AND 3",
+    "leaderboard": "SELECT id, rank() OVER (ORDER BY weight) AS r FROM orders ORDER BY weight LIMIT 3",
+    "limit by rank": "SELECT id, dense_rank() OVER (ORDER BY weight) AS r FROM orders ORDER BY r LIMIT 3",
 }
 PAIRS = "SELECT a.id, a.weight, b.id AS other, b.amount FROM orders a"
 RANDOM_VIEWS = [
@@ -35,6 +45,15 @@ RANDOM_VIEWS = [
     "SELECT id, rank() OVER (PARTITION BY meter ORDER BY amount, weight) AS r FROM orders QUALIFY r <= 2",
     "SELECT id, row_number() OVER (ORDER BY meter DESC, weight, id) AS r FROM orders QUALIFY r <= 3",
     "SELECT amount, max(id) AS m, sum(weight / 3) AS w, count(DISTINCT meter) AS d FROM orders GROUP BY ALL",
+    f"{PAIRS} FULL JOIN orders b ON a.weight = b.weight AND a.amount = 1 AND (b.meter IN ('a') OR b.id < 9)",
+    f"{PAIRS} LEFT JOIN orders b ON a.id = b.id AND a.meter LIKE 'a%'",
+    "SELECT a.id FROM orders a ANTI JOIN orders b ON a.weight = b.id AND a.amount < 2",
+    "SELECT id FROM orders QUALIFY dense_rank() OVER (ORDER BY weight, id // 12) BETWEEN 2 AND 3",
+    "SELECT id, dense_rank() OVER (PARTITION BY meter ORDER BY id // 3 DESC) AS r FROM orders QUALIFY r IN (1, 3)",
+    "SELECT id FROM orders QUALIFY dense_rank() OVER (PARTITION BY meter ORDER BY weight DESC) = 1",
+    "SELECT id, row_number() OVER (ORDER BY weight, id) AS r FROM orders QUALIFY 4 > r AND amount = 1",
+    "SELECT id, dense_rank() OVER (ORDER BY weight DESC) AS r FROM orders ORDER BY r, id LIMIT 9 OFFSET 2",
+    "SELECT id, rank() OVER (ORDER BY weight, meter) AS r FROM orders ORDER BY weight, meter, id LIMIT 4",
 ]
 
 
@@ -120,6 +139,38 @@ def test_view_equals_sql_while_keys_fill_and_drain(seed, monkeypatch):
         if version % 3 != 1:
             partitions.settle()
             assert_same_rows(partitions.rows.values(), rows_by_sql(view, {"orders": orders}))
+
+
+@pytest.mark.parametrize(
+    "select",
+    [
+        "SELECT id, rank() OVER (ORDER BY weight) AS r FROM orders ORDER BY r DESC LIMIT 3",
+        "SELECT id, rank() OVER (ORDER BY weight) AS r FROM orders ORDER BY weight NULLS FIRST LIMIT 3",
+        "SELECT id, rank() OVER (ORDER BY weight, id) AS r FROM orders ORDER BY weight, meter LIMIT 3",
+        "SELECT id FROM orders QUALIFY dense_rank() OVER (ORDER BY weight) <= 3 OR id = 7",
+        "SELECT id FROM orders QUALIFY rank() OVER (ORDER BY weight) NOT BETWEEN 1 AND 3",
+        "SELECT id FROM orders WINDOW w AS (ORDER BY weight) QUALIFY dense_rank() OVER w < 3 AND lead(id) OVER w > 0",
+    ],
+    ids=["descending", "nulls", "other order", "alternative", "negation", "lead"],
+)
+def test_window_keeps_all_ranks_if_later_rows_matter(select):
+    assert not any(getattr(node, "rank_limit", 0) for node in plan(select).nodes)
+
+
+def test_limit_over_events_reads_a_shortlist(monkeypatch):
+    monkeypatch.setattr(top_n, "SPARE_ROWS", 10)
+    view = plan("SELECT t FROM readings ORDER BY n, t DESC LIMIT 3")
+    partitions = Partitions(view)
+    readings = [READING | {"t": START + timedelta(seconds=second)} for second in range(500)]
+    send(partitions, "readings", readings[:-1])
+    partitions.send("readings", readings[-1:])
+    partitions.refresh(is_backlog=False)
+    assert 0 < max(node.rows_read for flow in partitions.flows.values() for node in flow.stateful.values()) < 30
+    partitions.settle()
+    assert_same_rows(partitions.rows.values(), rows_by_sql(view, {"readings": readings}))
+    partitions.erase("meter", "a")
+    partitions.settle()
+    assert not any(store.count_rows() for store in list_stores(partitions.flows.values()))
 
 
 def test_first_and_last_match_update_the_row_of_an_outer_join():

@@ -18,3 +18,6 @@ SELECT site, max(power) AS p, count(DISTINCT amount) FILTER (n > 2) AS a FROM re
 SELECT amount, count(*) AS c, count(site) AS s, sum(n) AS n FROM orders LEFT JOIN readings ON id = n GROUP BY ALL; -- exchange total exchange join total exchange merge
 SELECT site, amount, count(*) AS c, avg(power) AS p, min(t) AS t FROM orders FULL JOIN readings ON id = n GROUP BY ALL; -- exchange total exchange join total exchange merge
 SELECT site, sum(x) AS s, avg(y) AS a FROM (SELECT *, (n - 4) * 2000000000000000000 AS x, n * 1300000000000000000 AS y FROM readings) JOIN orders USING (meter) GROUP BY ALL; -- total exchange exchange join total exchange merge
+SELECT id, count(*) AS c, sum(n) AS s FROM orders o LEFT JOIN readings r ON o.meter = r.meter AND amount > 0 GROUP BY ALL; -- exchange total exchange join total exchange merge
+SELECT id, count(*) AS c, max(n) AS m FROM readings r LEFT JOIN orders o ON o.meter = r.meter AND n > 2 GROUP BY ALL; -- total exchange exchange join total exchange merge
+SELECT meter, t FROM readings QUALIFY dense_rank() OVER (PARTITION BY site, t::DATE ORDER BY n) <= 2; -- exchange top
