@@ -172,6 +172,8 @@ class Assignment:
         self.states[tp] = PartitionState(
             stage, self._topic_id(tp), checkpointed=checkpointed, flushed_at=self.checkpoints.clients.clock()
         )
+        if snapshot is not None:  # commands take an outdated checkpoint for that of an outdated worker
+            self.states[tp].postponed_since = float("-inf")
         self.metrics.assigned(stage)
 
     async def _restore_stage(
