@@ -1,5 +1,6 @@
 """Holds the changes of a view until their epoch is finished. Rows that come and go meanwhile are never published."""
 
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -17,7 +18,9 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, READ_ONCE, Merg
 from fluvial.stream_apps.views.workspace import Workspace
 
 # That of plans before version 6. Its removals are those of published rows, so no merge would get rid of them.
-_POLICY = MergePolicy(max_removed_share=1.0)
+_FORMER_POLICY = MergePolicy(max_removed_share=1.0)
+# Each portion reads a page of every run, and a small cache should hold all of these.
+_POLICY = replace(READ_ONCE, large_merge_factor=24)
 # Only the ids order its rows.
 _ALL_ROWS = Regions(*np.zeros((3, 1), np.int64))
 
@@ -29,7 +32,7 @@ class Outbox:
         columns = view.nodes[-1].columns
         self._names = [ID, SIGN, *columns]
         schema = workspace.schema_of([*KEY_COLUMNS, *columns], view.types)
-        policy = READ_ONCE if view.sorts_backlogs else _POLICY
+        policy = _POLICY if view.sorts_backlogs else _FORMER_POLICY
         self._new_store = partial(Store, workspace, schema, is_by_time=False, policy=policy)
         self._held = self._new_store()
         self._leaving = self._new_store()
