@@ -196,10 +196,10 @@ def test_series_errors_name_the_next_step(tables: CassandraSettings, monkeypatch
     assert "`fluvial init` creates it" in run("series", "--rebuild")
 
 
-async def test_streamed_series_merge_with_written_ones(tables: CassandraSettings) -> None:
+async def test_streamed_series_merge_with_written_ones(cassandra: CassandraSettings) -> None:
     keys = [f"ü{number}" for number in range(SMALL_STREAM_ROWS)]
-    insert = InsertPlan(tables.keyspace, "streamed", b"", (("key", "text"),), ("key",), (), None, expires=False)
-    with connected(tables, "write", keyspace=tables.keyspace) as session:
+    with shipped_tables(cassandra) as tables, connected(tables, "write", keyspace=tables.keyspace) as session:
+        insert = InsertPlan(tables.keyspace, "streamed", b"", (("key", "text"),), ("key",), (), None, expires=False)
         catalogue = open_catalogue(session, tables.keyspace, None, max_in_flight=4, timeout_seconds=60)
         catalogue.enable_bulk_loads(lambda plan: BulkLoader(session, plan, 30, time.monotonic))
         await catalogue.write_all("streamed", [keys[:1]], np.array([TODAY - DAY]), np.array([TODAY - DAY]))
@@ -208,6 +208,5 @@ async def test_streamed_series_merge_with_written_ones(tables: CassandraSettings
         assert not rest.batches
         partitions = f"series_catalogue WHERE table_name = 'streamed' AND shard IN {tuple(range(SHARDS))}"
         rows = list(session.execute(f"SELECT series, first_seen, last_seen FROM {partitions}"))
-        session.execute(f"DELETE FROM {partitions}")
     hours = {row.series: (ms_from_datetime(row.first_seen), ms_from_datetime(row.last_seen)) for row in rows}
     assert hours == dict.fromkeys(keys, (TODAY, TODAY)) | {keys[0]: (TODAY - DAY, TODAY)}
