@@ -186,7 +186,7 @@ class Assignment:
         tables = None
         if stage.plan.tables:
             # Only deployments with tables load DuckDB and Arrow.
-            from fluvial.stream_apps.views.tables.starting import TableStarter
+            from fluvial.stream_apps.views.deployment.table_starter import TableStarter
 
             tables = TableStarter(stage, snapshot, self.factory.settings, self.factory.table_logs)
             snapshot = await asyncio.to_thread(tables.add_listed, self.checkpoints.store, self._shape_of(tp))

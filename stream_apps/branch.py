@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from fluvial.plan.steps import Step
-from fluvial.stream_apps.isolation.frozen import FrozenOperator, Pause
+from fluvial.stream_apps.isolation.suspended import Pause, SuspendedOperator
 from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator
 
 
@@ -23,7 +23,7 @@ class Branch:
         dead_lettered: how many of them were invalid for the head.
         skipped: how many offsets were deleted before it read them.
         repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
-        saved: the frozen branch of its last snapshot, to which it goes back if it fails.
+        saved: the suspended branch of its last snapshot, to which it goes back if it fails.
         pause: its failure, until it has got past that.
         seconds: how long its last batch has taken.
     """
@@ -42,9 +42,9 @@ class Branch:
     seconds: float = 0.0
 
     @property
-    def is_frozen(self) -> bool:
+    def is_suspended(self) -> bool:
         """Whether it is only a snapshot, which a lane continues."""
-        return type(self.head) is FrozenOperator
+        return type(self.head) is SuspendedOperator
 
     @property
     def operators(self) -> list[Operator]:

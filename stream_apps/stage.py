@@ -18,8 +18,8 @@ from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.branch import Branch, group_by_shared_work
 from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of, part_of
-from fluvial.stream_apps.isolation.frozen import FrozenOperator, Pause, can_pause
 from fluvial.stream_apps.isolation.stopwatch import StepInterruptedError, Stopwatch
+from fluvial.stream_apps.isolation.suspended import Pause, SuspendedOperator, can_pause
 from fluvial.stream_apps.left_out import PAUSED, Components, repetition_name, select_left_out
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch, take_batch
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
@@ -62,7 +62,7 @@ class PartitionStage:
     """The state of one partition of a source topic. Not thread-safe.
 
     Branches that were added later, or left out for a while, are behind the others. They get their records through
-    `catch_up`, so that `process` can continue with the live ones meanwhile. For frozen branches, see `isolation`.
+    `catch_up`, so that `process` can continue with the live ones meanwhile. For suspended branches, see `isolation`.
     """
 
     def __init__(
@@ -103,12 +103,12 @@ class PartitionStage:
         self.newest_record_ms: int | None = None
         self._partitioning = partitioning
         self.placement = Placement()
-        #: Whether `share_sources` is due even without a batch, as for a view that was frozen in the checkpoint.
+        #: Whether `share_sources` is due even without a batch, as for a view that was suspended in the checkpoint.
         self.has_restored_copies = False
         self.report_progress: Callable[[], None] = ignore_progress
-        #: With one, a view that fails or is interrupted is frozen, and the others go on.
+        #: With one, a view that fails or is interrupted is suspended, and the others go on.
         self.stopwatch: Stopwatch | None = None
-        # The live offset, in case all branches are frozen.
+        # The live offset, in case all branches are suspended.
         self._read_offset = 0
         self._validated_ahead: dict[int, tuple[RecordColumns, tuple[StageBatch, list[RowError]]]] = {}
         self._left_out: Components = {}
@@ -142,8 +142,10 @@ class PartitionStage:
 
     @property
     def catch_up_offset(self) -> int:
-        """Like `next_offset`, without the frozen branches."""
-        return min((branch.next_offset for branch in self.branches if not branch.is_frozen), default=self.live_offset)
+        """Like `next_offset`, without the suspended branches."""
+        return min(
+            (branch.next_offset for branch in self.branches if not branch.is_suspended), default=self.live_offset
+        )
 
     @property
     def is_backlog(self) -> bool:
@@ -175,13 +177,13 @@ class PartitionStage:
     def skip(self, lost: int, first: int) -> None:
         """Continue at offset ``first``, ``lost`` offsets after `next_offset`, as the user has decided."""
         self.skipped += lost
-        thawed = self.thaw([branch for branch in self.branches_before(first) if branch.is_frozen])
+        resumed = self.resume([branch for branch in self.branches_before(first) if branch.is_suspended])
         for branch in self.branches_before(first):
             branch.head.skip(first - branch.next_offset)
             branch.skipped += first - branch.next_offset
             branch.next_offset = first
             branch.saved = None
-        self.freeze(thawed)
+        self.suspend(resumed)
         self._end_repetitions()
 
     def process(self, records: RecordColumns, log_end: int = 0) -> StageOutput:
@@ -379,12 +381,12 @@ class PartitionStage:
         self.has_restored_copies = any(map(self._find_source, self.branches))
         return missing
 
-    # --- frozen branches
+    # --- suspended branches
 
     def save(self, branches: Sequence[Branch]) -> list[Branch]:
-        """Return frozen copies of those among some branches that can be isolated."""
+        """Return suspended copies of those among some branches that can be isolated."""
         views = [branch for branch in branches if branch.step.can_be_isolated]
-        if running := [branch for branch in views if not branch.is_frozen]:
+        if running := [branch for branch in views if not branch.is_suspended]:
             source_names = {branch.head.shares for branch in running}
             sources = [branch for branch in self.branches if branch.head.name in source_names]
             self._keep_saved(running, self._list_components([*sources, *running], SnapshotBuffer(0)))
@@ -392,38 +394,38 @@ class PartitionStage:
 
     def _keep_saved(self, branches: Sequence[Branch], components: Components) -> None:
         for branch in branches:
-            if branch.step.can_be_isolated and not branch.is_frozen:
+            if branch.step.can_be_isolated and not branch.is_suspended:
                 if branch.pause is not None and branch.next_offset >= branch.pause.end_offset:
                     branch.pause = None
-                branch.saved = replace(branch, head=FrozenOperator(branch.head, components), saved=None)
+                branch.saved = replace(branch, head=SuspendedOperator(branch.head, components), saved=None)
 
-    def freeze(self, branches: Sequence[Branch]) -> None:
+    def suspend(self, branches: Sequence[Branch]) -> None:
         """Replace some branches by their snapshots."""
         self.replace_branches(branches, self.save(branches))
         for branch in branches:
             branch.head.detach()
 
-    def thaw(self, frozen: Sequence[Branch]) -> list[Branch]:
-        """Undo `freeze`, and return the new branches."""
-        branches = [self._thaw_branch(branch, None) for branch in frozen]
-        self.replace_branches(frozen, branches)
+    def resume(self, suspended: Sequence[Branch]) -> list[Branch]:
+        """Undo `suspend`, and return the new branches."""
+        branches = [self._resume_branch(branch, None) for branch in suspended]
+        self.replace_branches(suspended, branches)
         return branches
 
-    def thaw_apart(self, frozen: Sequence[Branch], stopwatch: Stopwatch) -> "PartitionStage":
-        """Return a stage that continues some frozen branches with one offset. Safe to call while records are processed."""
+    def resume_apart(self, suspended: Sequence[Branch], stopwatch: Stopwatch) -> "PartitionStage":
+        """Return a stage that continues some suspended branches with one offset. Safe to call while records are processed."""
         stage = copy.copy(self)
         stage.stopwatch = stopwatch
         stage.report_progress = ignore_progress
         stage._read_offset = 0
-        source = self._thaw_source(frozen[0]) if len(frozen) > 1 else None
+        source = self._resume_source(suspended[0]) if len(suspended) > 1 else None
         stage.branches = [] if source is None else [source]
-        for branch in frozen:
-            shared = source.head if source is not None and self._has_same_input(branch, frozen[0]) else None
-            stage.branches.append(self._thaw_branch(branch, shared))
+        for branch in suspended:
+            shared = source.head if source is not None and self._has_same_input(branch, suspended[0]) else None
+            stage.branches.append(self._resume_branch(branch, shared))
         return stage
 
-    def _thaw_source(self, reader: Branch) -> Branch | None:
-        """Return a branch for a frozen one's copy of its source, so that the views of a lane go on sharing their work."""
+    def _resume_source(self, reader: Branch) -> Branch | None:
+        """Return a branch for a suspended one's copy of its source, so that the views of a lane go on sharing their work."""
         step = next((step for step in self.plan.steps if step.name == reader.step.source), None)
         if step is None:
             return None
@@ -438,13 +440,13 @@ class PartitionStage:
         has_same_events = self.rebuilds.skip_same_events(source, branch.head.name, branch.next_offset)
         return has_same_events and has_equal_source(_read_arrays(branch), _read_arrays(first))
 
-    def _thaw_branch(self, frozen: Branch, source: Operator | None) -> Branch:
-        head = self._new_operator(frozen.step, None)
+    def _resume_branch(self, suspended: Branch, source: Operator | None) -> Branch:
+        head = self._new_operator(suspended.step, None)
         if source is not None:
             head.share(source)
-        head.restore(_read_arrays(frozen))
-        head.erasures = frozen.head.erasures
-        return replace(frozen, head=head, saved=frozen)
+        head.restore(_read_arrays(suspended))
+        head.erasures = suspended.head.erasures
+        return replace(suspended, head=head, saved=suspended)
 
     def replace_branches(self, old: Sequence[Branch], new: Sequence[Branch]) -> None:
         """Put branches in the places of others."""
@@ -495,9 +497,9 @@ class PartitionStage:
         self._validated_ahead[records.next_offset] = (records, validated)
 
     def _run(self, branches: Sequence[Branch], whole: Flow) -> None:
-        """Pass each branch that is not frozen the records that it has not processed yet."""
+        """Pass each branch that is not suspended the records that it has not processed yet."""
         records = whole.records
-        branches = [one for one in branches if one.next_offset < records.next_offset and not one.is_frozen]
+        branches = [one for one in branches if one.next_offset < records.next_offset and not one.is_suspended]
         if self.stopwatch is not None:
             self.save([branch for branch in branches if branch.step.can_be_isolated and branch.saved is None])
         views = [branch for branch in branches if branch.step.can_be_isolated] if has_spare_thread() else []
@@ -544,7 +546,7 @@ class PartitionStage:
         self.report_progress()
 
     def _try_branch(self, branch: Branch, flow: Flow, stopwatch: Stopwatch) -> bool:
-        """Return whether a branch has processed a batch. Otherwise it is frozen at its last snapshot, as after a crash."""
+        """Return whether a branch has processed a batch. Otherwise it is suspended at its last snapshot, as after a crash."""
         pause = branch.pause
         try:
             with stopwatch.measuring(branch.head.name):
@@ -558,10 +560,10 @@ class PartitionStage:
             pause = Pause.after(error, flow.records.next_offset, pause)
         assert branch.saved is not None
         branch.head.detach()
-        frozen = replace(branch.saved, pause=pause)
-        if frozen.newest_record_ms is None and len(flow.records):  # or its lag would be unknown
-            frozen.newest_record_ms = int(flow.records.timestamp[0])
-        self.replace_branches([branch], [frozen])
+        suspended = replace(branch.saved, pause=pause)
+        if suspended.newest_record_ms is None and len(flow.records):  # or its lag would be unknown
+            suspended.newest_record_ms = int(flow.records.timestamp[0])
+        self.replace_branches([branch], [suspended])
         return False
 
     def share_sources(self) -> None:
@@ -577,7 +579,7 @@ class PartitionStage:
     def _find_source(self, reader: Branch) -> Operator | None:
         """Return the source that a branch does not share yet, if both get the same events from now on."""
         name = reader.step.source
-        if name is None or reader.head.shares or reader.is_frozen:
+        if name is None or reader.head.shares or reader.is_suspended:
             return None
         source = next((branch for branch in self.branches if branch.head.name == name), None)
         if source is None or source.next_offset != reader.next_offset:
@@ -653,8 +655,8 @@ class PartitionStage:
                 )
 
 
-def _read_arrays(frozen: Branch) -> dict[str, Any]:
-    return arrays_of(frozen.head.state(SnapshotBuffer(0)))
+def _read_arrays(suspended: Branch) -> dict[str, Any]:
+    return arrays_of(suspended.head.state(SnapshotBuffer(0)))
 
 
 def _from_offset(batch: StageBatch, offset: int) -> StageBatch:

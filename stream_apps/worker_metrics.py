@@ -261,7 +261,7 @@ def _partition_status(stage: PartitionStage) -> _PartitionStatus:
 def _list_isolation_gauges(stage: PartitionStage) -> Iterator[tuple[metrics.MetricSpec, str, float]]:
     for branch in stage.branches:
         if branch.step.can_be_isolated:
-            yield metrics.VIEW_ISOLATED, branch.step.owner, int(branch.is_frozen and branch.pause is None)
+            yield metrics.VIEW_ISOLATED, branch.step.owner, int(branch.is_suspended and branch.pause is None)
             yield metrics.VIEW_PAUSED, branch.step.owner, int(branch.pause is not None)
 
 

@@ -2,9 +2,9 @@
 
     stopwatch    measures the refreshes of views, and interrupts one that takes too long
     slowness     decides which views are slow
-    frozen       the snapshot that takes the place of such a view in its stage
-    lane         runs frozen views in another thread, until they can return
-    supervisor   freezes views, and starts and ends the lanes of a worker
+    suspended       the snapshot that takes the place of such a view in its stage
+    lane         runs suspended views in another thread, until they can return
+    supervisor   suspends views, and starts and ends the lanes of a worker
 
 The output of a view is a function of its log, wherever and however often it is computed. So clocks may decide all of this.
 """

@@ -1,6 +1,6 @@
-"""A lane runs some frozen views of one partition in a stage of their own, outside the partition's lock and threads.
+"""A lane runs some suspended views of one partition in a stage of their own, outside the partition's lock and threads.
 
-After each batch, it publishes the output, waits for Kafka, and only then replaces the frozen branches in the partition's stage.
+After each batch, it publishes the output, waits for Kafka, and only then replaces the suspended branches in the partition's stage.
 So a lane can be abandoned at any moment: the next one, here or on another worker, continues from these branches.
 """
 
@@ -19,9 +19,9 @@ from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.formats.columnar.records import RecordColumns, before_offset
 from fluvial.stream_apps.file_waits import use_waiter
 from fluvial.stream_apps.hand_over import PartitionDroppedError
-from fluvial.stream_apps.isolation.frozen import Pause, can_pause
 from fluvial.stream_apps.isolation.records import RecentBatches
 from fluvial.stream_apps.isolation.stopwatch import Stopwatch
+from fluvial.stream_apps.isolation.suspended import Pause, can_pause
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState
@@ -65,7 +65,7 @@ class _Outcome(NamedTuple):
 
 
 class Lane:
-    """For use in the event loop. ``branches`` are its frozen ones in the partition's stage, all at one offset."""
+    """For use in the event loop. ``branches`` are its suspended ones in the partition's stage, all at one offset."""
 
     def __init__(
         self, host: LaneHost, state: PartitionState, branches: Sequence[Branch], kind: LaneKind, recent: RecentBatches
@@ -176,12 +176,12 @@ class Lane:
         if self.is_current and not self._is_behind:
             self.end()
             with suppress(PartitionDroppedError):  # the next lane or batch tries again
-                await asyncio.to_thread(self._thaw_at_home)
+                await asyncio.to_thread(self._resume_at_home)
             self._worker.metrics.update(self._home, StageOutput())
 
-    def _thaw_at_home(self) -> None:
+    def _resume_at_home(self) -> None:
         with use_waiter(BatchFileWaiter(self._worker.app, ignore_progress)):
-            self._home.thaw(self.branches)
+            self._home.resume(self.branches)
             self._home.share_sources()
 
     async def _read_and_compute(self, pool: Executor) -> _Outcome:
@@ -214,7 +214,7 @@ class Lane:
     def _compute(self, batch: FetchedBatch | None, live_offset: int) -> _Outcome:
         output = StageOutput()
         with use_waiter(BatchFileWaiter(self._worker.app, self._require_running)):
-            stage = self._stage = self._stage or self._home.thaw_apart(self.branches, self.stopwatch)
+            stage = self._stage = self._stage or self._home.resume_apart(self.branches, self.stopwatch)
             stage.report_progress = self._require_running
             try:
                 if batch is not None:
@@ -249,5 +249,5 @@ class Lane:
         self.branches = outcome.branches
         self._worker.metrics.update(self._home, outcome.output)
         self._host.announce_batch(self.state)
-        if self._stage is None or any(branch.is_frozen for branch in self._stage.branches):
+        if self._stage is None or any(branch.is_suspended for branch in self._stage.branches):
             self.end()

@@ -1,4 +1,4 @@
-"""Freezes the views of a worker that would hold back others, and gives every frozen view a lane."""
+"""Suspends the views of a worker that would hold back others, and gives every suspended view a lane."""
 
 import asyncio
 import logging
@@ -103,7 +103,7 @@ class ViewIsolation:
                 lane.wake()
 
     async def review(self, state: PartitionState) -> None:
-        """Freeze the views that are slow, behind or new, and start the missing lanes. The caller has the partition's lock."""
+        """Suspend the views that are slow, behind or new, and start the missing lanes. The caller has the partition's lock."""
         if not self._applies_to(state):
             return
         if not self._has_started:
@@ -114,7 +114,7 @@ class ViewIsolation:
         stage.stopwatch = partition.stopwatch
         self._take_laps(partition, partition.stopwatch, partition.allowance.read(self._clock()))
         if leaving := self._choose_leaving(stage, partition):
-            await asyncio.to_thread(stage.freeze, leaving)
+            await asyncio.to_thread(stage.suspend, leaving)
             self._worker.metrics.update(stage, StageOutput())
         self._start_lanes(state, partition)
 
@@ -153,7 +153,7 @@ class ViewIsolation:
 
     def _choose_leaving(self, stage: PartitionStage, partition: _Partition) -> list[Branch]:
         behind = {branch.step.name for branch in stage.branches_before(stage.live_offset)}
-        views = [branch for branch in stage.branches if branch.step.can_be_isolated and not branch.is_frozen]
+        views = [branch for branch in stage.branches if branch.step.can_be_isolated and not branch.is_suspended]
         backfilling = self._choose_backfilling(stage, partition, views)
         return [
             branch
@@ -207,7 +207,7 @@ class ViewIsolation:
         running = {branch for lane in partition.lanes for branch in lane.branches}
         groups = defaultdict[tuple[LaneKind, int], list[Branch]](list)
         for branch in state.stage.branches:
-            if branch.is_frozen and branch not in running:
+            if branch.is_suspended and branch not in running:
                 groups[_find_kind(partition, branch), branch.next_offset].append(branch)
         for (kind, _), branches in groups.items():
             lane = Lane(self._host, state, branches, kind, partition.recent)
@@ -261,7 +261,7 @@ class ViewIsolation:
         async def stop_on_error() -> None:
             try:
                 await work()
-            except Exception as error:  # noqa: BLE001 — after any error, views would stay frozen silently
+            except Exception as error:  # noqa: BLE001 — after any error, views would stay suspended silently
                 await asyncio.shield(self._worker.app.fail_stop(error))  # stopping the app cancels this task
 
         start_task(stop_on_error(), self._tasks)

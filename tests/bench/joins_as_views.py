@@ -34,8 +34,8 @@ from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups
 from fluvial.stream_apps.pipelines.operators.lookup.table import LookupTable
 from fluvial.stream_apps.pipelines.replay.arrow_rows import as_columns, plain_table, result_table
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.epochs.pacing import EpochPacer
 from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.testing.memory import ANY_TIME_MS, Deployment
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of

@@ -18,7 +18,7 @@ from fluvial.run.lifecycle import run_apps
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.views.tasks import ViewTasks
+from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.groups import GroupProgress
 

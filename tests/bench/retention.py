@@ -17,7 +17,7 @@ from view_stages import Stages
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, SegmentGroup, arrays_of, list_segments
-from fluvial.stream_apps.views.workspace import open_workspace
+from fluvial.stream_apps.views.storage.workspace import open_workspace
 
 TARGET = 1.2
 RETENTION_HOURS = 24

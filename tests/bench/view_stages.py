@@ -21,10 +21,10 @@ from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedRecords, StageOutput
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.epochs.pacing import EpochPacer
-from fluvial.stream_apps.views.expiry.pacing import ExpiryPacer
 from fluvial.stream_apps.views.plan.nodes import SIGN
-from fluvial.stream_apps.views.workspace import open_workspace
+from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
+from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
+from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.testing.memory import ANY_TIME_MS, Deployment
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fluvial.stream_apps.views.expiry import pacing
+from fluvial.stream_apps.views.scheduling import expiry_pacing as pacing
 from support.view_deployments import deployed_views
 
 pytestmark = pytest.mark.extended

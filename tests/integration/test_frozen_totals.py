@@ -11,9 +11,9 @@ import pytest
 from fluvial.declare.durations import DAY_MS
 from fluvial.operations.rebuild.deployed import delete_checkpoints
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
-from fluvial.stream_apps.views.deployed import record_digests
-from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER
-from fluvial.stream_apps.views.marks import mark_record
+from fluvial.stream_apps.views.deployment.deployed_plans import record_digests
+from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
+from fluvial.stream_apps.views.messages.marks import mark_record
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.transport.publisher import Publisher
 from support.deployment import configured

@@ -17,10 +17,10 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.formats.columnar.records import EARLIEST_MS
 from fluvial.operations.monitoring.servers import kafka_status
 from fluvial.producers.ticks import event_clock
-from fluvial.stream_apps.views import trimming
-from fluvial.stream_apps.views.epochs.copier_watch import MAX_LAG_MS
-from fluvial.stream_apps.views.marks import EPOCH_HEADER, MARK_KEY, REFRESH_HEADER
-from fluvial.stream_apps.views.trimming import trim_topics
+from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, MARK_KEY, REFRESH_HEADER
+from fluvial.stream_apps.views.scheduling import trimming
+from fluvial.stream_apps.views.scheduling.copier_watch import MAX_LAG_MS
+from fluvial.stream_apps.views.scheduling.trimming import trim_topics
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.connection import aiokafka_config
 from fluvial.transport.groups import CommittedOffsets

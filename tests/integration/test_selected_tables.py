@@ -12,7 +12,7 @@ from playwright.sync_api import expect
 from fluvial import Fluvial
 from fluvial.errors import LostFileError
 from fluvial.serving.sql import Database
-from fluvial.stream_apps.views.tables.reader import DeletedRecordsError
+from fluvial.stream_apps.views.deployment.table_reader import DeletedRecordsError
 from fluvial.transport.admin import admin_client
 from support import mysql
 from support.chromium import chromium

@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient
 
 from fluvial.formats.avro.registry import Registry
 from fluvial.run.worker import build_worker
-from fluvial.stream_apps.views.operator import ViewOperator
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.transport.connection import librdkafka_config
 from support.deployment import configured
 from support.transport import committed, eventually, failure_of, running

@@ -17,9 +17,9 @@ from fluvial.operations.rebuild import ChangeError, UnfinishedError
 from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.run.applying import Application
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER
-from fluvial.stream_apps.views.marks import mark_record
-from fluvial.stream_apps.views.tables.reader import TableReader
+from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
+from fluvial.stream_apps.views.messages.marks import mark_record
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import Publisher
 from support.commands import Commands, environment

@@ -8,7 +8,7 @@ from confluent_kafka import Consumer, TopicPartition
 
 from fluvial.declare.durations import DAY_MS
 from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.views.trimming import trim_topics
+from fluvial.stream_apps.views.scheduling.trimming import trim_topics
 from support.deployment import configured
 from support.view_deployments import deployed_views
 

@@ -17,8 +17,8 @@ from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.checkpoints.format import Manifest, pack_manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic, manifest_key
 from fluvial.stream_apps.checkpoints.reading import read_topic
-from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER
-from fluvial.stream_apps.views.marks import mark_record
+from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
+from fluvial.stream_apps.views.messages.marks import mark_record
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.messages import write_records

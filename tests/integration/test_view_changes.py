@@ -16,7 +16,7 @@ from fluvial.operations.monitoring.pipeline import PipelineObserver
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
-from fluvial.stream_apps.views.deployed import record_digests
+from fluvial.stream_apps.views.deployment.deployed_plans import record_digests
 from fluvial.transport.admin import KafkaAdmin, existing_topics
 from support.commands import Commands, environment
 from support.view_deployments import DEFAULT_PARTITIONS, ViewDeployment, deployed_views

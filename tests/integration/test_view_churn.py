@@ -14,7 +14,7 @@ from fluvial.sinks.rows import row_batches
 from fluvial.sinks.tables import declared_target, prepare_insert
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.views.results.records import cells_to_records
+from fluvial.stream_apps.views.messages.result_records import cells_to_records
 from fluvial.stream_apps.views.results.rows import store_rows
 from support.bulk_loads import stream_row_deletions
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views

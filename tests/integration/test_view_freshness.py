@@ -14,7 +14,7 @@ import pytest
 from fluvial import Fluvial
 from fluvial.errors import StaleViewError
 from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.deployment import configured
 from support.ports import PORTS
 from support.view_deployments import deployed_views

@@ -11,8 +11,8 @@ import pytest
 
 from fluvial import Fluvial
 from fluvial.operations.monitoring.paused_views import read_paused_views
-from fluvial.stream_apps.isolation import frozen
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.isolation import suspended as frozen
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.view_deployments import DEFAULT_PARTITIONS, deployed_views
 from support.waiting import until
 

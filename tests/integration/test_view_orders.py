@@ -203,7 +203,7 @@ def test_the_first_rows_of_a_sorted_table_are_read_without_the_others(session, r
     ],
 )
 def test_sql_has_the_order_of_the_view(database, reference, monkeypatch, statement, order):
-    monkeypatch.setattr("fluvial.stream_apps.views.read.sql._FIRST_ROWS", 4)
+    monkeypatch.setattr("fluvial.stream_apps.views.querying.sql._FIRST_ROWS", 4)
     name = statement.partition("FROM ")[2].split()[0]
     expected = statement.replace(f"FROM {name}", f"FROM (FROM {name} ORDER BY {order})")
     assert print_rows(reference, database.query(statement)) == print_rows(reference, expected)

@@ -6,7 +6,7 @@ import pytest
 
 from fluvial.errors import ViewMemoryError
 from fluvial.stream_apps.isolation import stopwatch
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records
 

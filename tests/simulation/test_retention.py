@@ -3,7 +3,8 @@
 import random
 from datetime import timedelta
 
-from fluvial.stream_apps.views.expiry import marks, pacing
+from fluvial.stream_apps.views.messages import expiry_marks as marks
+from fluvial.stream_apps.views.scheduling import expiry_pacing as pacing
 from fluvial.testing.checks import Checks, new_simulation
 from fluvial.testing.simulation import draw_plan
 from support.dataflows import START, random_records, use_tiny_thresholds

@@ -8,8 +8,8 @@ import pytest
 from fluvial import Declaration
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.epochs.flow import EpochFlow
-from fluvial.stream_apps.views.operator import ViewOperator
-from fluvial.stream_apps.views.parts.part import PartOutcome
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.views.runtime.view_runner import PartOutcome
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records, use_tiny_thresholds
 from support.random_views import ClockGrammar, draw_view

@@ -14,16 +14,16 @@ import pyarrow as pa
 
 from fluvial import Declaration
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
-from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, name_results, serialize_for_scan
+from fluvial.stream_apps.views.dataflow.dataflow import TABLE, Dataflow, name_results, serialize_for_scan
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
-from fluvial.stream_apps.views.marks import ErasureMark
+from fluvial.stream_apps.views.messages.marks import ErasureMark
+from fluvial.stream_apps.views.messages.shuffle import cut_pieces
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN, ViewScan
 from fluvial.stream_apps.views.plan.planner import plan_view
-from fluvial.stream_apps.views.shuffle import cut_pieces
-from fluvial.stream_apps.views.tables.batches import erase_rows, open_table
-from fluvial.stream_apps.views.workspace import Workspace, carrier_type
+from fluvial.stream_apps.views.runtime.table_updates import erase_rows, open_table
+from fluvial.stream_apps.views.storage.workspace import Workspace, carrier_type
 
 PARTITIONS = 2
 START = datetime(2026, 3, 28, 22, tzinfo=UTC)
@@ -65,24 +65,24 @@ TABLES = {table.name: table for table in (READINGS, ORDERS)}
 
 # With these, some dozen rows take the paths of millions. The recordings of releases depend on the values.
 TINY_THRESHOLDS = {
-    "dataflow.PASSES_PER_REFRESH": 2,
+    "dataflow.dataflow.PASSES_PER_REFRESH": 2,
     "nodes.joining.COALESCED_BATCHES": 2,
     "nodes.reach.MANY_CHANGES": 3,
     "nodes.backlog_sorting.MANY_SCOPES": 2,
     "nodes.backlog_sorting.MAX_SORTED_BYTES": 40 << 20,  # a row counts as its share of a portion
     "nodes.top_n.MIN_SAVING": 1,
     "nodes.top_n.SPARE_ROWS": 1,
-    "schedule.REFRESH_BYTES": 800,
-    "tables.operator.SHARED_ROWS": 3,
-    "nodes.portions.ROWS_PER_REFRESH": 15,
-    "nodes.portions.MOST_DIRTY_REGIONS": 10,
+    "runtime.schedule.REFRESH_BYTES": 800,
+    "runtime.table_operator.SHARED_ROWS": 3,
+    "storage.portions.ROWS_PER_REFRESH": 15,
+    "storage.portions.MOST_DIRTY_REGIONS": 10,
     "storage.store.MERGE_STEP_BYTES": 2_000,
     "tables.events.SEALED_BYTES": 1_000,
     "tables.packing.WAITING_BYTES": 800,
     "nodes.recomputing.READS_PER_CHANGE": 1,
     "storage.segments.MOST_BYTES_IN_MEMORY": 1_500,
-    "shuffle.PIECE_BYTES": 900,
-    "shuffle.ROWS_PER_STREAM": 16,
+    "messages.shuffle.PIECE_BYTES": 900,
+    "messages.shuffle.ROWS_PER_STREAM": 16,
     "storage.store.SEGMENT_BYTES": 1_000,
     "storage.store.SMALL_ROWS": 4,
     "storage.store.SEALED_ROWS": 12,

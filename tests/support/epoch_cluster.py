@@ -5,10 +5,10 @@ from collections import defaultdict
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedRecords
-from fluvial.stream_apps.views.epochs.pacing import EpochPacer
-from fluvial.stream_apps.views.epochs.progress import list_progress
-from fluvial.stream_apps.views.marks import refresh_mark
+from fluvial.stream_apps.views.messages.marks import refresh_mark
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.runtime.progress import list_progress
+from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
 from fluvial.transport.messages import PlainRecord, columns_of
 

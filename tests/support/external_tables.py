@@ -14,7 +14,7 @@ from fluvial.producers.external.json_format import JsonFormat
 from fluvial.stream_apps.views.audit.reference import ViewReference
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
-from fluvial.stream_apps.views.tables.batches import open_table
+from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.testing import ExternalRecord
 from fluvial.transport.messages import PlainRecord

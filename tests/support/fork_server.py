@@ -20,8 +20,8 @@ PRELOADED_MODULES = (
     "run.gateway",
     "stream_apps.views.declare.statements",
     "stream_apps.views.plan.planner",
-    "stream_apps.views.operator",
-    "stream_apps.views.tables.operator",
+    "stream_apps.views.runtime.view_operator",
+    "stream_apps.views.runtime.table_operator",
 )
 
 

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER
-from fluvial.stream_apps.views.marks import mark_record
+from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
+from fluvial.stream_apps.views.messages.marks import mark_record
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.publisher import Publisher
 from support.view_deployments import ViewDeployment

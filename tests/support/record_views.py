@@ -19,7 +19,7 @@ import pytest
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
-from fluvial.stream_apps.views.marks import ErasureMark
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.storage import segments
 from fluvial.transport.publisher import ProducerRecord
 from support.change_data import SHOP_SQL, SOURCE, read_recording

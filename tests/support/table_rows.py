@@ -12,8 +12,8 @@ from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import RecordColumns
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.table_schemas import table_schema
+from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
-from fluvial.stream_apps.views.workspace import open_workspace
 
 MOMENT = datetime(2026, 3, 1, 12, 0, 0, 123456, UTC)
 AN_UUID = "0f8fad5b-d9cb-469f-a165-70867728950e"

@@ -20,8 +20,8 @@ from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedColumns
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.epochs.pacing import EpochPacer
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.testing.memory import Deployment
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of

@@ -12,9 +12,9 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views import schedule
 from fluvial.stream_apps.views.declare.definitions import View
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.runtime import schedule
 from fluvial.testing.memory import Deployment, MemoryWorker
 from fluvial.transport.messages import columns_of
 from support.dataflows import PARTITIONS, TABLES, assert_same_rows, compute_rows, open_reference, random_records

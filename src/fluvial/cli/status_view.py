@@ -79,7 +79,7 @@ def read_sql_status(settings: "Settings", status: Status) -> SqlStatus:
     from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
-    from fluvial.stream_apps.views.deployed import read_deployed_catalog
+    from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 
     try:
         catalog = load_catalog(settings)

@@ -11,7 +11,7 @@ from fluvial.run.together import run_until_caught_up
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.storage.log.replays import check_generation
-from fluvial.stream_apps.views.deployed import read_deployed_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.transport.deployment import read_deployment
 
 

@@ -35,7 +35,7 @@ from fluvial.run.horizon_check import HorizonCheck, may_have_horizon
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.import_check import ImportCheck
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.views.expiry.current_horizons import read_current_horizons
+from fluvial.stream_apps.views.deployment.current_horizons import read_current_horizons
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.connection import bootstrap_servers
 from fluvial.transport.publisher import Publisher

@@ -29,7 +29,7 @@ from fluvial.stream_apps.publishing import publish_output
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
-from fluvial.stream_apps.views.operator import ViewOperator
+from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.rebuild import rewriting
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
@@ -37,8 +37,8 @@ from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, F
 from fluvial.stream_apps.views.rebuild.frozen_seeds import FrozenSeeds
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
 from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows, continue_partition
-from fluvial.stream_apps.views.tables.operator import ObserveUpdate, TableOperator
-from fluvial.stream_apps.views.tables.reader import TablePartition
+from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, TableOperator
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import (

@@ -27,7 +27,7 @@ from fluvial.sinks.app import Sink
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
-from fluvial.stream_apps.views.tasks import ViewTasks
+from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.groups import GroupPosition, GroupProgress

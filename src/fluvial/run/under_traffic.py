@@ -15,8 +15,8 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.views.deployed import read_deployed_catalog
-from fluvial.stream_apps.views.tasks import ViewTasks
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker import FLUSH_SECONDS, Worker
 from fluvial.transport.groups import GroupProgress, Patience
 

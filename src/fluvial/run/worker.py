@@ -43,13 +43,13 @@ from fluvial.stream_apps.rebuilds import view_generations
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
-from fluvial.stream_apps.views.former import add_former_encoders, add_former_views
+from fluvial.stream_apps.views.deployment.former_views import add_former_encoders, add_former_views
+from fluvial.stream_apps.views.deployment.shuffle_starts import settle_shuffle_starts
 from fluvial.stream_apps.views.rebuild.edits.required_columns import add_required_columns
 from fluvial.stream_apps.views.rebuild.edits.unapplied import UnappliedEdits
 from fluvial.stream_apps.views.rebuild.plan_versions import settle_versions
-from fluvial.stream_apps.views.shuffle_starts import settle_shuffle_starts
-from fluvial.stream_apps.views.tasks import ViewTasks
-from fluvial.stream_apps.views.trimming import TopicTrimmer
+from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
+from fluvial.stream_apps.views.scheduling.trimming import TopicTrimmer
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.admin import KafkaAdmin, partition_counts

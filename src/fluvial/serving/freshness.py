@@ -9,7 +9,7 @@ from fluvial.errors import FluvialError, PipelineError, StaleViewError
 from fluvial.plan.copy_names import copier_id
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.deployed import read_deployed_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.freshness.tracking import FreshnessTracker, Offsets, ViewFreshness
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment

@@ -41,8 +41,8 @@ from fluvial.stream_apps.pipelines.repair.offline import run_repairs
 from fluvial.stream_apps.pipelines.repair.protocol import Correction, EventCorrection
 from fluvial.stream_apps.pipelines.repair.slices import Offsets, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.epochs.pacing import EpochPacer
-from fluvial.stream_apps.views.expiry.pacing import ExpiryPacer
+from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
+from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items

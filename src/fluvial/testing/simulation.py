@@ -33,7 +33,7 @@ from fluvial.stream_apps.pipelines.plan.result_table import cql_type
 from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.plan.result_table import ViewResult
-from fluvial.stream_apps.views.tasks import ViewTasks
+from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.app import FetchConditions, SimulatedApp
@@ -388,7 +388,7 @@ class Simulation:
             f"{branch.step.name} is isolated in {tp.topic}[{tp.partition}]"
             for tp, stage in stages
             for branch in stage.branches
-            if branch.is_frozen
+            if branch.is_suspended
         ]
         for topic in self.deployment.plans if self.plan.repairs else ():
             for partition, log in enumerate(self.kafka.topics[topic]):

@@ -13,9 +13,9 @@ from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.audit.reference import Row, ViewReference, compare_rows, list_rows
-from fluvial.stream_apps.views.epochs.numbers import MAX_AHEAD_MS, time_of
-from fluvial.stream_apps.views.expiry.marks import RETENTION_HEADER, compute_horizon
-from fluvial.stream_apps.views.marks import EPOCH_HEADER, REFRESH_HEADER
+from fluvial.stream_apps.views.messages.epoch_numbers import MAX_AHEAD_MS, time_of
+from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER, compute_horizon
+from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, REFRESH_HEADER
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError

@@ -5,10 +5,10 @@ from functools import partial
 from typing import Any
 
 from fluvial.stream_apps.operators.protocol import ResultChanges
+from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.python_values import list_values
-from fluvial.stream_apps.views.results.records import ViewChanges
 from fluvial.stream_apps.views.results.rows import find_expired
 
 

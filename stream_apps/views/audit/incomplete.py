@@ -18,8 +18,8 @@ from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
+from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
-from fluvial.stream_apps.views.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.stream_apps.views.tables.completeness import find_lacks
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin, partitions_of

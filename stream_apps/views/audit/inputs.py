@@ -18,7 +18,7 @@ from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.validation import validate_records
 from fluvial.stream_apps.views.audit.reference import ViewReference
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.expiry.marks import trace_horizon
+from fluvial.stream_apps.views.messages.expiry_marks import trace_horizon
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.erased import read_erased, without_erased

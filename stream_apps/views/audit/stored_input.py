@@ -10,8 +10,8 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files
 from fluvial.stream_apps.views.audit.reference import ViewReference
+from fluvial.stream_apps.views.deployment.table_reader import TableReader
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.tables.reader import TableReader
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 

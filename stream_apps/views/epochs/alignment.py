@@ -21,7 +21,7 @@ import pyarrow as pa
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.storage.segments import Segment
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 # The channel of a `Dataflow`, and the sending partition.
 Lane = tuple[int, int]

@@ -12,21 +12,21 @@ import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, Refreshed, list_ancestors
+from fluvial.stream_apps.views.dataflow.dataflow import TABLE, Dataflow, Refreshed, list_ancestors
 from fluvial.stream_apps.views.epochs.alignment import Aligner, Barrier, Lane
-from fluvial.stream_apps.views.epochs.numbers import time_of
+from fluvial.stream_apps.views.epochs.horizons import Horizons
 from fluvial.stream_apps.views.epochs.outbox import Outbox
 from fluvial.stream_apps.views.epochs.recent import RecentChanges
-from fluvial.stream_apps.views.expiry.horizons import Horizons
-from fluvial.stream_apps.views.marks import LOCAL_EPOCH, EpochMark
-from fluvial.stream_apps.views.nodes import portions
+from fluvial.stream_apps.views.messages.epoch_numbers import time_of
+from fluvial.stream_apps.views.messages.marks import LOCAL_EPOCH, EpochMark
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN, Exchange, Node, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.storage import portions
 from fluvial.stream_apps.views.storage.changes import REMOVED, numbers_of
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
-from fluvial.stream_apps.views.workspace import Workspace
 
 _TABLE_LANE = (TABLE, 0)
 # An exchange with barriers only. It brings a view's own epochs to the shuffle topic, if all rows get there in other views.

@@ -18,8 +18,8 @@ from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME
-from fluvial.stream_apps.views.workspace import Workspace
 
 
 class RecentChanges:

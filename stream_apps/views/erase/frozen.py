@@ -10,7 +10,7 @@ from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.erase.remaining import Remaining
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.erase.tables import SubjectView
-from fluvial.stream_apps.views.expiry.frozen_rows import find_frozen
+from fluvial.stream_apps.views.messages.result_records import publish_deletions
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
@@ -18,8 +18,8 @@ from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.results import view_schema
 from fluvial.stream_apps.views.read.versions import VERSION
-from fluvial.stream_apps.views.results.records import publish_deletions
 from fluvial.stream_apps.views.results.rows import restore_rows
+from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
 from fluvial.transport.publisher import Publisher
 
 

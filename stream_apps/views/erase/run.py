@@ -41,11 +41,11 @@ from fluvial.storage.archive.reader import Place
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.storage.log.sources import TopicSource, log_extent
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.deployed import read_deployed_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.erase.history import erase_history, open_history
 from fluvial.stream_apps.views.erase.stored_rows import StoredRows, remove_former_files
 from fluvial.stream_apps.views.erase.tables import SubjectView
-from fluvial.stream_apps.views.marks import ErasureMark, read_erasure_marks
+from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep

@@ -16,7 +16,7 @@ from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, read_all_
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.marks import ErasureMark
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.tables.completeness import find_lacks
@@ -89,7 +89,7 @@ class StoredRows:
 
     def count(self, table: SqlTable, subject: Subject) -> int:
         """Return how many rows of a table have the id. This reads all of its files."""
-        from fluvial.stream_apps.views.tables.reader import TableReader  # pipelines do without DuckDB
+        from fluvial.stream_apps.views.deployment.table_reader import TableReader  # pipelines do without DuckDB
 
         if not self._list_histories(table):
             return 0

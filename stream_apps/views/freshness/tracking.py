@@ -7,8 +7,8 @@ the ends of the next topics. It compares offsets, so a reader who waits for it d
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from fluvial.stream_apps.views.epochs.numbers import time_of
 from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, ViewPosition, decode_positions
+from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.groups import GroupPosition

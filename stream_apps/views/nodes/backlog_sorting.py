@@ -23,8 +23,8 @@ from fluvial.stream_apps.views.storage.external_sort import ExternalSort
 from fluvial.stream_apps.views.storage.hashing import positions_of, scopes_of
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.store import Store
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.packing import Packer
-from fluvial.stream_apps.views.workspace import Workspace
 
 # Sorting begins with a batch that has so many scopes of one time,
 MANY_SCOPES = 8_192

@@ -11,7 +11,6 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes.portions import count_portion_rows
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, ClockFilter, columns_in
 from fluvial.stream_apps.views.storage.changes import (
@@ -26,11 +25,12 @@ from fluvial.stream_apps.views.storage.changes import (
     with_columns,
 )
 from fluvial.stream_apps.views.storage.hashing import LAST, hash_contents, positions_of
+from fluvial.stream_apps.views.storage.portions import count_portion_rows
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
-from fluvial.stream_apps.views.workspace import Workspace, select_list
+from fluvial.stream_apps.views.storage.workspace import Workspace, select_list
 
 # How far it looks ahead for due rows. A bound need not be invertible, so it is computed for each of these times.
 LOOK_AHEAD_MS = (0, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)

@@ -16,8 +16,8 @@ from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, hash_rows, positions_of
 from fluvial.stream_apps.views.storage.pairs import ABSENT
 from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.packing import EVENT_IDS, floor_times, unpack_events
-from fluvial.stream_apps.views.workspace import Workspace
 
 # The number of an event's group among those of one refresh.
 _GROUP = "__group"

@@ -25,7 +25,7 @@ from fluvial.stream_apps.views.storage.changes import Failure, numbers_of, take_
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.workspace import ExpressionError, Workspace, format_rows, select_list
+from fluvial.stream_apps.views.storage.workspace import ExpressionError, Workspace, format_rows, select_list
 
 # One bad row can fail with any number of partners.
 MOST_REPORTED_PAIRS = 50

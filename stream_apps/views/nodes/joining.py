@@ -15,7 +15,6 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
-from fluvial.stream_apps.views.nodes.portions import count_portion_rows
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits
@@ -47,11 +46,12 @@ from fluvial.stream_apps.views.storage.changes import (
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import hash_rows, mix, positions_of, scopes_of
 from fluvial.stream_apps.views.storage.kernels import expand_ranges
+from fluvial.stream_apps.views.storage.portions import count_portion_rows
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, Store
-from fluvial.stream_apps.views.workspace import ExpressionError, Workspace
+from fluvial.stream_apps.views.storage.workspace import ExpressionError, Workspace
 
 # Each step reads up to a portion, even if few of these rows match.
 STEPS_PER_REFRESH = 8

@@ -10,7 +10,6 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.views.nodes.mapping import Mapper
-from fluvial.stream_apps.views.nodes.portions import STATEMENTS_PER_REFRESH, count_portion_rows
 from fluvial.stream_apps.views.plan.memory_meter import (
     DEFAULT_LIMITS,
     MAX_RESULT_ROWS,
@@ -28,8 +27,9 @@ from fluvial.stream_apps.views.storage.changes import (
     split_rows,
     take_rows,
 )
+from fluvial.stream_apps.views.storage.portions import STATEMENTS_PER_REFRESH, count_portion_rows
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 # A refresh ends after so much output, however few rows that is.
 OUTPUT_BYTES = 32 << 20

@@ -22,8 +22,8 @@ from fluvial.stream_apps.views.storage.changes import (
     with_columns,
 )
 from fluvial.stream_apps.views.storage.hashing import hash_rows, mix
+from fluvial.stream_apps.views.storage.workspace import ExpressionError, Workspace, format_rows, select_list
 from fluvial.stream_apps.views.tables.events import offset_of_event
-from fluvial.stream_apps.views.workspace import ExpressionError, Workspace, format_rows, select_list
 
 # An error message of its own costs a statement. Further rows that fail in one refresh share the first message.
 MOST_EXPLAINED_ROWS = 50

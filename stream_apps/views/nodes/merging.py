@@ -19,7 +19,7 @@ from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import fingerprint_rows, mix, positions_of, scopes_of
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS, Store
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 
 class Merger(StatefulNode):

@@ -28,7 +28,7 @@ from fluvial.stream_apps.views.plan.syntax import (
 )
 from fluvial.stream_apps.views.storage.changes import measure_rows, numbers_of, starts_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.hashing import LAST
-from fluvial.stream_apps.views.workspace import select_list
+from fluvial.stream_apps.views.storage.workspace import select_list
 
 # Larger copies are left to DuckDB, which limits their memory.
 MAX_COPIED_BYTES = 32 << 20

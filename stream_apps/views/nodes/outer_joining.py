@@ -29,7 +29,7 @@ from fluvial.stream_apps.views.storage.changes import (
 from fluvial.stream_apps.views.storage.hashing import as_array, find_valid, fingerprint_rows, hash_rows, mix, scopes_of
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 # In a batch: 1 for a missing row. That has the values of its first match, of which only the key counts.
 _IS_MISSING = "__is_missing"

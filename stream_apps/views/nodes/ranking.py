@@ -6,7 +6,6 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import Mask
-from fluvial.stream_apps.views.nodes.portions import BYTES_PER_REFRESH, INITIAL_MEMORY_MB, count_portion_rows
 from fluvial.stream_apps.views.nodes.summaries import Summary
 from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in
 from fluvial.stream_apps.views.storage.changes import (
@@ -22,10 +21,11 @@ from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import mix, positions_of
 from fluvial.stream_apps.views.storage.kernels import find_nth_least
 from fluvial.stream_apps.views.storage.pairs import PairIndex
+from fluvial.stream_apps.views.storage.portions import BYTES_PER_REFRESH, INITIAL_MEMORY_MB, count_portion_rows
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, Store
-from fluvial.stream_apps.views.workspace import MEMORY_HINT, Workspace, format_rows, select_list
+from fluvial.stream_apps.views.storage.workspace import MEMORY_HINT, Workspace, format_rows, select_list
 
 # The id that a row has in the input. It decides ties, and stands for the row's values, which never change.
 SOURCE_ID = "__source"

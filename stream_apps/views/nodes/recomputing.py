@@ -13,15 +13,6 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
-from fluvial.stream_apps.views.nodes.portions import (
-    INITIAL_MEMORY_MB,
-    MOST_DIRTY_REGIONS,
-    STATEMENTS_PER_REFRESH,
-    count_changes,
-    count_portion_rows,
-    limit_regions,
-    split_region,
-)
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time, list_changed
 from fluvial.stream_apps.views.nodes.shared_scopes import SharedScopes
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
@@ -62,9 +53,18 @@ from fluvial.stream_apps.views.storage.changes import (
     with_sign,
 )
 from fluvial.stream_apps.views.storage.hashing import as_array, hash_contents, hash_rows, mix, positions_of
+from fluvial.stream_apps.views.storage.portions import (
+    INITIAL_MEMORY_MB,
+    MOST_DIRTY_REGIONS,
+    STATEMENTS_PER_REFRESH,
+    count_changes,
+    count_portion_rows,
+    limit_regions,
+    split_region,
+)
 from fluvial.stream_apps.views.storage.regions import NO_REGIONS, Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, MergePolicy, Store
-from fluvial.stream_apps.views.workspace import MEMORY_HINT, ExpressionError, Workspace, select_list
+from fluvial.stream_apps.views.storage.workspace import MEMORY_HINT, ExpressionError, Workspace, select_list
 
 # In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
 READS_PER_CHANGE = 4

@@ -4,14 +4,14 @@ from collections.abc import Iterator, Mapping
 
 import pyarrow as pa
 
-from fluvial.stream_apps.views.nodes import portions
 from fluvial.stream_apps.views.nodes.summaries import Summary
 from fluvial.stream_apps.views.plan.nodes import ID, IS_STALE, Reduce
+from fluvial.stream_apps.views.storage import portions
 from fluvial.stream_apps.views.storage.changes import ADDED, with_columns, with_sign
 from fluvial.stream_apps.views.storage.equality import make_distinct
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS, Store
-from fluvial.stream_apps.views.workspace import Workspace, select_list
+from fluvial.stream_apps.views.storage.workspace import Workspace, select_list
 
 
 class Reducer(Summary):

@@ -31,7 +31,7 @@ from fluvial.stream_apps.views.storage.changes import (
 from fluvial.stream_apps.views.storage.hashing import LAST, positions_of
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 
 class RememberingMapper(Mapper):

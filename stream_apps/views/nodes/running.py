@@ -12,7 +12,7 @@ from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access, Reach,
 from fluvial.stream_apps.views.storage.changes import Failure, numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 _PRECEDING_ROW = Access(before=Reach(rows=1))
 

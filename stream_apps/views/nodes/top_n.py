@@ -14,7 +14,6 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes.portions import count_portion_rows
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.nodes.recomputing import Recomputer
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, TopN, columns_in
@@ -30,9 +29,10 @@ from fluvial.stream_apps.views.storage.changes import (
 from fluvial.stream_apps.views.storage.hashing import LAST, positions_of
 from fluvial.stream_apps.views.storage.kernels import sort_keys
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
+from fluvial.stream_apps.views.storage.portions import count_portion_rows
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import Store
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 # A shortlist has up to twice the N rows, and so many more.
 SPARE_ROWS = 500

@@ -69,7 +69,7 @@ def describe_constraints(table: SqlTable) -> dict[str, str]:
 class TableStep(Step):
     """Stores the rows of a table."""
 
-    operator = "views.tables.operator:TableOperator"
+    operator = "views.runtime.table_operator:TableOperator"
     needs_ticks = False
     flushes_rows = False
     table: SqlTable
@@ -112,7 +112,7 @@ class TableStep(Step):
 class ViewStep(Step):
     """Runs the nodes of a view that have one place: a table, or `SHUFFLE`."""
 
-    operator = "views.operator:ViewOperator"
+    operator = "views.runtime.view_operator:ViewOperator"
     needs_ticks = False
     flushes_rows = False
     can_be_isolated = True

@@ -12,8 +12,8 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.serving.alerts.stored import TABLE
 from fluvial.settings import KafkaSettings
 from fluvial.storage.log.versions import MAX_OFFSET
-from fluvial.stream_apps.views.alerts import Alert
-from fluvial.stream_apps.views.marks import AlertMark
+from fluvial.stream_apps.views.messages.marks import AlertMark
+from fluvial.stream_apps.views.runtime.alerts import Alert
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.publisher import Publisher

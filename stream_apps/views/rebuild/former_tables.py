@@ -27,14 +27,14 @@ from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
 from fluvial.stream_apps.shared_state import SHARES
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.rebuild.edits.declarations import TableEdit, find_edit, rename_words
-from fluvial.stream_apps.views.tables.batches import open_table
-from fluvial.stream_apps.views.tables.first_state import TableSources, begin_table
+from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
-from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import DeploymentRecord
 

@@ -11,15 +11,15 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.frozen_states import rank_completeness
-from fluvial.stream_apps.views.expiry.frozen import FrozenState
+from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
 from fluvial.stream_apps.views.nodes.recomputing import Recomputer
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
 from fluvial.stream_apps.views.plan.nodes import ID, SCOPE
 from fluvial.stream_apps.views.rebuild.rewriting import ChoosePartitions
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
-from fluvial.stream_apps.views.workspace import Workspace
 
 # Below the ids of all events of a table, which may get those that the expired ones had.
 _FIRST_EXPIRED_ID = -(3 << 61)

@@ -9,17 +9,17 @@ from fluvial.stream_apps.checkpoints.frozen_states import select_frozen_state
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of, part_of
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.shared_state import SOURCE
-from fluvial.stream_apps.views.expiry.frozen import FrozenState
+from fluvial.stream_apps.views.dataflow.frozen import FrozenState
+from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
 from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
 from fluvial.stream_apps.views.rebuild.frozen_moves import FrozenMove
 from fluvial.stream_apps.views.rebuild.rewriting import ChoosePartitions
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
-from fluvial.stream_apps.views.tables.batches import TableUpdate, open_table
+from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate
+from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, open_table
 from fluvial.stream_apps.views.tables.events import EventTable
-from fluvial.stream_apps.views.tables.operator import ObserveUpdate
-from fluvial.stream_apps.views.tables.reader import TablePartition
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 log = logging.getLogger(__name__)

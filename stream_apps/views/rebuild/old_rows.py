@@ -10,12 +10,12 @@ from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.stored_rows import StoredRows, numbers
 from fluvial.settings import KafkaSettings
 from fluvial.storage.log.versions import last_version
-from fluvial.stream_apps.views.expiry.frozen_rows import find_frozen
+from fluvial.stream_apps.views.messages.result_records import cells_to_records, publish_deletions
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.read.versions import VERSION
 from fluvial.stream_apps.views.results.layout import EXACT
-from fluvial.stream_apps.views.results.records import cells_to_records, publish_deletions
 from fluvial.stream_apps.views.results.rows import find_expired, restore_rows
+from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.publisher import Publisher
 

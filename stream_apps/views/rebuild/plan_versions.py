@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from fluvial.operations.rebuild.deployed import Deployed, read_deployed
 from fluvial.plan.graph import Catalog
 from fluvial.settings.services import Settings
-from fluvial.stream_apps.views.deployed import read_recorded_digests, record_digests
+from fluvial.stream_apps.views.deployment.deployed_plans import read_recorded_digests, record_digests
 from fluvial.stream_apps.views.plan.faults import MINOR_FAULTS
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import partition_counts

@@ -4,7 +4,7 @@ from fluvial.declare.durations import format_duration
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.rebuild.changes import Change
 from fluvial.operations.rebuild.reach import now_ms
-from fluvial.stream_apps.views.expiry.marks import compute_horizon
+from fluvial.stream_apps.views.messages.expiry_marks import compute_horizon
 from fluvial.stream_apps.views.plan.nodes import POSITION
 from fluvial.stream_apps.views.rebuild.former_tables import FormerTable
 from fluvial.stream_apps.views.rebuild.table_rows import TableRows

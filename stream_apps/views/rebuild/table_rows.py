@@ -20,6 +20,7 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.plan.nodes import ID
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 from fluvial.stream_apps.views.rebuild import rewriting
@@ -27,11 +28,10 @@ from fluvial.stream_apps.views.rebuild.edits.conversion import RowConversion
 from fluvial.stream_apps.views.rebuild.edits.counts import EditCounts, count_conversion, count_differences
 from fluvial.stream_apps.views.rebuild.edits.replay import EditReplay, record_edit
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
+from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, TableOperator
+from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.storage.changes import numbers_of
-from fluvial.stream_apps.views.tables.batches import open_table
 from fluvial.stream_apps.views.tables.history import TableHistory
-from fluvial.stream_apps.views.tables.operator import ObserveUpdate, TableOperator
-from fluvial.stream_apps.views.tables.reader import TablePartition
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import DeploymentRecord, RecordedEdit

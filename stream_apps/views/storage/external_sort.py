@@ -12,13 +12,13 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes import portions
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage import portions
 from fluvial.stream_apps.views.storage.changes import measure_each_row, numbers_of, with_columns
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.scans import LEAST_ID
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, READ_ONCE, Store
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 SAMPLES_PER_PORTION = 64
 

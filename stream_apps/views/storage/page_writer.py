@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.storage.runs import (
 )
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 # A brief page needs no file if it has at most so many times the size of a small segment.
 BRIEF_PAGE_SCALE = 4

@@ -6,10 +6,10 @@ import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes import portions
+from fluvial.stream_apps.views.storage import portions
 from fluvial.stream_apps.views.storage.changes import measure_rows
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 
 class ChangeQueue:

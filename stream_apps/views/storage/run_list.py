@@ -29,7 +29,7 @@ from fluvial.stream_apps.views.storage.runs import (
 )
 from fluvial.stream_apps.views.storage.sections import Run, RunTotals, Section, SectionList, list_pages
 from fluvial.stream_apps.views.storage.segments import Segment
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 __all__ = ["Run", "RunList", "RunSize", "list_pages"]
 

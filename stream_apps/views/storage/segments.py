@@ -15,7 +15,7 @@ from fluvial.stream_apps.views.storage.block_reader import BlockReader
 from fluvial.stream_apps.views.storage.cache import CacheEntry
 from fluvial.stream_apps.views.storage.file_format import deserialize_rows, is_parquet, serialize_rows, unpack_rows
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
-from fluvial.stream_apps.views.workspace import Workspace, open_workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace, open_workspace
 
 __all__ = ["Segment", "cache_segment", "deserialize_rows", "serialize_rows"]
 

@@ -42,7 +42,7 @@ from fluvial.stream_apps.views.storage.runs import (
 )
 from fluvial.stream_apps.views.storage.scans import LEAST_ID, divide_keys, merge_range, read_first_rows, scan_pages
 from fluvial.stream_apps.views.storage.segments import Segment
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 # Every stored row begins with these.
 KEY_COLUMNS = (SCOPE, POSITION, ID, SIGN)

@@ -30,9 +30,9 @@ from fluvial.stream_apps.views.storage.changes import (
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, hash_rows
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, StoredTable
-from fluvial.stream_apps.views.workspace import Workspace
 
 # The ids of a pack's events. They are only kept if an expression could fail, whose dead letter names the event.
 EVENT_IDS = "__event_ids"

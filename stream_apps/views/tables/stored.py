@@ -20,10 +20,10 @@ from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, take_rows, with_columns
 from fluvial.stream_apps.views.storage.store import Store
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.key_placement import ANY_KEY, FIRST_DIVISOR, include_keys
 from fluvial.stream_apps.views.tables.widening import find_type_conflicts
-from fluvial.stream_apps.views.workspace import Workspace
 from fluvial.transport.deployment import APPLY_HINT
 
 KEY_TYPES = {SCOPE: "BIGINT", POSITION: "BIGINT", ID: "BIGINT", SIGN: "TINYINT"}

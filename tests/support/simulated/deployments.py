@@ -41,7 +41,7 @@ from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import connect
 from fluvial.stream_apps.checkpoints.leases import hold_lease
 from fluvial.stream_apps.loading import reload_sql_files
-from fluvial.stream_apps.views.tables.reader import _run_to_end
+from fluvial.stream_apps.views.deployment.table_reader import _run_to_end
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker
 from fluvial.testing.app import SimulatedApp

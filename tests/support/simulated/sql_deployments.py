@@ -26,7 +26,7 @@ from fluvial.stream_apps.checkpoints.snapshots import SegmentGroup, list_segment
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
-from fluvial.stream_apps.views.workspace import Workspace, open_workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace, open_workspace
 from fluvial.testing.inputs import encode_rows
 from fluvial.testing.kafka import HEARTBEAT_SECONDS
 from fluvial.testing.loop import Process, StuckError, Trace, current_process

@@ -21,9 +21,9 @@ from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.checkpoints.removal import SWEEP_SECONDS
 from fluvial.stream_apps.views.audit.reference import Row, compare_rows, list_rows
 from fluvial.stream_apps.views.declare.definitions import View
-from fluvial.stream_apps.views.operator import ViewOperator
+from fluvial.stream_apps.views.deployment.table_reader import TableReader
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.tables.reader import TableReader
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import Fault, Plan, Service, draw_plan
 from fluvial.testing.view_checks import check_versions, decode_rows

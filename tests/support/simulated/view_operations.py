@@ -23,7 +23,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.run.erasing import wait_for_views
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.views.audit.reference import compare_rows
-from fluvial.stream_apps.views.deployed import read_deployed_catalog, record_digests
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
 from fluvial.testing.cassandra import python_value
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS

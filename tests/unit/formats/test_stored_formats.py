@@ -39,7 +39,7 @@ from fluvial.stream_apps.checkpoints.registration import require_same_storage
 from fluvial.stream_apps.checkpoints.table_lists import select_listed
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import _read_messages
 from fluvial.stream_apps.views.freshness.positions import decode_positions, decode_table_digest
-from fluvial.stream_apps.views.shuffle import Receiver
+from fluvial.stream_apps.views.messages.shuffle import Receiver
 from fluvial.stream_apps.views.storage.file_format import unpack_rows
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.deployment import open_worker_records, unpack_deployment

@@ -9,7 +9,7 @@ import pytest
 from fluvial.formats.avro.schema import read_datum
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.sinks.tables import declared_target
-from fluvial.stream_apps.views.marks import REFRESH_HEADER
+from fluvial.stream_apps.views.messages.marks import REFRESH_HEADER
 from fluvial.stream_apps.views.plan.costs import describe_node
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.results.rows import fields_to_cells
@@ -33,7 +33,7 @@ def test_named_paths_exist():
         base = re.search(r"Short paths are in `(.+?)`", section)
         names = re.findall(r"`([\w/-]+(?:/|\.(?:py|md|sql|txt)))`", section)
         paths += [base[1] + name if base and not name.startswith(TOP_FOLDERS) else name for name in names]
-    assert "stream_apps/views/dataflow.py" in paths
+    assert "stream_apps/views/dataflow/dataflow.py" in paths
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 

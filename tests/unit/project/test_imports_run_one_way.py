@@ -6,6 +6,7 @@ import sys
 from functools import cache
 from graphlib import TopologicalSorter
 from importlib.util import resolve_name
+from itertools import combinations
 from pathlib import Path
 
 import pytest
@@ -53,9 +54,8 @@ MEMBERS = {
     "operations.audit": (f"{VIEWS}.audit", f"{PIPELINES}.audit"),
     f"{VIEWS}.audit.reference": (f"{VIEWS}.audit.external_rows",),
     "operations.erase": (f"{VIEWS}.erase", f"{PIPELINES}.erasure"),
-    "serving.sql": (f"{VIEWS}.read.sql", f"{VIEWS}.read.tables", f"{VIEWS}.read.table_scans"),
+    "serving.sql": (f"{VIEWS}.querying",),
     "serving.alerts": (f"{PIPELINES}.alerts",),
-    "stream_apps": (f"{VIEWS}.erase.state", f"{VIEWS}.results.records"),
     "plan": (f"{VIEWS}.plan", f"{PIPELINES}.plan", "stream_apps.bridge"),
     "declare": (f"{VIEWS}.declare", f"{PIPELINES}.declare"),
     "serving.query": (f"{VIEWS}.read", f"{VIEWS}.results.read_statement"),
@@ -71,6 +71,12 @@ MEMBERS = {
 }
 PARTS = {name: name for names in LAYERS for name in names}
 PARTS |= {member: name for name, members in MEMBERS.items() for member in members}
+# The packages of views, from the top: operations, the runtime, and then storage and plans. Each imports only later ones.
+VIEW_PACKAGES = (
+    *("rebuild", "erase", "audit", "querying", "deployment"),
+    *("scheduling", "runtime", "upgrade", "epochs", "dataflow", "nodes", "freshness", "messages"),
+    *("tables", "storage", "plan", "read", "results", "declare"),
+)
 # These run the operators of both engines through the protocol.
 NEUTRAL = ("checkpoints", "encoding", "hand_over", "left_out", "operators", "rebuilds", "stage", "tasks", "worker")
 FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
@@ -175,6 +181,12 @@ def find_imports(importer: str, imported: str, *, with_types: bool = True) -> li
         for other in imports(path, with_types=with_types) & modules().keys()
         if is_inside(other, imported)
     ]
+
+
+def test_packages_of_views_import_one_way() -> None:
+    assert {name.split(".")[3] for name in modules() if name.startswith(f"fluvial.{VIEWS}.")} == set(VIEW_PACKAGES)
+    for higher, lower in combinations(VIEW_PACKAGES, 2):
+        assert find_imports(f"{VIEWS}.{lower}", f"{VIEWS}.{higher}") == []
 
 
 def test_the_engines_only_meet_in_the_bridge() -> None:

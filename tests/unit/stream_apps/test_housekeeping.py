@@ -12,8 +12,7 @@ from fluvial.operations.stores.watch import StoreWatch
 from fluvial.run import lifecycle
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
-from fluvial.stream_apps.views import cache_tasks, trimming
-from fluvial.stream_apps.views.epochs import copier_watch
+from fluvial.stream_apps.views.scheduling import cache_tasks, copier_watch, trimming
 
 
 async def trim(fail, monkeypatch):

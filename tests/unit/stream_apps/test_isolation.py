@@ -16,15 +16,16 @@ from fluvial.operations.monitoring.paused_views import find_paused_views
 from fluvial.settings import KafkaSettings, WorkerSettings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
-from fluvial.stream_apps.isolation import frozen, lane, slowness, supervisor
+from fluvial.stream_apps.isolation import lane, slowness, supervisor
+from fluvial.stream_apps.isolation import suspended as suspended
 from fluvial.stream_apps.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.operators.protocol import EncodedColumns
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
-from fluvial.stream_apps.views.tasks import ViewTasks
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.clients import DEFAULT_CLIENTS
 from fluvial.transport.deployment import DeploymentRecord
@@ -103,8 +104,8 @@ class Partition:
     def count_rows(self, view):
         return sum(view in topic for topic, _ in self.results)
 
-    def list_frozen(self):
-        return {branch.step.name for branch in self.state.stage.branches if branch.is_frozen}
+    def list_suspended(self):
+        return {branch.step.name for branch in self.state.stage.branches if branch.is_suspended}
 
     def list_paused(self):
         manifests = {StateId("sales", 0, 0): Manifest(0, self.state.stage.state(), {})}
@@ -141,7 +142,7 @@ async def partition(stages, monkeypatch):
         return run(workspace, query, *arguments)
 
     monkeypatch.setattr(Workspace, "_run_within_memory", run_with_fault)
-    monkeypatch.setattr(frozen, "FIRST_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(suspended, "FIRST_RETRY_SECONDS", 0.01)
     monkeypatch.setattr(lane, "POLL_SECONDS", 0.02)
     monkeypatch.setattr(supervisor, "CHECK_SECONDS", 0.02)
     monkeypatch.setattr(supervisor, "MAX_LAP_SECONDS", 0.05)
@@ -159,7 +160,7 @@ async def partition(stages, monkeypatch):
 async def test_a_failing_view_is_paused_with_its_reader_and_resumes(partition, error):
     partition.before_roots = mock.Mock(side_effect=error)
     await partition.sell()
-    await partition.run_until(lambda: partition.list_frozen() == {"roots", "reader"})
+    await partition.run_until(lambda: partition.list_suspended() == {"roots", "reader"})
     await partition.sell()
     assert str(error) in partition.list_paused()["roots"]
     await partition.recover()
@@ -170,7 +171,7 @@ async def test_a_paused_view_whose_records_are_deleted_asks_for_a_rebuild(partit
     partition.log_start = 1
     partition.before_roots = mock.Mock(side_effect=MemoryError)
     await partition.sell()
-    await partition.run_until(partition.list_frozen)  # an earlier snapshot would not need the deleted record
+    await partition.run_until(partition.list_suspended)  # an earlier snapshot would not need the deleted record
     await partition.run_until(lambda: "apply --rebuild" in partition.list_paused().get("roots", ""))
     await partition.sell()
 
@@ -182,7 +183,7 @@ async def test_an_endless_statement_holds_back_neither_views_nor_checkpoints_nor
 
     partition.before_roots = run_for_ever
     await partition.sell()
-    await partition.run_until(lambda: partition.list_frozen() == {"roots", "reader"})
+    await partition.run_until(lambda: partition.list_suspended() == {"roots", "reader"})
     await partition.sell()
     assert not partition.list_paused()
 
@@ -201,10 +202,10 @@ async def test_a_slow_view_publishes_from_its_lane_and_returns(partition, monkey
 
     partition.before_roots = take_long
     await partition.sell()
-    await partition.run_until(partition.list_frozen)
+    await partition.run_until(partition.list_suspended)
     await partition.sell()
     await partition.run_until(lambda: partition.count_rows("reader") == 3)
-    assert "other" not in partition.list_frozen()
+    assert "other" not in partition.list_suspended()
     monkeypatch.setattr(slowness.SlowViews, "_is_slow", lambda *_: False)
     await partition.recover()
 
@@ -217,14 +218,14 @@ async def test_views_stay_together_in_a_backlog(partition):
     partition.before_roots = take_long
     await partition.sell()
     await partition.run_until(lambda: partition.count_rows("reader") == 2)
-    assert not partition.list_frozen()
+    assert not partition.list_suspended()
 
 
-def test_a_stage_whose_views_are_all_frozen_keeps_its_offset():
+def test_a_stage_whose_views_are_all_suspended_keeps_its_offset():
     stages = Stages(Declaration.from_sql(SQL + "CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n FROM sales"))
     stage = stages.new(stages.deployment.catalog.views[-1].shuffle_topic)
     stage.stopwatch = Stopwatch(DEFAULT_CLIENTS)
-    stage.freeze(stage.branches)
+    stage.suspend(stage.branches)
     stage.process(replace(fetch(stage, []), next_offset=7))
     restarted = stages.restart(stage)
     assert (restarted.next_offset, restarted.live_offset) == (0, 7)
@@ -240,9 +241,9 @@ def test_compiling_a_kernel_is_not_slow():
     assert not stopwatch.long_laps
 
 
-async def test_a_view_that_was_frozen_in_the_checkpoint_shares_its_table_again_without_a_batch(partition):
+async def test_a_view_that_was_suspended_in_the_checkpoint_shares_its_table_again_without_a_batch(partition):
     state = partition.state
-    state.stage.freeze(state.stage.branches[1:])
+    state.stage.suspend(state.stage.branches[1:])
     state.stage = partition.stages.restart(state.stage)
     assert not any(branch.head.shares for branch in state.stage.branches)
     await partition.worker.flush_if_due(state)

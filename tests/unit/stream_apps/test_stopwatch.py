@@ -15,7 +15,7 @@ from fluvial.stream_apps.isolation.stopwatch import StepInterruptedError, Stopwa
 from fluvial.stream_apps.views.plan.function_registry import register_function
 from fluvial.stream_apps.views.storage import cache
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.transport.clients import DEFAULT_CLIENTS
 
 

@@ -53,8 +53,8 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
 from fluvial.stream_apps.views.audit.results import AuditedView
-from fluvial.stream_apps.views.deployed import read_deployed_catalog
-from fluvial.stream_apps.views.shuffle_starts import ShuffleStart, read_shuffle_starts
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress, Patience

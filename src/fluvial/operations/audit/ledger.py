@@ -12,7 +12,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.views.deployed import read_deployed_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.groups import GroupProgress

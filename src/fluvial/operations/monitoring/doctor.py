@@ -29,7 +29,7 @@ from fluvial.serving.web.keys import KeyFile
 from fluvial.serving.web.loopback import is_loopback
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import DRIVER_ERRORS, connected
-from fluvial.stream_apps.views.deployed import read_deployed_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.transport.admin import RIGHTS_HINT, KafkaAdmin, KafkaRequestError, partitions_of
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.group_members import MISSING_GROUP

@@ -49,7 +49,7 @@ class RequiredRetention:
 
 
 # Compaction would keep the last record of a key instead of its greatest version, and would remove the marks of views.
-# Workers delete what they have stored instead (`fluvial.stream_apps.views.trimming`).
+# Workers delete what they have stored instead (`fluvial.stream_apps.views.scheduling.trimming`).
 KEEP_ROWS = RequiredRetention(
     {"cleanup.policy": "delete", "retention.ms": "-1", SIZE_RETENTION: "-1"},
     "Kafka deletes current rows of this changing table",

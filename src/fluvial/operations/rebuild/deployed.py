@@ -13,8 +13,8 @@ from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, add_owners
 from fluvial.stream_apps.rebuilds import FORMER_PREFIX, list_needed_seeds, seed_name
+from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
-from fluvial.stream_apps.views.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.messages import write_records

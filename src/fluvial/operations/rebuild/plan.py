@@ -34,7 +34,7 @@ from fluvial.stream_apps.pipelines.rebuild.replays import needs_written_rows, re
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, with_dependents
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.rebuilds import operator_owners
-from fluvial.stream_apps.views.deployed import read_deployed_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, SHUFFLE_SUFFIX, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.plan import Damage, ViewPlanner, find_altered_tables, plan_retentions

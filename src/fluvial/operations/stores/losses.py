@@ -30,7 +30,7 @@ from fluvial.plan.results import ResultTable
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from fluvial.stream_apps.views.deployed import read_deployed_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
 from fluvial.transport.groups import CommittedOffsets

@@ -34,7 +34,7 @@ from fluvial.run.writing.scripts import Delete, Insert
 from fluvial.serving.sql import Database, Options, StatementError
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.read.tables import StoredTableSource
+from fluvial.stream_apps.views.querying.tables import StoredTableSource
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.publisher import Publisher

@@ -20,7 +20,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
 
 if TYPE_CHECKING:
-    from fluvial.stream_apps.views.read.tables import StoredTableSource
+    from fluvial.stream_apps.views.querying.tables import StoredTableSource
 
 SERIES = "series"
 
@@ -65,7 +65,7 @@ class StoredTables:
                 source.close()
 
     def _open(self, name: str) -> Source:
-        from fluvial.stream_apps.views.read.tables import StoredTableSource  # loads DuckDB
+        from fluvial.stream_apps.views.querying.tables import StoredTableSource  # loads DuckDB
 
         with self._lock:
             if name not in self._sources:
@@ -106,7 +106,7 @@ def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str,
 
 
 def _view_tables(store: Store, table: QueryTable, settings: Settings, catalog: Catalog) -> dict[str, SqlTable]:
-    from fluvial.stream_apps.views.read.sql import ArchivedView, ViewTable  # loads DuckDB
+    from fluvial.stream_apps.views.querying.sql import ArchivedView, ViewTable  # loads DuckDB
 
     tables = {table.name.lower(): SqlTable(partial(ViewTable, store, table), table.name)}
     topic = next((view.result_topic for view in catalog.views if view.name == table.name), None)

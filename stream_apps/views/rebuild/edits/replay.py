@@ -20,12 +20,12 @@ from fluvial.stream_apps.views.plan.nodes import ID
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.rebuild.edits.conversion import RowConversion, find_violations, unite_masks
 from fluvial.stream_apps.views.rebuild.edits.declarations import TableEdit
+from fluvial.stream_apps.views.runtime.table_updates import open_table, read_as_declared
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
-from fluvial.stream_apps.views.tables.batches import open_table, read_as_declared
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.events import offset_of_event
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.tables.widening import keeps_all_values
-from fluvial.stream_apps.views.workspace import Workspace
 from fluvial.transport.deployment import RecordedEdit
 
 

@@ -14,12 +14,12 @@ from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.stored_rows import StoredRows
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.declare.renames import resolve_renames
-from fluvial.stream_apps.views.expiry.frozen_rows import find_frozen
+from fluvial.stream_apps.views.messages.result_records import cells_to_records
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild.edits.casts import cast_values
 from fluvial.stream_apps.views.results.layout import PLACE, ROW_ID, ViewLayout, carrier_type
-from fluvial.stream_apps.views.results.records import cells_to_records
 from fluvial.stream_apps.views.results.rows import find_expired, restore_rows, run_query, store_rows
+from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
 from fluvial.stream_apps.views.storage.changes import with_columns
 from fluvial.transport.deployment import DeploymentRecord, FrozenRows
 from fluvial.transport.publisher import Publisher

@@ -22,8 +22,8 @@ from fluvial.producers.external.detected_format import DetectedFormat
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.protobuf_format import ProtobufFormat
 from fluvial.producers.table_text import format_table
+from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.storage.changes import consolidate
-from fluvial.stream_apps.views.tables.batches import open_table
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.testing import ExternalRecord, run
 from support.batches import framed

@@ -20,10 +20,10 @@ from fluvial.serving.sql import Database, ForbiddenTableError, Options, Statemen
 from fluvial.serving.web.keys import Grant
 from fluvial.settings import Settings, SqlSettings
 from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.stream_apps.views.read.tables import StoredTableSource
+from fluvial.stream_apps.views.querying.tables import StoredTableSource
+from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.storage.runs import Page
 from fluvial.stream_apps.views.tables import events
-from fluvial.stream_apps.views.tables.batches import open_table
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.transport.partitioner import partition_for
 from support import mysql
@@ -200,7 +200,7 @@ def test_a_paused_result_keeps_its_files(database, tables, monkeypatch):
         leases.clear()
 
     monkeypatch.setattr("fluvial.stream_apps.checkpoints.opening.lease_files", lease_files)
-    monkeypatch.setattr("fluvial.stream_apps.views.read.tables.LEASE_AFTER_SECONDS", 0)
+    monkeypatch.setattr("fluvial.stream_apps.views.querying.tables.LEASE_AFTER_SECONDS", 0)
     with database.stream("SELECT power FROM readings"):
         until(lambda: leases, 30)
     assert not leases

@@ -20,8 +20,8 @@ from fluvial.serving.web.keys import Grant
 from fluvial.settings import Settings, WorkerSettings
 from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.views.read.tables import StoredTableSource
-from fluvial.stream_apps.views.tables.batches import open_table
+from fluvial.stream_apps.views.querying.tables import StoredTableSource
+from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from support import mysql

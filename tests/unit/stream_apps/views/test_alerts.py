@@ -16,10 +16,10 @@ from fluvial.serving.api.access import series_by_id
 from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints import chunked_dict
 from fluvial.stream_apps.operators.protocol import EncodedRecords
-from fluvial.stream_apps.views.alerts import ViewAlerts
-from fluvial.stream_apps.views.marks import AlertMark, ErasureMark
+from fluvial.stream_apps.views.messages.marks import AlertMark, ErasureMark
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
+from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.testing import run
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
 from fluvial.transport.deployment import DeploymentRecord, Rebuild

@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from fluvial.stream_apps.views.nodes import portions
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.storage import portions
 from fluvial.stream_apps.views.storage.runs import Page
 from fluvial.stream_apps.views.tables import events
 from support.dataflows import (
@@ -32,7 +32,7 @@ VIEWS = {
 @pytest.mark.parametrize("name", VIEWS)
 def test_updates_erasures_and_restarts_during_a_backfill(name, monkeypatch):
     use_tiny_thresholds(monkeypatch)
-    monkeypatch.setattr("fluvial.stream_apps.views.dataflow.PASSES_PER_REFRESH", 1)
+    monkeypatch.setattr("fluvial.stream_apps.views.dataflow.dataflow.PASSES_PER_REFRESH", 1)
     view = plan(VIEWS[name])
     records = random_records(random.Random(1), count=120)
     partitions = Partitions(view)

@@ -10,9 +10,9 @@ from fluvial.errors import LostFileError, StorageUnavailableError
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.hand_over import PartitionDroppedError
 from fluvial.stream_apps.tasks import file_retries
-from fluvial.stream_apps.views import cache_tasks
+from fluvial.stream_apps.views.scheduling import cache_tasks
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 OUTAGE = StorageUnavailableError("no answer")
 

@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.views.epochs import copier_watch
+from fluvial.stream_apps.views.scheduling import copier_watch
 from fluvial.transport.groups import GroupPosition
 
 

@@ -10,11 +10,11 @@ from fluvial.settings.services import WorkerSettings
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.views.audit.reference import compare_rows
-from fluvial.stream_apps.views.epochs import pacing
-from fluvial.stream_apps.views.epochs.rounds import Round
-from fluvial.stream_apps.views.marks import REFRESH_HEADER
-from fluvial.stream_apps.views.operator import ViewOperator
+from fluvial.stream_apps.views.messages.marks import REFRESH_HEADER
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.views.scheduling import pacing
+from fluvial.stream_apps.views.scheduling.rounds import Round
 from fluvial.testing.memory import PARTITIONS
 from fluvial.testing.view_epochs import PrefixQuery
 from support.dataflows import START, declare, plan, random_records, use_tiny_thresholds

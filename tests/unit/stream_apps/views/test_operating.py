@@ -12,7 +12,7 @@ from fluvial.run.ticker import live_topics
 from fluvial.settings import KafkaSettings, settings_from
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.marks import refresh_mark
+from fluvial.stream_apps.views.messages.marks import refresh_mark
 from fluvial.stream_apps.views.rebuild.live_changes import can_reload
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.dead_letters import DeadLetterLimit

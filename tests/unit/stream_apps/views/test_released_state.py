@@ -7,8 +7,8 @@ import pytest
 
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.first_offsets import TableLogs
+from fluvial.stream_apps.views.deployment.table_starter import TableStarter
 from fluvial.stream_apps.views.plan import nodes
-from fluvial.stream_apps.views.tables.starting import TableStarter
 from support.dataflows import use_tiny_thresholds
 from support.record_views import list_contents
 from support.view_recordings import (
@@ -35,24 +35,24 @@ UNRELEASED_KINDS = set()
 COPY_LAYOUTS = ["fold", "fold, no identity", "accumulate", "no identity", "total", "no version", "change data"]
 # These decide what is published at an offset. The recordings were made with smaller values, and would not notice a change.
 THRESHOLDS = {
-    "dataflow.OUTPUT_BYTES": 8 << 20,
-    "dataflow.PASSES_PER_REFRESH": 8,
+    "dataflow.dataflow.OUTPUT_BYTES": 8 << 20,
+    "dataflow.dataflow.PASSES_PER_REFRESH": 8,
     "nodes.backlog_sorting.MANY_SCOPES": 8_192,
     "nodes.backlog_sorting.MAX_ROWS_PER_SCOPE": 8,
     "nodes.backlog_sorting.MAX_SORTED_BYTES": 2 << 30,
     "storage.external_sort.SAMPLES_PER_PORTION": 64,
     "nodes.joining.COALESCED_BATCHES": 32,
-    "schedule.REFRESH_BYTES": 8 << 20,
+    "runtime.schedule.REFRESH_BYTES": 8 << 20,
     "tables.packing.WAITING_BYTES": 6 << 20,
-    "nodes.portions.BYTES_PER_REFRESH": 16 << 20,
-    "nodes.portions.MOST_DIRTY_REGIONS": 200_000,
-    "nodes.portions.ROWS_PER_REFRESH": 400_000,
+    "storage.portions.BYTES_PER_REFRESH": 16 << 20,
+    "storage.portions.MOST_DIRTY_REGIONS": 200_000,
+    "storage.portions.ROWS_PER_REFRESH": 400_000,
     "nodes.recomputing.READS_PER_CHANGE": 4,
     "nodes.recomputing.STATEMENTS_PER_REFRESH": 200,
     "nodes.top_n.MIN_SAVING": 4,
     "nodes.top_n.SPARE_ROWS": 500,
-    "shuffle.PIECE_BYTES": 512 << 10,
-    "shuffle.ROWS_PER_STREAM": 20_000,
+    "messages.shuffle.PIECE_BYTES": 512 << 10,
+    "messages.shuffle.ROWS_PER_STREAM": 20_000,
     "storage.store.LARGE_BYTES": 1 << 20,
     "storage.store.MERGE_STEP_BYTES": 128 << 20,
     "storage.store.SEALED_ROWS": 32_000,

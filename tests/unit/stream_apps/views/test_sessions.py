@@ -6,11 +6,11 @@ import duckdb
 import pyarrow as pa
 import pytest
 
-from fluvial.stream_apps.views import sessions
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
-from fluvial.stream_apps.views.prepared_statements import BINDING_ERRORS, RESULT_BATCH_ROWS, fetch_table
-from fluvial.stream_apps.views.sessions import DATABASE_BYTES_PER_PLAN, Session
+from fluvial.stream_apps.views.storage import sessions
+from fluvial.stream_apps.views.storage.prepared_statements import BINDING_ERRORS, RESULT_BATCH_ROWS, fetch_table
+from fluvial.stream_apps.views.storage.sessions import DATABASE_BYTES_PER_PLAN, Session
 
 TYPES = {"n": "BIGINT", "name": "VARCHAR"}
 CAPACITY = 3

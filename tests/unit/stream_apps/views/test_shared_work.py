@@ -5,10 +5,10 @@ import random
 import pytest
 
 from fluvial.stream_apps.operators.protocol import EncodedRecords
-from fluvial.stream_apps.views.marks import ErasureMark
-from fluvial.stream_apps.views.operator import ViewOperator
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
-from fluvial.stream_apps.views.tables.operator import TableOperator
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from support.dataflows import assert_same_rows, declare, plan, random_records, rows_by_sql
 from support.epoch_cluster import Cluster
 
@@ -116,7 +116,7 @@ def test_epoch_of_one_reader_starts_none_in_another(cluster):
 
 
 def test_changes_wait_in_one_segment_for_all_views_also_when_a_barrier_cuts_it(cluster, monkeypatch):
-    monkeypatch.setattr("fluvial.stream_apps.views.tables.operator.SHARED_ROWS", 1)
+    monkeypatch.setattr("fluvial.stream_apps.views.runtime.table_operator.SHARED_ROWS", 1)
     cluster.publish_events("readings", RECORDS["readings"][30:40])
     barrier = cluster.prepare_barrier("v")
     cluster.publish_events("readings", RECORDS["readings"][40:])

@@ -11,8 +11,8 @@ from fluvial.operations.rebuild.deployed import Deployed
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log
-from fluvial.stream_apps.views import shuffle_starts
-from fluvial.stream_apps.views.shuffle_starts import ShuffleStart, settle_shuffle_starts
+from fluvial.stream_apps.views.deployment import shuffle_starts
+from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, settle_shuffle_starts
 from fluvial.transport.admin import TopicShape
 from fluvial.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.transport.groups import GroupPosition

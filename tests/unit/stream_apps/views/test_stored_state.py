@@ -21,7 +21,7 @@ from fluvial.stream_apps.views.plan.nodes import Access
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.changes import measure_rows
 from fluvial.stream_apps.views.storage.hashing import hash_rows, positions_of, scopes_of
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.transport.messages import PlainRecord, columns_of
 from support.dataflows import shared_workspace
 from support.stages import Stages

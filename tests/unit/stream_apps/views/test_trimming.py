@@ -9,7 +9,7 @@ from confluent_kafka import KafkaError
 from fluvial.errors import TransportError
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
-from fluvial.stream_apps.views import trimming
+from fluvial.stream_apps.views.scheduling import trimming
 from fluvial.transport.admin import KafkaAdmin
 
 PLACE = ("meters", 0)

@@ -19,8 +19,8 @@ from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.usage import USAGE, PartitionUsage, ViewMeter
-from fluvial.stream_apps.views.former_operator import FormerViewOperator
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.runtime.former_operator import FormerViewOperator
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from support.view_runs import ViewRun
 
@@ -82,8 +82,8 @@ def test_shared_work_counts_once_for_the_step_that_does_it(catalog, clock):
     ] * 2
 
     for stage in 2 * list(run._stages.values()):
-        stage.freeze([branch for branch in stage.branches if branch.step.can_be_isolated])
-        stage.thaw([branch for branch in stage.branches if branch.is_frozen])
+        stage.suspend([branch for branch in stage.branches if branch.step.can_be_isolated])
+        stage.resume([branch for branch in stage.branches if branch.is_suspended])
         worker_metrics.update(stage, StageOutput())
     assert worker_metrics._operator_counters[metrics.VIEW_CPU].counts[("roots",)] == pytest.approx(clock())
 

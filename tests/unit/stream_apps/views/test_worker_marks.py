@@ -13,7 +13,7 @@ from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage_factory import StageFactory
-from fluvial.stream_apps.views.tasks import ViewTasks
+from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.clients import DEFAULT_CLIENTS
 from fluvial.transport.deployment import DeploymentRecord
@@ -95,7 +95,7 @@ async def test_a_live_view_waits_for_the_timer_only_under_load(has_spare_time, l
 
 @pytest.mark.parametrize("ending", ["mark", "hand-over"])
 async def test_the_events_of_a_dirty_view_wait_for_its_mark(ending, monkeypatch):
-    monkeypatch.setattr("fluvial.stream_apps.views.tasks.MARK_DELAY_SECONDS", 3600)
+    monkeypatch.setattr("fluvial.stream_apps.views.scheduling.tasks.MARK_DELAY_SECONDS", 3600)
     stages = Stages(Declaration.from_sql(SQL))
     stage = stages.new("sales")
     worker = new_worker(stages.deployment, stage)

@@ -10,7 +10,7 @@ import pytest
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, arrays_of
-from fluvial.stream_apps.views.marks import ERASURE_HEADER, ErasureMark, mark_record
+from fluvial.stream_apps.views.messages.marks import ERASURE_HEADER, ErasureMark, mark_record
 from fluvial.testing.memory import Deployment, MemoryWorker
 from fluvial.transport.publisher import ProducerRecord
 

@@ -6,7 +6,7 @@ import pytest
 
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.expiry import dataflow
+from fluvial.stream_apps.views.dataflow import expiry as dataflow
 from support.dataflows import random_records, use_tiny_thresholds
 from support.expiring import MINUTE_MS, START_MS, ExpiringCluster, declare_expiring
 from support.seeds import split_seeds

@@ -10,7 +10,7 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.isolation.frozen import Pause
+from fluvial.stream_apps.isolation.suspended import Pause
 from fluvial.stream_apps.views.plan.expiry.bounds import find_least_value, find_next_value
 from support.dataflows import INSTANT
 from support.expiring import START_MS, ExpiringCluster

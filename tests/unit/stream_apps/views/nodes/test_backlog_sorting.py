@@ -8,9 +8,9 @@ from functools import cache
 import numpy as np
 import pytest
 
-from fluvial.stream_apps.views.dataflow import TABLE
-from fluvial.stream_apps.views.nodes import backlog_sorting, portions
-from fluvial.stream_apps.views.storage import store
+from fluvial.stream_apps.views.dataflow.dataflow import TABLE
+from fluvial.stream_apps.views.nodes import backlog_sorting
+from fluvial.stream_apps.views.storage import portions, store
 from fluvial.transport.messages import columns_of
 from support.dataflows import (
     START,

@@ -12,11 +12,11 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.dataflow import TABLE, Dataflow, name_results
-from fluvial.stream_apps.views.marks import ErasureMark
+from fluvial.stream_apps.views.dataflow.dataflow import TABLE, Dataflow, name_results
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.costs import name_strategy
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.tables.batches import erase_rows, open_table
+from fluvial.stream_apps.views.runtime.table_updates import erase_rows, open_table
 from support.dataflows import assert_same_rows, plan, rows_by_sql, shared_workspace, use_tiny_thresholds
 from support.view_runs import check_views, plan_catalog
 

@@ -5,7 +5,8 @@ from datetime import timedelta
 import pytest
 
 from fluvial import Declaration
-from fluvial.stream_apps.views.nodes import joining, map_queue, portions, ranking, recomputing
+from fluvial.stream_apps.views.nodes import joining, map_queue, ranking, recomputing
+from fluvial.stream_apps.views.storage import portions
 from fluvial.testing import run, simulate
 from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql
 

@@ -4,10 +4,10 @@ from datetime import timedelta
 
 import pytest
 
-from fluvial.stream_apps.views.nodes import portions
 from fluvial.stream_apps.views.nodes.joining import Joiner
 from fluvial.stream_apps.views.nodes.outer_joining import OuterJoiner
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage import portions
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql
 
 pytestmark = pytest.mark.extended

@@ -11,7 +11,7 @@ from fluvial.stream_apps.views.nodes.buckets import Bucket, compute_buckets
 from fluvial.stream_apps.views.nodes.neighbours import NeighbourStatement
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access
 from fluvial.stream_apps.views.storage.hashing import positions_of
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.dataflows import Partitions, assert_same_rows, plan, random_records, rows_by_sql
 
 RECORDS = random_records(random.Random(3))

@@ -14,9 +14,9 @@ from fluvial.plan.graph import Catalog
 from fluvial.serving.api.live_topics import LiveViewEncoder
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.views.audit.comparison import ViewComparison
+from fluvial.stream_apps.views.messages.result_records import cells_to_records
 from fluvial.stream_apps.views.results.expiry import compute_expiries
 from fluvial.stream_apps.views.results.layout import ViewLayout
-from fluvial.stream_apps.views.results.records import cells_to_records
 from fluvial.stream_apps.views.results.rows import cells_to_fields, find_expired, store_rows
 from fluvial.testing.memory import Deployment
 from fluvial.transport.messages import PlainRecord, columns_of

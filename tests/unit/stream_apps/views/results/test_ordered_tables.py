@@ -11,10 +11,10 @@ import pytest
 
 from fluvial import Declaration, testing
 from fluvial.stream_apps.views.audit.reference import ViewReference, list_rows
-from fluvial.stream_apps.views.dataflow import name_results
+from fluvial.stream_apps.views.dataflow.dataflow import name_results
+from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records
 from fluvial.stream_apps.views.plan.planner import plan_view
 from fluvial.stream_apps.views.results.layout import ROW, ROW_ID, ViewLayout, can_be_ordered, carrier_type
-from fluvial.stream_apps.views.results.records import ViewChanges, changes_to_records
 from fluvial.stream_apps.views.results.rows import cells_to_fields, fields_to_cells, restore_rows, store_rows
 from fluvial.stream_apps.views.results.values import read_values
 from support.dataflows import TABLES, Partitions, random_records, reference_database

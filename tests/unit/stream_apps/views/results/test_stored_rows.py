@@ -10,10 +10,10 @@ from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow import KeyTextError
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
+from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records, encode_changes
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.results.layout import EXACT, ViewLayout, carrier_type
-from fluvial.stream_apps.views.results.records import ViewChanges, changes_to_records, encode_changes
 from fluvial.stream_apps.views.results.rows import (
     cells_to_fields,
     fields_to_cells,

@@ -19,7 +19,7 @@ from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_con
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns, with_sign
 from fluvial.stream_apps.views.storage.copies import OpenFile
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.checkpoint_owners import Bucket
 from support.file_reads import count_reads, open_directory, upload_state
 from support.old_releases import RELEASE_0_4, build_command, extract_release

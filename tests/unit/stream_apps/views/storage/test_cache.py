@@ -21,7 +21,7 @@ from fluvial.stream_apps.views.storage.changes import with_sign
 from fluvial.stream_apps.views.storage.folder import FOLDER_PREFIX
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 PAGE_ROWS = 400
 SCOPES = 20

@@ -10,7 +10,7 @@ import pytest
 
 from fluvial.formats.columnar.columns import longs, spans_from_strings
 from fluvial.formats.columnar.records import EventColumns
-from fluvial.stream_apps.views import shuffle
+from fluvial.stream_apps.views.messages import shuffle
 from fluvial.stream_apps.views.nodes import reach as reaches
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Reach
@@ -22,7 +22,7 @@ from fluvial.stream_apps.views.storage.kernels import sort_keys
 from fluvial.stream_apps.views.storage.page_format import PageFormat, match_positions
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Page, find_slots
-from fluvial.stream_apps.views.workspace import Workspace
+from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.dataflows import shared_workspace
 
 SCHEMA = pa.schema(

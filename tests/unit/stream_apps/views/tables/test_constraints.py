@@ -26,7 +26,7 @@ from fluvial.storage.archive.events import event_row_format
 from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.plan.table_schemas import table_schema
 from fluvial.stream_apps.views.rebuild.rewriting import copy_versions
-from fluvial.stream_apps.views.tables.batches import open_table
+from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.widening import can_widen
 from fluvial.testing import run
 from support.table_producers import NOW_MS, converter_of, import_file, read_back, validator_of

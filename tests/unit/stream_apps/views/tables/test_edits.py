@@ -15,16 +15,16 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.views.declare.renames import guess_renames
-from fluvial.stream_apps.views.marks import ErasureMark
+from fluvial.stream_apps.views.deployment.table_reader import TablePartition
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.rebuild.edits.declarations import find_edit
 from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows
-from fluvial.stream_apps.views.schedule import BatchPart
-from fluvial.stream_apps.views.tables.batches import apply_parts, open_table
-from fluvial.stream_apps.views.tables.reader import TablePartition
+from fluvial.stream_apps.views.runtime.schedule import BatchPart
+from fluvial.stream_apps.views.runtime.table_updates import apply_parts, open_table
 from fluvial.transport.deployment import DeploymentRecord, Rebuild, pack_deployment, unpack_deployment
 from support.table_edits import EditedTable, Loss
 from support.table_rows import records_of, workspace

@@ -13,16 +13,16 @@ from fluvial.plan.digests import SELECT_OF
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import with_prefix
 from fluvial.stream_apps.rebuilds import StageRebuilds
+from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE
 from fluvial.stream_apps.views.plan.step import describe_options
 from fluvial.stream_apps.views.storage.changes import ADDED, with_columns, with_sign
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
+from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.completeness import find_lacks
-from fluvial.stream_apps.views.tables.first_state import TableSources, begin_table
 from fluvial.stream_apps.views.tables.history import Period
 from fluvial.stream_apps.views.tables.stored import match_names
-from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.transport.deployment import DeploymentRecord
 from support.dataflows import use_tiny_thresholds
 from support.view_recordings import deploy

@@ -21,7 +21,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.declare.definitions import SqlColumn
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.plan.table_schemas import schema_columns, table_schema
-from fluvial.stream_apps.views.tables.batches import open_table
+from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from support.table_rows import (
     AN_UUID,

@@ -1,0 +1,1 @@
+"""Passes changes through the nodes of one view in one partition. It knows nothing of Kafka or epochs."""

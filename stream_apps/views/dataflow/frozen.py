@@ -1,0 +1,169 @@
+"""The frozen state of a first step: a second copy of the node, which gets each event when it expires.
+
+The node's own state mixes expired and present events. An erasure or a rebuild needs this copy to compute it again.
+"""
+
+from collections.abc import Iterable
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.checkpoints.frozen_states import BEGAN_LATE, COMPLETE_FROM, read_complete_from
+from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.dataflow.dataflow import Dataflow
+from fluvial.stream_apps.views.messages.marks import ErasureMark
+from fluvial.stream_apps.views.nodes.expiring import expire_rows
+from fluvial.stream_apps.views.nodes.mapping import Mapper
+from fluvial.stream_apps.views.nodes.stateful import StatefulNode
+from fluvial.stream_apps.views.plan.costs import name_stored_rows
+from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
+from fluvial.stream_apps.views.plan.expiry.frontiers import NodeCutoffs
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Map
+from fluvial.stream_apps.views.storage.changes import (
+    ADDED,
+    find_difference,
+    is_among,
+    numbers_of,
+    with_sign,
+)
+from fluvial.stream_apps.views.storage.hashing import LAST
+from fluvial.stream_apps.views.storage.portions import cut_portions
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.views.tables.stored import StoredTable
+
+_NO_SCOPES = np.zeros(0, np.int64)
+
+
+class _AddingDataflow(Dataflow):
+    """It gets no removals, so it need not store the answers of functions."""
+
+    def _open_mapper(self, node: Map) -> Mapper:
+        return Mapper(node, self._view.types, self._workspace)
+
+
+class FrozenState:
+    """It changes together with the table, however far the node is behind.
+
+    Attributes:
+        complete_from: the time before which its output lacks rows or events, if there is one.
+        began_late: whether any of its rows may lack events, which expired before it began.
+        stale_scopes: those in which the node needs `correct` after an erasure.
+    """
+
+    def __init__(self, step: FirstStep, workspace: Workspace, table: StoredTable) -> None:
+        self.step = step
+        self._workspace = workspace
+        self._flow = self._open_flow(table)
+        self.complete_from: int | None = None
+        self.began_late = False
+        self.stale_scopes: I64 = _NO_SCOPES
+
+    @property
+    def runner(self) -> StatefulNode:
+        """The copy of the node."""
+        return _runner_of(self._flow)
+
+    def _open_flow(self, table: StoredTable) -> Dataflow:
+        flow = _AddingDataflow(self.step.plan, self.step.scan.table, table.partition, self._workspace, table)
+        flow.table = None  # it must not keep the files of that moment
+        return flow
+
+    def add_events(self, events: Iterable[pa.Table], memory_mb: int) -> None:
+        """Add events that expire, in the order of their ids."""
+        self._feed(self._flow, events, memory_mb)
+
+    def _feed(self, flow: Dataflow, events: Iterable[pa.Table], memory_mb: int) -> None:
+        """The node itself has reported the failures."""
+        flow.set_memory(memory_mb)
+        names = [ID, SIGN, *self.step.plan.fields_of(self.step.scan.table)]
+        for portion in cut_portions(rows.select(names) for rows in events):
+            flow.receive_rows(portion)
+            while flow.is_dirty:
+                flow.refresh(is_backlog=False)
+
+    def expire(self, cutoffs: NodeCutoffs) -> None:
+        """Drop the rows that the node has dropped."""
+        expire_rows(self.step.node, self.runner, cutoffs)
+        if cutoffs.output is not None:
+            self.complete_from = max(cutoffs.output.time, self.complete_from or -LAST)
+
+    # --- erasures
+
+    def erase(self, mark: ErasureMark, removals: pa.Table, table: StoredTable) -> None:
+        """Drop the groups and the leading rows of an id. Note where the node will miss that, or its expired events."""
+        node = self.step.node
+        columns = self.step.list_erasable_columns(mark.column)
+        scopes = [self.stale_scopes, *(self._drop_id(mark, column) for column in columns)]
+        if name_stored_rows(node) == "output":
+            of_removals = self._open_flow(table)
+            self._feed(of_removals, [with_sign(removals, ADDED)], self._flow.memory_mb)
+            for rows in _runner_of(of_removals).stores[-1].scan():
+                frozen_rows = self.runner.stores[-1].read(_cover_scopes(np.unique(numbers_of(rows, SCOPE))))
+                scopes.append(numbers_of(frozen_rows, SCOPE))
+        self.stale_scopes = np.unique(np.concatenate(scopes))
+        for store in self.runner.stores:
+            store.purge()
+
+    def _drop_id(self, mark: ErasureMark, column: str) -> I64:
+        """Return the scopes that have had it."""
+        stores = self.runner.stores
+
+        def find_erased(rows: pa.Table) -> Mask:
+            return mark.matches(rows[column].combine_chunks())
+
+        parts = (rows for store in stores if column in store.schema.names for rows in store.scan())
+        scopes = np.concatenate([_NO_SCOPES, *(numbers_of(rows, SCOPE)[find_erased(rows)] for rows in parts)])
+        for store in stores:
+            store.purge()
+            has_column = column in store.schema.names
+            store.drop_rows(find_erased if has_column else lambda rows: is_among(numbers_of(rows, SCOPE), scopes))
+        return scopes
+
+    def correct(self, runner: StatefulNode, table: StoredTable, cutoffs: NodeCutoffs | None) -> pa.Table:
+        """Compute the stale scopes of the node from this state and the table, and return the changes of its output."""
+        flow = self._open_flow(table)
+        exact = _runner_of(flow)
+        exact.restore(arrays_of(self.runner.state()))
+        self._feed(flow, table.scan(), self._flow.memory_mb)
+        if cutoffs is not None:
+            expire_rows(self.step.node, exact, cutoffs)
+        regions = _cover_scopes(self.stale_scopes)
+        self.stale_scopes = _NO_SCOPES
+        changes = []
+        for store, exact_store in zip(runner.stores, exact.stores, strict=True):
+            compared = [name for name in store.schema.names if name not in (POSITION, ID, SIGN)]
+            changes.append(store.write(find_difference(store.read(regions), exact_store.read(regions), compared)))
+        return changes[-1].select([ID, SIGN, *self.step.node.columns])
+
+    # --- checkpoints
+
+    def describe_completeness(self) -> State:
+        """Return the part of its state that says what it lacks."""
+        state: State = {COMPLETE_FROM: np.array([] if self.complete_from is None else [self.complete_from], np.int64)}
+        if self.began_late:
+            state[BEGAN_LATE] = np.ones(1, np.int64)
+        return state
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        return {**self.describe_completeness(), "stale": self.stale_scopes, **with_prefix("nodes", self._flow.state())}
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned, also for a step of another view with the same digest."""
+        self.complete_from = read_complete_from(arrays)
+        self.began_late = BEGAN_LATE in arrays
+        self.stale_scopes = arrays["stale"].copy()
+        self._flow.restore(part_of("nodes", arrays))
+
+
+def _runner_of(flow: Dataflow) -> StatefulNode:
+    [runner] = flow.stateful.values()
+    return runner
+
+
+def _cover_scopes(scopes: I64) -> Regions:
+    lasts = np.full(len(scopes), LAST)
+    return Regions(scopes, -lasts, lasts)

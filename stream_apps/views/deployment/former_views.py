@@ -1,0 +1,75 @@
+"""The former version of a changed view, which a worker keeps running until the new one has caught up.
+
+It continues its state and generation under the name ``former:VIEW``. Its plan exists only in workers that ran it before the
+change. Nothing depends on it: in any other worker it ends, and its table keeps the rows that it has.
+"""
+
+from dataclasses import dataclass, replace
+
+from fluvial.plan.digests import SELECT_OF
+from fluvial.stream_apps.encoding import TopicEncoders
+from fluvial.stream_apps.rebuilds import FORMER_PREFIX
+from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import ViewStep
+from fluvial.transport.deployment import Rebuild
+
+
+@dataclass(frozen=True)
+class FormerViewStep(ViewStep):
+    """It only runs in partitions that have its state."""
+
+    operator = "views.runtime.former_operator:FormerViewOperator"
+
+    @property
+    def name(self) -> str:
+        return FORMER_PREFIX + self.view.name
+
+    def describe(self) -> dict[str, str]:
+        return {SELECT_OF + self.name: self.view.digest}
+
+
+def add_former_views(factory: StageFactory, running: StageFactory) -> StageFactory:
+    """Return the factory of a new revision, with the running versions of the views that stay live."""
+    steps = {step.name: step for plan in running.plans.values() for step in plan.steps if isinstance(step, ViewStep)}
+    for name in factory.deployment.live_former_views:
+        # A version that is itself still being built has never had the table.
+        step = steps.get(FORMER_PREFIX + name if running.deployment.is_held(name) else name)
+        if step is not None and (view := _with_current_tables(step.view, factory)) is not None:
+            factory = _add_view(factory, running, step.name, view)
+    return factory
+
+
+def add_former_encoders(writers: TopicEncoders, running: TopicEncoders, factory: StageFactory) -> TopicEncoders:
+    """Add what former versions need. Their rows have other schemas, so those encoders have the names of the steps."""
+    encoders = {topic: encoder for topic, encoder in running.encoders.items() if not topic.startswith(FORMER_PREFIX)}
+    for step in (step for plan in factory.plans.values() for step in plan.steps if isinstance(step, FormerViewStep)):
+        encoders[step.name] = running.encoders.get(step.name, running.encoders[step.view.result_topic])
+    return replace(writers, encoders={**encoders, **writers.encoders})
+
+
+def _with_current_tables(view: PlannedView, factory: StageFactory) -> PlannedView | None:
+    """Return None if a column that the view reads is gone, or has another type."""
+    tables = {step.table.name: step.table for plan in factory.plans.values() for step in plan.tables}
+    if not view.tables.keys() <= tables.keys():
+        return None
+    current = replace(view, tables={name: tables[name] for name in view.tables})
+    return current if (current.digest, current.topics) == (view.digest, view.topics) else None
+
+
+def _add_view(factory: StageFactory, running: StageFactory, running_name: str, view: PlannedView) -> StageFactory:
+    name = FORMER_PREFIX + view.name
+    topics = view.topics.values()
+    plans = dict(factory.plans)
+    for place, topic in view.topics.items():
+        plan = plans.get(topic, replace(running.plans[topic], steps=()))
+        plans[topic] = replace(plan, steps=(*plan.steps, FormerViewStep(view, place)))
+    rebuild = replace(running.deployment.rebuilds.get(running_name, Rebuild(view.digest, 0)), status="done")
+    return replace(
+        factory,
+        plans=plans,
+        decoders={topic: running.decoders[topic] for topic in topics} | dict(factory.decoders),
+        partitions={topic: running.partitions[topic] for topic in topics} | dict(factory.partitions),
+        deployment=replace(factory.deployment, rebuilds={**factory.deployment.rebuilds, name: rebuild}),
+        skipped_by_views={**factory.skipped_by_views, name: running.skipped_by_views.get(running_name, {})},
+    )

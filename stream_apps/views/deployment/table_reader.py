@@ -1,0 +1,337 @@
+"""Reads a stored table outside a worker: its newest checkpoints, and the records that the log has after them.
+
+with TableReader(settings, catalog, "readings") as reader:
+    for partition in reader.read().values():
+        for rows in partition.table.scan():
+            ...
+"""
+
+import asyncio
+import os
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Self
+
+import numpy as np
+
+from fluvial.errors import CheckpointError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.records import RecordColumns, before_offset
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.components import ComponentFollower, StoredComponent
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.opening import open_storage
+from fluvial.stream_apps.checkpoints.reading import read_topic
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
+from fluvial.stream_apps.first_offsets import FirstOffsets, read_table_offsets
+from fluvial.stream_apps.operators.protocol import Flow, StageOutput, ignore_progress
+from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
+from fluvial.stream_apps.tasks.topic_guard import require_same_shape
+from fluvial.stream_apps.validation import validate_records
+from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table, load_listed_state
+from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.runtime.schedule import cut_batch
+from fluvial.stream_apps.views.runtime.table_updates import apply_parts, open_table
+from fluvial.stream_apps.views.storage.segments import cache_segment
+from fluvial.stream_apps.views.storage.workspace import open_workspace
+from fluvial.stream_apps.views.tables.completeness import TableLacks, find_lacks
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.transport.admin import KafkaAdmin, TopicShape, partitions_of
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, deployment_topic, read_deployment
+from fluvial.transport.erased import (
+    ERASED_TOPIC,
+    NOTHING_ERASED,
+    read_erased,
+    read_skipped_by_views,
+    select_records,
+    without_erased,
+)
+from fluvial.transport.reading import LogReader, read_batches
+
+# Disconnecting waits for the last fetch, which finds no records.
+FETCH_WAIT_MS = 5
+
+
+class DeletedRecordsError(CheckpointError):
+    """Kafka has deleted records that no checkpoint of a table covers."""
+
+
+@dataclass(frozen=True, slots=True)
+class TablePartition:
+    """The rows of a partition, after all records before ``next_offset``.
+
+    Attributes:
+        checkpoint: the snapshot with which it began, whose only component is the table's. Empty if there was none.
+    """
+
+    table: StoredTable
+    next_offset: int
+    checkpoint: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def component(self) -> Mapping[str, Any]:
+        """The table's part of ``checkpoint``, with values such as ``fingerprint`` and ``skipped``."""
+        return next(iter(self.checkpoint.get("components", {}).values()), {})
+
+    def fork(self) -> Self:
+        """Return a partition whose table changes independently."""
+        return replace(self, table=self.table.fork())
+
+
+class TableReader:
+    """Blocking, and not thread-safe. A further read only costs what has happened since, and leaves earlier results as they are.
+
+    Methods raise a `FluvialError` if a server does not answer, or the checkpoints are damaged.
+
+    Attributes:
+        deployment: the record that the last read has followed.
+        check: is called often during a read, which it can end with an exception.
+    """
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, name: str, deployment: DeploymentRecord | None = None
+    ) -> None:
+        """``deployment`` replaces the recorded one, which says which generation of the table counts."""
+        worker = settings.worker
+        self._settings = settings
+        self._step = TableStep(catalog.tables[name])
+        self._topic = self._step.table.topic
+        self._plan = catalog.plans(name)[self._topic]
+        self._checkpoint_topic = settings.kafka.topic(checkpoint_topic(worker.group))
+        # The API and commands often have the settings of the workers, but not their disk.
+        cache_dir = worker.view_cache_dir if os.access(worker.view_cache_dir, os.W_OK) else ""
+        self._workspace = open_workspace(cache_dir, worker.view_memory_mb, worker.view_disk_mb)
+        self._admin = KafkaAdmin.connect(settings.kafka)
+        self._resources = ExitStack()
+        self._registry = self._resources.enter_context(Registry(settings.registry))
+        self._avro_schema = catalog.schema_of(self._topic)
+        self._decoder = Decoder(self._avro_schema, self._registry)
+        self._given_deployment = deployment
+        self.deployment = deployment or DeploymentRecord(worker.generation)
+        self.check: Callable[[], None] = ignore_progress
+        self._shapes: Mapping[str, TopicShape] = {}
+        self._control_ends: Mapping[tuple[str, int], int] = {}
+        self._erased = NOTHING_ERASED
+        self._rebuilds: list[StageRebuilds] = []
+        self._follower: ComponentFollower
+        self._store: CheckpointStore
+        self._first_offsets: FirstOffsets | None = None
+        # By partition: the newest checkpoint with its offset in the checkpoint topic, and what `read` has made of it.
+        self._checkpointed: dict[int, tuple[int | None, TablePartition]] = {}
+        self._current: dict[int, TablePartition] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections. The tables that were read stay usable."""
+        self._resources.close()
+
+    def read(self) -> dict[int, TablePartition]:
+        """Return all partitions, with all records that were acknowledged before the call.
+
+        Raises:
+            DeletedRecordsError: some of them are neither in a checkpoint nor in the log.
+            CheckpointError: the table or its topic has changed, and needs `fluvial apply`.
+        """
+        partitions = self.read_checkpoints()
+        ends = self._admin.last_stable_offsets((self._topic, number) for number in partitions)
+        for number, partition in partitions.items():
+            self._require_unchanged(self._current.setdefault(number, partition), ends[self._topic, number])
+        self._advance(self._current, {number: end for (_, number), end in ends.items()})
+        return {number: self._current[number].fork() for number in partitions}
+
+    def read_checkpoints(self) -> dict[int, TablePartition]:
+        """Return all partitions as their newest checkpoints have them, without comparing these with declaration and log.
+
+        A partition without one has the state with which a worker would begin; see `first_state`.
+        """
+        checkpoint_ends = self._follow_deployment()
+        stored = self._follower.poll(checkpoint_ends, self.check)
+        generation = self.deployment.generation(self._step.name)
+        numbers = range(self._shapes[self._topic].partitions)
+        for number in numbers:
+            candidates = [one for one in stored.get(number, ()) if one.values["generation"] == generation]
+            newest_offset = candidates[0].offset if candidates else None
+            if number not in self._checkpointed or self._checkpointed[number][0] != newest_offset:
+                self.check()
+                self._checkpointed[number] = newest_offset, self._restore(number, candidates)
+                self._current.pop(number, None)
+        return {number: self._checkpointed[number][1].fork() for number in numbers}
+
+    def advance(
+        self, partitions: Mapping[int, TablePartition], end_offsets: Mapping[int, int]
+    ) -> dict[int, TablePartition]:
+        """Return partitions that it has read, after the records before some offsets. Those that are further stay there.
+
+        Raises:
+            DeletedRecordsError: the log no longer has these records.
+        """
+        advanced = dict(partitions)
+        self._advance(advanced, end_offsets)
+        return advanced
+
+    def find_lacks(self, tables: Sequence[StoredTable]) -> TableLacks:
+        """Return what the partitions that it has read lack."""
+        return find_lacks(self._step.table, self._avro_schema, [table.history for table in tables], self._registry)
+
+    def _follow_deployment(self) -> dict[int, int]:
+        """Begin again if there was a rebuild or an erasure, and return the ends of the checkpoint topic."""
+        kafka = self._settings.kafka
+        control_topics = [kafka.topic(ERASED_TOPIC), kafka.topic(deployment_topic(self._settings.worker.group))]
+        shapes = self._admin.topic_shapes([self._topic, self._checkpoint_topic, *control_topics])
+        if missing := {self._topic, self._checkpoint_topic} - shapes.keys():
+            raise self._admin.explain_missing(min(missing))
+        counts = {topic: shape.partitions for topic, shape in shapes.items() if topic != self._topic}
+        ends = self._admin.end_offsets(partitions_of(counts))
+        control_ends = {place: end for place, end in ends.items() if place[0] in control_topics}
+        if (shapes, control_ends) != (self._shapes, self._control_ends):
+            self._checkpointed.clear()
+            self._current.clear()
+            self._first_offsets = None
+            self._read_deployment(shapes[self._topic].partitions)
+            self._follower = self._open_follower(counts[self._checkpoint_topic])
+            self._shapes = shapes
+            self._control_ends = control_ends
+        return {number: end for (topic, number), end in ends.items() if topic == self._checkpoint_topic}
+
+    def _open_follower(self, partitions: int) -> ComponentFollower:
+        settings = self._settings
+        store = CheckpointStore(
+            settings.kafka, self._checkpoint_topic, partitions, storage=open_storage(settings, self._admin)
+        )
+        store.segments.keep = partial(cache_segment, settings.worker)
+        self._store = store
+        read = partial(read_topic, settings.kafka, self._checkpoint_topic)
+        topics = [self._topic, *list_needed_seeds(self.deployment, self._topic)]
+        return ComponentFollower(read, store.segments, self._step.name, topics, settings.worker.generation)
+
+    def _read_deployment(self, partitions: int) -> None:
+        kafka = self._settings.kafka
+        name = self._step.name
+        self.deployment = self._given_deployment or read_deployment(self._settings)
+        if generation := self._settings.worker.generation:
+            self._erased = read_erased(kafka, [self._topic], below_generation=generation)
+        skipped = read_skipped_by_views(kafka, [self._topic], {name: self.deployment.generation(name)})
+        self._rebuilds = [
+            StageRebuilds(self._plan, number, self.deployment, skipped_by_views=skipped) for number in range(partitions)
+        ]
+
+    def _restore(self, number: int, candidates: Sequence[StoredComponent]) -> TablePartition:
+        table = open_table(self._step.table, self._workspace, number)
+        if candidates:
+            snapshot = self._follower.load(number % self._shapes[self._checkpoint_topic].partitions, candidates)
+        elif not (snapshot := self._find_first_state(number)):
+            return TablePartition(table, self._rebuilds[number].first_offset(self._step.name))
+        component = snapshot["components"][self._step.name]
+        table.restore(component["arrays"])
+        return TablePartition(table, component["next_offset"], snapshot)
+
+    def _find_first_state(self, number: int) -> dict[str, Any]:
+        """Return a snapshot of a partition without a checkpoint. It is empty if the log is whole, or a seed is missing."""
+        step = self._step
+        rebuilds = self._rebuilds[number]
+        if listed := load_listed_state(self._store, step, number, self._shapes[self._topic].id, rebuilds):
+            component, shape = listed
+            return {"topic_id": shape.id, "partitions": shape.partitions, "components": {step.name: component}}
+        [log_start] = self._admin.first_offsets([(self._topic, number)]).values()
+        if not log_start or rebuilds.list_missing_seeds(None):
+            return {}
+        if self._first_offsets is None:
+            self._first_offsets, _ = read_table_offsets(self._settings, {self._topic: self._plan}, self.deployment)
+        place = StateId(self._topic, number, self._settings.worker.generation)
+        checkpoint = self._store.load([place]).get(place) or {}
+        sources = TableSources(
+            step,
+            number,
+            self._workspace,
+            StageRebuilds(self._plan, number, self.deployment, first_offsets=self._first_offsets),
+            log_start,
+            load_checkpoint=lambda: checkpoint,
+            list_schema_ids=partial(self._registry.list_schema_ids, self._topic),
+            report_progress=self.check,
+        )
+        # A worker may have stored the table a moment ago, and dropped the copies.
+        own_state = rebuilds.current_components(checkpoint).get(step.name) if checkpoint else None
+        return {**checkpoint, "components": {step.name: begin_table(sources, own_state)}}
+
+    def _require_unchanged(self, partition: TablePartition, end_offset: int) -> None:
+        name = self._step.table.name
+        number = partition.table.partition
+        checkpoint = partition.checkpoint
+        now = self._shapes[self._topic]
+        before = TopicShape(checkpoint.get("topic_id", ""), checkpoint.get("partitions", now.partitions))
+        require_same_shape(self._topic, before, now, since=f"the checkpoint of table {name}")
+        if checkpoint and partition.component["fingerprint"] != self._step.digest:
+            raise CheckpointError(f"table {name} is stored with another time, identity or primary key", hint=APPLY_HINT)
+        if not checkpoint and self._rebuilds[number].list_missing_seeds(None):
+            raise CheckpointError(f"table {name} has no checkpoint of its rebuild", hint=APPLY_HINT)
+        if partition.next_offset > end_offset:
+            raise CheckpointError(
+                f"{self._topic}[{number}] has lost records that table {name} has stored", hint=APPLY_HINT
+            )
+
+    def _advance(self, partitions: dict[int, TablePartition], end_offsets: Mapping[int, int]) -> None:
+        """Replace partitions after each batch, so that an interrupted read is not in vain."""
+        ranges = {
+            number: (partition.next_offset, end_offsets[number])
+            for number, partition in partitions.items()
+            if partition.next_offset < end_offsets.get(number, 0)
+        }
+        if not ranges:
+            return
+        for (_, number), first in self._admin.first_offsets((self._topic, number) for number in ranges).items():
+            if first > (needed := partitions[number].next_offset):
+                raise DeletedRecordsError(
+                    f"Kafka has deleted offsets {needed:,} to {first - 1:,} of {self._topic}[{number}], "
+                    f"which table {self._step.table.name} has not stored",
+                    hint="start the workers, and wait for a checkpoint; `fluvial plan` shows what can be restored",
+                )
+        _run_to_end(self._read_log(partitions, ranges))
+
+    async def _read_log(self, partitions: dict[int, TablePartition], ranges: Mapping[int, tuple[int, int]]) -> None:
+        async with LogReader(self._settings.kafka, {self._topic}, wait_ms=FETCH_WAIT_MS) as log:
+            async for batch in read_batches(log, self._topic, ranges):
+                self.check()
+                _, end = ranges[batch.partition]
+                partitions[batch.partition] = self._apply(
+                    partitions[batch.partition], before_offset(batch.columns(), end)
+                )
+
+    def _apply(self, partition: TablePartition, records: RecordColumns) -> TablePartition:
+        """Do with a batch what the stage of a worker does."""
+        records = select_records(records, np.flatnonzero(records.offset >= partition.next_offset))
+        records = without_erased(records, self._erased)
+        batch, _ = validate_records(
+            records,
+            self._decoder.decode(records),
+            self._plan,
+            max_ahead_ms=int(self._settings.worker.max_ahead_seconds * 1000),
+            upstream_partitions=0,
+        )
+        batch = self._rebuilds[records.partition].skip_old_events(self._step.name, batch)
+        flow = Flow(records, batch, records.next_offset, StageOutput())
+        table = partition.table.fork()
+        for _ in apply_parts(table, flow, cut_batch(flow, ())):
+            self.check()
+        return replace(partition, table=table, next_offset=records.next_offset)
+
+
+def _run_to_end(work: Coroutine[Any, Any, None]) -> None:
+    """Run a coroutine, also if the calling thread has an event loop, as in a notebook."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        with ThreadPoolExecutor(1, "fluvial-table") as pool:
+            return pool.submit(asyncio.run, work).result()
+    return asyncio.run(work)

@@ -1,0 +1,210 @@
+"""Marks: records without a value that tell the views of a partition to do something at their offset."""
+
+import json
+import logging
+import math
+import secrets
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, Self
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.formats.columnar.records import EARLIEST_MS, I64, Mask, RecordColumns
+from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.views.messages.epoch_numbers import FIRST_ERA_START, MAX_AHEAD_MS
+from fluvial.stream_apps.views.storage.hashing import hash_rows
+from fluvial.transport.erased import hash_id
+from fluvial.transport.format_header import FORMAT_HEADER
+from fluvial.transport.publisher import ProducerRecord
+from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, header_value
+
+log = logging.getLogger(__name__)
+
+# No event has this record key. A compacted topic rejects records without one.
+MARK_KEY = b"\0fluvial-views"
+ERASURE_HEADER = "fluvial-erase"
+ALERT_HEADER = "fluvial-alerts"
+# Followed by the name of a view. The value is its generation.
+REFRESH_HEADER = "fluvial-refresh."
+# On a refresh mark: the epoch that it ends. The marks of 0.3 lack it.
+EPOCH_HEADER = "fluvial-epoch"
+# Its value in a mark that is only in one partition.
+LOCAL_EPOCH = 0
+# On a refresh mark: the ``worker.view_memory_mb`` that applies to the view from here on.
+MEMORY_HEADER = "fluvial-view-memory"
+_MIN_MEMORY_MB = 256
+# From this format on, a barrier does not wait for records with a timestamp in the future, and its epoch may have an era.
+BARRIER_FORMAT = b"2"
+_MAX_EPOCH = (1 << 63) - 1
+_BUCKETS = 256
+
+
+def mark_record(plan: TopicPlan, partition: int, header: str, value: bytes) -> ProducerRecord:
+    """Return a mark. To pipelines, it is a tick for the earliest possible time, which changes no window."""
+    headers = ((TICK_HEADER, b"%d" % EARLIEST_MS), (header, value))
+    if plan.upstream is None:
+        return ProducerRecord(MARK_KEY, None, headers, partition)
+    return ProducerRecord(None, None, (*headers, (UPSTREAM_HEADER, b"0")), partition)
+
+
+def refresh_mark(
+    plan: TopicPlan, partition: int, generations: Mapping[str, int], epoch: int = LOCAL_EPOCH
+) -> ProducerRecord:
+    """Return a mark at which some views refresh. ``generations`` is by their names."""
+    mark = mark_record(plan, partition, EPOCH_HEADER, b"%d" % epoch)
+    headers = [(REFRESH_HEADER + view, b"%d" % generation) for view, generation in generations.items()]
+    if epoch != LOCAL_EPOCH:
+        headers.append((FORMAT_HEADER, BARRIER_FORMAT))
+    return ProducerRecord(mark.key, None, (*mark.headers, *headers), partition)
+
+
+def add_mark(marks: list[ProducerRecord], mark: ProducerRecord) -> None:
+    """Add a view's own mark to those for one partition. Views share one record, except for an `AlertMark`."""
+    if marks and all(EPOCH_HEADER in dict(one.headers) for one in (marks[-1], mark)):
+        # A former version of a view follows the new one. It may need its own generation, and the new one accepts any.
+        headers = dict(marks.pop().headers) | dict(mark.headers)
+        mark = ProducerRecord(mark.key, None, tuple(headers.items()), mark.partition)
+    marks.append(mark)
+
+
+@dataclass(frozen=True, slots=True)
+class EpochMark:
+    """A mark that ends an epoch, which is `LOCAL_EPOCH` unless all partitions get it.
+
+    Attributes:
+        time_ms: its own timestamp.
+        max_time_ms: the records before it cannot have arrived later. One that says so counts as arrived with its predecessor.
+    """
+
+    epoch: int
+    offset: int
+    time_ms: int
+    max_time_ms: float
+
+    @classmethod
+    def read(cls, records: RecordColumns, row: int) -> Self | None:
+        """Return the mark in a record, if it has a valid epoch."""
+        text = header_value(records, row, EPOCH_HEADER) or b""
+        is_first_format = header_value(records, row, FORMAT_HEADER) != BARRIER_FORMAT
+        epoch_limit = FIRST_ERA_START if is_first_format else _MAX_EPOCH
+        if not text.isdigit() or len(text) >= 20 or int(text) >= epoch_limit:
+            return None
+        time_ms = int(records.timestamp[row])
+        max_time_ms = math.inf if is_first_format else time_ms + MAX_AHEAD_MS
+        return cls(int(text), int(records.offset[row]), time_ms, max_time_ms)
+
+
+def with_memory_limit(mark: ProducerRecord, memory_mb: int) -> ProducerRecord:
+    """Return a refresh mark that also sets the memory limit."""
+    return ProducerRecord(mark.key, None, (*mark.headers, (MEMORY_HEADER, b"%d" % memory_mb)), mark.partition)
+
+
+def read_memory_limit(records: RecordColumns, row: int) -> int | None:
+    """Return the memory limit in MB that a mark sets, if it has a valid one."""
+    value = header_value(records, row, MEMORY_HEADER) or b""
+    return max(int(value), _MIN_MEMORY_MB) if value.isdigit() and len(value) < 10 else None
+
+
+@dataclass(frozen=True, slots=True)
+class AlertMark:
+    """Lets the alerts of a view begin in a partition of its shuffle topic.
+
+    A mark without either attribute says that a rebuilt view has replaced its predecessor: its rows count from here on.
+
+    Attributes:
+        through: None: they do not begin yet. Before the first epoch, the changes up to this offset fire or resolve.
+        inherited: the active alerts of earlier generations, each as the fields of an `Alert`.
+    """
+
+    through: int | None = None
+    inherited: Sequence[Sequence[Any]] = ()
+
+    @classmethod
+    def read(cls, records: RecordColumns, row: int, view: str, generation: int) -> Self | None:
+        """Return the mark in a record, if it is one for this generation of a view."""
+        if header_value(records, row, REFRESH_HEADER + view) != b"%d" % generation:
+            return None
+        value = header_value(records, row, ALERT_HEADER)
+        return None if value is None else cls(**json.loads(value))
+
+    def as_record(self, plan: TopicPlan, partition: int, view: str, generation: int) -> ProducerRecord:
+        """Return the record for one partition."""
+        refresh = mark_record(plan, partition, REFRESH_HEADER + view, b"%d" % generation)
+        header = (ALERT_HEADER, json.dumps(asdict(self), ensure_ascii=False).encode())
+        return ProducerRecord(refresh.key, None, (*refresh.headers, header), partition)
+
+
+@dataclass(frozen=True, slots=True)
+class ErasureMark:
+    """Removes the stored rows in which a column has one of some ids. The mark does not contain these.
+
+    Attributes:
+        hashes: salted cryptographic hashes of their texts.
+        buckets: eight bits of a fast hash of each, so that few values need the slow one.
+        is_for_all_views: False in the marks of 0.3, whose views could only erase by the columns that they needed.
+    """
+
+    column: str
+    salt: str
+    hashes: tuple[str, ...]
+    buckets: tuple[int, ...]
+    is_for_all_views: bool = True
+
+    @classmethod
+    def of(cls, column: str, ids: Collection[str]) -> Self:
+        """Return a mark with a new salt."""
+        salt = secrets.token_hex(16)
+        hashes = sorted(hash_id(salt, text.encode()) for text in ids)
+        return cls(column, salt, tuple(hashes), tuple(_choose_buckets(pa.array(ids, pa.large_binary())).tolist()))
+
+    def as_record(self, plan: TopicPlan, partition: int) -> ProducerRecord:
+        """Return the record for one partition."""
+        return mark_record(plan, partition, ERASURE_HEADER, json.dumps(asdict(self)).encode())
+
+    def applies_to(self, view_fields: Collection[str]) -> bool:
+        """Return whether a view that needs these columns of the table removes the rows. The table always does."""
+        return self.is_for_all_views or self.column in view_fields
+
+    def matches(self, values: pa.Array) -> Mask:
+        """Return which values are erased ids, or lists that have one."""
+        is_erased = np.zeros(len(values), np.bool_)
+        if pa.types.is_list(values.type) or pa.types.is_large_list(values.type):
+            is_erased[pc.list_parent_indices(values).to_numpy()[self.matches(values.flatten())]] = True
+            return is_erased
+        if pa.types.is_integer(values.type):
+            values = values.cast(pa.large_string())
+        if values.type not in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()):
+            return is_erased
+        texts = values.cast(pa.large_binary())
+        candidates = texts.filter(np.isin(_choose_buckets(texts), self.buckets)).drop_null().unique().to_pylist()
+        ids = [text for text in candidates if hash_id(self.salt, text) in self.hashes]
+        return np.asarray(pc.is_in(texts, pa.array(ids, texts.type)))
+
+
+def read_erasure_marks(records: RecordColumns, rows: I64) -> dict[int, ErasureMark]:
+    """Return the erasure marks among some records, by their offsets."""
+    marks = {}
+    for row in rows.tolist():
+        if (value := header_value(records, row, ERASURE_HEADER)) is None:
+            continue
+        offset = int(records.offset[row])
+        try:
+            fields = json.loads(value)
+            hash_id(fields["salt"], b"")  # fails for an invalid salt
+            buckets = tuple(int(bucket) % _BUCKETS for bucket in fields["buckets"])
+            is_for_all_views = fields.get("is_for_all_views") is True
+            marks[offset] = ErasureMark(
+                str(fields["column"]), fields["salt"], tuple(fields["hashes"]), buckets, is_for_all_views
+            )
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+            log.warning(
+                "ignoring %s[%d]@%d: its header %s is invalid", records.topic, records.partition, offset, ERASURE_HEADER
+            )
+    return marks
+
+
+def _choose_buckets(texts: pa.Array) -> I64:
+    return hash_rows(pa.table({"text": texts}), ["text"]) % _BUCKETS

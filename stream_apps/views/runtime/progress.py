@@ -1,0 +1,73 @@
+"""How far a view is in one partition. Its operator replaces this after each batch, so other threads can read it at any time."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, cast
+
+from fluvial.stream_apps.views.freshness.positions import ViewPosition
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import ViewStep
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.stage import PartitionStage
+    from fluvial.stream_apps.views.messages.marks import EpochMark
+    from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+
+
+@dataclass(frozen=True, slots=True)
+class ViewProgress:
+    """See `EpochFlow` for the epochs.
+
+    Attributes:
+        generations: what its barriers say for itself and for the views that it reads, by name.
+        has_barriers: also true of a view that has them for its readers.
+        is_dirty: whether rows or barriers are not published yet.
+        is_bystander: whether it is only dirty because a view that it reads has an epoch for others.
+        needs_mark: whether it can continue with a mark of its own, and so does not wait for a barrier.
+        rest_seconds: how far apart its refreshes should be, by the cost of the last.
+        clock_due_ms: from when it needs an epoch even without changes; infinite without a clock.
+        newest_change_ms: the timestamp through which an epoch would have all its changes.
+        newest_scanned_epoch: that of the views that it reads. Its next epoch must be later.
+        published_before: while it is dirty, the offset before which it is not.
+    """
+
+    view: PlannedView
+    place: str
+    partition: int
+    generations: Mapping[str, int]
+    has_barriers: bool
+    is_dirty: bool
+    is_bystander: bool
+    needs_mark: bool
+    rest_seconds: float
+    clock_due_ms: float
+    newest_change_ms: int
+    awaited_ms: int
+    newest_scanned_epoch: int
+    last_barrier: "EpochMark | None"
+    newest_epoch: int
+    finished_epoch: int
+    left_out_epoch: int
+    published_before: int
+    refreshes: int
+
+    def find_position(self, next_offset: int) -> ViewPosition:
+        """Return what it has published, of the records before an offset."""
+        # Without a repartition, no later step makes up for an epoch that was given up.
+        is_given_up = SHUFFLE not in self.view.topics and self.finished_epoch <= self.left_out_epoch
+        # Even an empty partition can have rows to publish.
+        published_before = (self.published_before or -1) if self.is_dirty else next_offset
+        return ViewPosition(published_before, 0 if is_given_up else self.finished_epoch)
+
+
+def list_progress(stages: "Iterable[PartitionStage]") -> list[ViewProgress]:
+    """Return the progress of all views in some stages."""
+    heads = (branch.head for stage in stages for branch in stage.branches if isinstance(branch.step, ViewStep))
+    return [cast("ViewOperator", head).progress for head in heads]
+
+
+def list_positions(stage: "PartitionStage") -> dict[str, ViewPosition]:
+    """Return the position of each view, between two batches."""
+    branches = (branch for branch in stage.branches if isinstance(branch.step, ViewStep))
+    return {one.step.name: cast("ViewOperator", one.head).progress.find_position(one.next_offset) for one in branches}

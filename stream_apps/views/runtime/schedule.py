@@ -1,0 +1,147 @@
+"""Where in the log views are refreshed: at their marks, at erasures, and after so many bytes of records."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from itertools import pairwise
+
+import numpy as np
+
+from fluvial.formats.columnar.records import EARLIEST_MS, I64
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED
+from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.stream_apps.views.messages.expiry_marks import read_horizons
+from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
+from fluvial.stream_apps.views.storage.hashing import mix
+from fluvial.transport.record_batches import null_value_longs
+
+# Without a mark, a view is refreshed after so many bytes of records, each of which counts a little more than its value.
+REFRESH_BYTES = 8 << 20
+RECORD_OVERHEAD_BYTES = 32
+
+
+class RefreshCause(Enum):
+    """Why a view is refreshed at a record."""
+
+    MARK = auto()
+    ERASURE = auto()
+    BACKLOG = auto()
+    BARRIER = auto()
+
+
+@dataclass(slots=True, eq=False)
+class RefreshSchedule:
+    """The refreshes of one view in one partition. Its marks have the header ``mark_header`` with one of ``generations``."""
+
+    mark_header: str
+    generations: range
+    unrefreshed_bytes: int = 0
+
+    def advance(self, sizes: I64, stops: Mapping[int, RefreshCause]) -> Iterator[tuple[int, RefreshCause]]:
+        """Yield the rows of a batch at which it refreshes. ``sizes[i]`` has the bytes before row i, and the last one all."""
+        rows = len(sizes) - 1
+        begin = 0
+        for stop in (*sorted(stops), rows):
+            while (
+                full_at := int(sizes.searchsorted(sizes[begin] + REFRESH_BYTES - self.unrefreshed_bytes)) - 1
+            ) < stop:
+                yield full_at, RefreshCause.BACKLOG
+                begin = full_at + 1
+                self.unrefreshed_bytes = 0
+            if stop < rows:
+                yield stop, stops[stop]
+                begin = stop + 1
+                self.unrefreshed_bytes = 0
+        self.unrefreshed_bytes += int(sizes[rows] - sizes[begin])
+
+
+@dataclass(frozen=True, slots=True)
+class BatchPart:
+    """Consecutive records of a batch, at the last of which some views may refresh.
+
+    Attributes:
+        event_rows: the rows of its events in `Flow.batch`.
+        checksum: see `sum_offsets`, of its events.
+        newest_ms: the latest broker time of its events, or 0.
+        first_record: the row of its first record in `Flow.records`, and ``last_record`` that of the last.
+        erasure: the last record, if it is one.
+        horizon_ms: that of the last record, if it is an expiry mark.
+    """
+
+    event_rows: I64
+    checksum: int
+    newest_ms: int
+    ticks: int
+    filtered: int
+    first_record: int
+    last_record: int
+    erasure: ErasureMark | None
+    refreshes: Mapping[RefreshSchedule, RefreshCause]
+    horizon_ms: int = 0
+
+
+def sum_offsets(offsets: I64) -> int:
+    """Return a checksum. That of several batches is the sum of theirs, so it does not depend on how the log was fetched."""
+    return int(mix(offsets, 0).sum())
+
+
+def list_refreshes(flow: Flow, schedule: RefreshSchedule, own_rows: I64 | None) -> dict[int, RefreshCause]:
+    """Like `cut_batch` for one view, but return only its refreshes, by their rows in `Flow.records`."""
+    if own_rows is not None and len(flow.batch) == len(flow.records) and (flow.batch.kind == EVENT).all():
+        size = int(flow.records.value.length[own_rows].sum()) + RECORD_OVERHEAD_BYTES * len(own_rows)
+        if schedule.unrefreshed_bytes + size < REFRESH_BYTES:  # as in most batches of the shuffle topic
+            schedule.unrefreshed_bytes += size
+            return {}
+    parts = cut_batch(flow, [schedule], own_rows)
+    return {part.last_record: cause for part in parts for cause in part.refreshes.values()}
+
+
+def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | None = None) -> list[BatchPart]:
+    """Cut a batch after each erasure and expiry mark, and wherever one of some views refreshes. Their schedules move past it.
+
+    With ``own_rows``, only the bytes of these events count.
+    """
+    batch = flow.batch
+    records = flow.records
+    record_rows = np.arange(len(batch)) if len(batch) == len(records) else records.offset.searchsorted(batch.offset)
+    is_event = batch.kind == EVENT
+    mark_rows = np.flatnonzero(~is_event & (batch.tick == EARLIEST_MS))
+    erasures = {
+        int(batch.offset.searchsorted(offset)): mark
+        for offset, mark in read_erasure_marks(records, record_rows[mark_rows]).items()
+    }
+    horizons = read_horizons(records) if len(mark_rows) else {}
+    expiry_rows = [row for row in mark_rows.tolist() if batch.offset[row] in horizons] if horizons else []
+    is_counted = is_event if own_rows is None else np.bincount(own_rows, minlength=len(batch))
+    sizes = np.append(0, np.cumsum((records.value.length[record_rows] + RECORD_OVERHEAD_BYTES) * is_counted))
+    refreshes = defaultdict[int, dict[RefreshSchedule, RefreshCause]](dict)
+    for schedule in dict.fromkeys(schedules):
+        stops = dict.fromkeys(erasures, RefreshCause.ERASURE)
+        if len(mark_rows):
+            generations = null_value_longs(records, schedule.mark_header)
+            is_accepted = (generations.values >= schedule.generations.start) & (
+                generations.values < schedule.generations.stop
+            )
+            is_own = (generations.valid & is_accepted)[record_rows[mark_rows]]
+            stops |= dict.fromkeys(mark_rows[is_own].tolist(), RefreshCause.MARK)
+        for row, cause in schedule.advance(sizes, stops):
+            refreshes[row][schedule] = cause
+    parts = []
+    for begin, end in pairwise(sorted({0, len(batch), *(row + 1 for row in (*refreshes, *erasures, *expiry_rows))})):
+        event_rows = begin + np.flatnonzero(is_event[begin:end])
+        filtered = int((batch.kind[begin:end] == FILTERED).sum())
+        part = BatchPart(
+            event_rows,
+            checksum=sum_offsets(batch.offset[event_rows]),
+            newest_ms=int(records.timestamp[record_rows[event_rows]].max(initial=0)),
+            ticks=end - begin - len(event_rows) - filtered,
+            filtered=filtered,
+            first_record=int(record_rows[begin]),
+            last_record=int(record_rows[end - 1]),
+            erasure=erasures.get(end - 1),
+            refreshes=refreshes[end - 1],
+            horizon_ms=horizons[int(batch.offset[end - 1])] if end - 1 in expiry_rows else 0,
+        )
+        parts.append(part)
+    return parts

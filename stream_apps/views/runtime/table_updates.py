@@ -1,0 +1,150 @@
+"""Applies a fetched batch to a stored table, part by part."""
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
+
+import pyarrow as pa
+from numpy.lib.stride_tricks import sliding_window_view
+
+from fluvial.formats.columnar.records import I64, RecordColumns
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.stream_apps.validation import Rejection
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.messages.marks import ErasureMark
+from fluvial.stream_apps.views.plan.table_schemas import find_event_time
+from fluvial.stream_apps.views.runtime.schedule import BatchPart
+from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
+from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.views.tables.changing import ChangingTable
+from fluvial.stream_apps.views.tables.decoding import events_to_arrow
+from fluvial.stream_apps.views.tables.events import EventTable
+from fluvial.stream_apps.views.tables.history import Period
+from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME, StoredTable
+
+# The type of the dead letters of events behind the horizon.
+EXPIRED = "Expired"
+# A value begins with a zero and the id of its schema.
+_SCHEMA_ID_BYTES = 4
+
+# Takes rows of `Flow.batch`, and returns the arguments of `StoredTable.apply`.
+ReadEvents = Callable[[StoredTable, Flow, I64], tuple[pa.Table, I64]]
+
+
+@dataclass(frozen=True, slots=True)
+class TableUpdate:
+    """What a part of a batch has done to a table.
+
+    Attributes:
+        changes: those that its events cause, with `RECORD_OFFSET` and `RECORD_TIME`; None if it has no events.
+        erased: the removals at its end; None if it does not end with an erasure of one of the table's columns.
+        table: a fork after both, because the table has processed the whole batch before a view begins.
+        before_erasure: a fork between both, if it ends with an erasure that some views may ignore.
+        before_expiry: the same, if it ends with a mark that moves the horizon.
+        refused_rows: the rows in `Flow.batch` of its events behind the horizon.
+        store_changes: returns one segment with the changes for all views; None if each view should store its own columns.
+    """
+
+    part: BatchPart
+    changes: pa.Table | None
+    erased: pa.Table | None
+    table: StoredTable
+    before_erasure: StoredTable | None
+    before_expiry: EventTable | None
+    refused_rows: I64
+    store_changes: Callable[[], Segment] | None = None
+
+
+def open_table(table: SqlTable, workspace: Workspace, partition: int) -> StoredTable:
+    """Return an empty partition of a table."""
+    return ChangingTable(table, workspace, partition) if table.primary_key else EventTable(table, workspace, partition)
+
+
+def read_as_declared(table: StoredTable, flow: Flow, rows: I64) -> tuple[pa.Table, I64]:
+    """Return events that were decoded with the table's own schema, and their offsets."""
+    return events_to_arrow(table.declared, flow.batch.events, rows, table.schema), flow.batch.offset[rows]
+
+
+def apply_parts(
+    table: StoredTable, flow: Flow, parts: Iterable[BatchPart], read_events: ReadEvents = read_as_declared
+) -> Iterator[TableUpdate]:
+    """Apply the parts of ``flow.batch``, and yield the outcome of each."""
+    fork = None
+    for part in (_rename_erased_column(table, one) for one in parts):
+        rows, refused_rows = _divide_at_horizon(table, flow, part.event_rows)
+        changes = _apply_events(table, flow, rows, read_events) if len(rows) else None
+        before_erasure = None if part.erasure is None or part.erasure.is_for_all_views else table.fork()
+        erased = None if part.erasure is None else erase_rows(table, part.erasure)
+        before_expiry = None
+        if isinstance(table, EventTable) and part.horizon_ms > table.history.horizon_ms:
+            before_expiry = table.fork()
+            table.expire(part.horizon_ms)
+        if fork is None or changes is not None or erased is not None or before_expiry is not None:
+            fork = table.fork()
+        yield TableUpdate(part, changes, erased, fork, before_erasure, before_expiry, refused_rows)
+
+
+def reject_expired(flow: Flow, update: TableUpdate, operator_name: str) -> None:
+    """Make the events that a table has refused dead letters, for the table or one of its views."""
+    if len(update.refused_rows):
+        horizon = iso_from_ms((update.before_expiry or update.table).history.horizon_ms)
+        message = f"{update.table.declared.time} is before {horizon}, up to which the table's events have expired"
+        flow.rejections.append(Rejection(operator_name, flow.batch.offset[update.refused_rows], EXPIRED, message))
+
+
+def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:
+    """Remove the rows of a mark, and return the changes; None if the table has never had its column."""
+    if mark.column not in table.history.types:
+        return None
+    return table.erase(lambda rows: mark.matches(rows[mark.column].combine_chunks()))
+
+
+def _rename_erased_column(table: StoredTable, part: BatchPart) -> BatchPart:
+    """A mark has the name that its column had when it was written."""
+    if part.erasure is None or part.erasure.column not in table.declared.new_names:
+        return part
+    return replace(part, erasure=replace(part.erasure, column=table.declared.new_names[part.erasure.column]))
+
+
+def _divide_at_horizon(table: StoredTable, flow: Flow, rows: I64) -> tuple[I64, I64]:
+    """Return the events that a table accepts, and the others."""
+    if not table.history.horizon_ms or not isinstance(table, EventTable) or table.declared.time is None:
+        return rows, rows[:0]
+    is_expired = flow.batch.events.longs(table.declared.time).values[rows] < table.history.horizon_ms
+    return rows[~is_expired], rows[is_expired]
+
+
+def _apply_events(table: StoredTable, flow: Flow, rows: I64, read_events: ReadEvents) -> pa.Table | None:
+    records, accepted_offsets = read_events(table, flow, rows)
+    if not len(records):
+        return None
+    offsets = flow.batch.offset[rows]
+    record_rows = rows if len(flow.batch) == len(flow.records) else flow.records.offset.searchsorted(offsets)
+    declared = table.declared
+    timestamps = flow.records.timestamp[record_rows]
+    event_time = find_event_time(declared)
+    times = timestamps if event_time is None else flow.batch.events.longs(event_time).values[rows]
+    period = Period(
+        columns=tuple(sorted(column.name for column in declared.columns)),
+        schema_ids=tuple(sorted(_list_schema_ids(flow.records, record_rows))),
+        newest_ms=int(times.max()),
+        first_ms=int(timestamps[0]),
+    )
+    table.history = table.history.with_records(period)
+    if declared.retention_ms and not table.history.horizon_ms:
+        imported_ms = timestamps[timestamps - times > declared.retention_ms].max(initial=table.history.imported_ms)
+        table.history = replace(table.history, imported_ms=int(imported_ms))
+    changes = table.apply(records, accepted_offsets)
+    if declared.primary_key or len(changes) < len(rows):
+        timestamps = timestamps[offsets.searchsorted(numbers_of(changes, RECORD_OFFSET))]
+    return with_columns(changes, {RECORD_TIME: timestamps})
+
+
+def _list_schema_ids(records: RecordColumns, rows: I64) -> set[int]:
+    values = records.value
+    starts = values.start[rows][values.length[rows] > _SCHEMA_ID_BYTES]  # a tombstone has no value
+    if not len(starts):
+        return set()
+    ids = sliding_window_view(values.buffer[1:], _SCHEMA_ID_BYTES).view(">u4")[:, 0][starts]
+    return {*ids[:1].tolist(), *ids[1:][ids[1:] != ids[:-1]].tolist()}

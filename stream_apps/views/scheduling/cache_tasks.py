@@ -1,0 +1,153 @@
+"""What a worker does for its disk cache: packing, early checkpoints, backpressure, and the files of earlier processes."""
+
+import asyncio
+import gc
+import logging
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
+
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.housekeeping import Housekeeping
+from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.errors import FluvialError, LostFileError
+from fluvial.stream_apps.views.storage.workspace import open_workspace
+from fluvial.stream_apps.worker import Worker
+from fluvial.transport.triggers import Trigger
+
+log = logging.getLogger(__name__)
+
+# When files that wait for their upload take these parts of the limit, a checkpoint begins, and batches wait for it.
+CHECKPOINT_AT_SHARE = 0.1
+BACKPRESSURE_AT_SHARE = 0.25
+POLL_SECONDS = 0.05
+RETRY_SECONDS = 2.0
+CLEAN_SECONDS = 10.0
+# The files of another worker that has stopped wait so long for its restart.
+RESTART_SECONDS = 300.0
+
+
+class CacheTasks:
+    """Runs in the worker's event loop."""
+
+    def __init__(self, worker: Worker) -> None:
+        settings = worker.factory.settings
+        self._worker = worker
+        self._cache = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb).cache
+        self._checkpoint = Trigger(self._write_checkpoints, POLL_SECONDS)
+        self._packing = Trigger(self._pack_ahead, POLL_SECONDS)
+        # `Tier.added_bytes` before the last early checkpoint. What that has not uploaded, no other would.
+        self._offered_bytes = 0
+        self._is_upload_failing = False
+        self._was_assigned = False
+        self._erasures = 0
+        self._abandoned_since: dict[Path, float] = {}
+        self._cleaning = Housekeeping(log, "unused files stay in the cache of views for now")
+        self._packing_ahead = Housekeeping(log, "files of views are packed only when a batch needs their room")
+        if settings.view_cache_dir:  # nobody expects rows to stay among the temporary files
+            self._cache.folder.make_persistent()
+        worker.metrics.view_cache = self._collect_metrics
+        if not worker.clients.is_simulated:
+            worker.app.task(self._packing.serve)
+        worker.app.task(self._checkpoint.serve)
+        worker.app.timer(CLEAN_SECONDS, name="fluvial.cache")(self.clean)
+
+    async def on_assigned(self) -> None:
+        """Delete the files of earlier processes that the first partitions have not taken."""
+        if self._was_assigned:
+            return
+        self._was_assigned = True
+        await self._worker.app.add_async_context(self._saving_files())
+        self._cache.folder.release_leftovers()
+        with self._cleaning.attempt():
+            await asyncio.to_thread(self._remove_abandoned, 0.0)
+
+    @asynccontextmanager
+    async def _saving_files(self) -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            self._cache.save()
+
+    async def clean(self) -> None:
+        """Drop the copies of removed segments, and the files of workers that have not come back."""
+        with self._cleaning.attempt():
+            await asyncio.to_thread(self._cache.evict)
+            if self._was_assigned:
+                await self._clean_other_folders()
+
+    async def _clean_other_folders(self) -> None:
+        erasures = sum(branch.head.erasures for stage in self._worker.stages.values() for branch in stage.branches)
+        has_erased = erasures != self._erasures
+        if has_erased:
+            gc.collect()  # a dropped partition in a reference cycle would keep its files
+        await asyncio.to_thread(self._remove_abandoned, 0.0 if has_erased else RESTART_SECONDS)
+        self._erasures = erasures
+
+    def _remove_abandoned(self, min_seconds: float) -> None:
+        folder = self._cache.folder
+        now = self._worker.clients.clock()
+        self._abandoned_since = {path: self._abandoned_since.get(path, now) for path in folder.list_abandoned()}
+        folder.remove_abandoned(path for path, since in self._abandoned_since.items() if now - since >= min_seconds)
+
+    def _exceeds(self, share: float) -> bool:
+        unsent = self._cache.unsent
+        return min(unsent.size_bytes, unsent.added_bytes - self._offered_bytes) > share * self._cache.limit_bytes
+
+    def on_batch(self) -> None:
+        """Begin to pack files. If many wait for their upload, begin a checkpoint, whatever CPU time that takes."""
+        if self._cache.can_pack_ahead:
+            self._packing.fire()
+        if self._exceeds(CHECKPOINT_AT_SHARE):
+            self._checkpoint.fire()
+
+    async def _pack_ahead(self) -> None:
+        # In the threads of the batches, whose pauses it fills. A third thread would mostly interrupt them.
+        with self._packing_ahead.attempt():
+            while await self._worker.in_thread(self._cache.pack_ahead):
+                pass
+        if any(state.lock.locked() for state in self._worker.list_states()):  # a large merge fills the tier many times
+            self.on_batch()
+
+    async def wait_for_room(self) -> None:
+        """Wait while too many files cannot be evicted. The caller must hold no lock that a checkpoint needs."""
+        app = self._worker.app
+        is_reported = False
+        with ExitStack() as waits:
+            while self._exceeds(BACKPRESSURE_AT_SHARE) and app.flow_control.is_active() and app.failure is None:
+                self._checkpoint.fire()
+                if self._is_upload_failing and not is_reported:
+                    is_reported = True
+                    waits.enter_context(app.expected_wait("the cache of views is full until its files are uploaded"))
+                # A stalled batch, for which the checkpoint waits, must still be noticed.
+                if not any(state.lock.locked() for state in self._worker.list_states()):
+                    app.advancing_topics.update(self._worker.factory.partitions)
+                await asyncio.sleep(POLL_SECONDS)
+
+    async def _write_checkpoints(self) -> None:
+        if not self._exceeds(CHECKPOINT_AT_SHARE) or not self._worker.app.flow_control.is_active():
+            return
+        added_bytes = self._cache.unsent.added_bytes
+        try:
+            await self._worker.checkpoint()
+        except LostFileError as error:
+            await asyncio.shield(self._worker.app.fail_stop(error))  # stopping the app cancels this task
+        except FluvialError as error:
+            log.warning("cannot upload files, so the cache cannot evict them: %s", error)
+            self._is_upload_failing = True
+            await asyncio.sleep(RETRY_SECONDS)
+        else:
+            self._is_upload_failing = False
+            self._offered_bytes = added_bytes
+
+    def _collect_metrics(self) -> Iterator[MetricFamily]:
+        cache = self._cache
+        sizes: dict[tuple[str, ...], float] = {
+            ("decoded",): cache.recent.size_bytes + cache.frequent.size_bytes,
+            ("unsent",): cache.unsent.size_bytes,
+            ("uploaded",): cache.uploaded.size_bytes,
+        }
+        yield MetricFamily(metrics.CACHE_BYTES, sizes)
+        yield MetricFamily(metrics.CACHE_LIMIT, {(): cache.limit_bytes})
+        yield MetricFamily(metrics.CACHE_MISSES, {(): cache.misses})
+        yield MetricFamily(metrics.CACHE_FETCHED, {(): cache.fetched_bytes})

@@ -1,0 +1,1 @@
+"""Continues what release 0.3 has stored and published."""
