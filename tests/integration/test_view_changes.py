@@ -136,7 +136,7 @@ def test_views_with_a_faulty_plan_are_named_and_corrected_one_by_one(cluster_set
         sql_of(means=means, peak="SELECT max(mean) AS mean FROM means"),
         partitions=DEFAULT_PARTITIONS,
     ) as views:
-        record_digests(views.settings, [view.versions[2] for view in views.catalog.views])
+        record_digests(views.settings, [view.in_version(3) for view in views.catalog.views])
         shop = Shop(views)
         sales = [("b", "tea", cents) for cents in (200, 200, 200, 200, 200, 245)]
         for name in ("means", "peak"):

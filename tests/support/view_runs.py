@@ -37,7 +37,7 @@ def naming(view):
         yield
     except Exception as error:
         definitions = "".join(f"\n{one.name}: {one.select}" for one in (*view.upstream, view.declared))
-        error.add_note(f"in view {view.name}, with plan {len(view.versions)}:{definitions}")
+        error.add_note(f"in view {view.name}, with plan {view.version}:{definitions}")
         raise
 
 

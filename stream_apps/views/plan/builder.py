@@ -74,7 +74,7 @@ class Builder:
         window_ends: for the end of each tumbling window, the expression that computes it from the start.
         planned_queries: how often a query or subquery was planned.
         faults: those that the view has in the versions before 4.
-        is_correcting: whether it now builds the plan of version 4.
+        is_correcting: whether it avoids them. A first pass only records them; a second one then plans version 4.
     """
 
     def __init__(self) -> None:

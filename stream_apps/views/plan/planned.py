@@ -55,8 +55,6 @@ SHUFFLE_SCHEMA: dict[str, Any] = {
         {"name": "is_last", "type": "boolean", "doc": "Whether this piece completes the stream."},
     ],
 }
-# From this version of the planner on, all views use one shuffle topic, and share the work of the views that they read.
-SHARING_VERSION = 3
 SHARED_SHUFFLE_TOPIC = "fluvial.all-views.shuffle"
 SHARED_SHUFFLE_SCHEMA = SHUFFLE_SCHEMA | {
     "name": "SharedShuffledRows",
@@ -85,7 +83,8 @@ class PlannedView:
         labels: what people would call each; see `describe_column`.
         event_times: the time field of the topic of each table.
         alert_columns: of an alert, those of the last node with its key as a text, its time in ms, its value and its bound.
-        earlier_plans: its ``nodes`` in each earlier version of the planner.
+        version: that of the planner which has made ``nodes``; see `fluvial.stream_apps.views.plan.versions`.
+        earlier_plans: its ``nodes`` in the earlier versions, by version.
         faults: those of its plans before version 4. Without any, it skips that version.
         declared_layout: the one that its options ask for, if it has any of these.
         place_columns: that of the last node with the `PLACE` of a row, if its table has one.
@@ -104,7 +103,8 @@ class PlannedView:
     labels: Mapping[str, str]
     event_times: Mapping[str, str] = field(default_factory=dict)
     alert_columns: tuple[str, ...] = ()
-    earlier_plans: tuple[tuple[Node, ...], ...] = ()
+    version: int = 1
+    earlier_plans: Mapping[int, tuple[Node, ...]] = field(default_factory=dict)
     faults: frozenset[Fault] = frozenset()
     declared_layout: ViewLayout | None = None
     place_columns: tuple[str, ...] = ()
@@ -117,9 +117,21 @@ class PlannedView:
     @cached_property
     def versions(self) -> "tuple[PlannedView, ...]":
         """Itself with the plan of each version, the oldest first."""
-        plans = self.earlier_plans
-        earlier = (replace(self, nodes=nodes, earlier_plans=plans[:number]) for number, nodes in enumerate(plans))
-        return (*earlier, self)
+        if not self.earlier_plans:
+            return (self,)
+        *plans, (version, nodes) = self.earlier_plans.items()
+        previous = replace(self, version=version, nodes=nodes, earlier_plans=dict(plans))
+        return (*previous.versions, self)
+
+    def with_plan(self, version: int, nodes: tuple[Node, ...]) -> "PlannedView":
+        """Return itself with the plan of a later version."""
+        return replace(
+            self, version=version, nodes=nodes, earlier_plans={**self.earlier_plans, self.version: self.nodes}
+        )
+
+    def in_version(self, version: int) -> "PlannedView":
+        """Return itself with its newest plan up to a version."""
+        return next(view for view in reversed(self.versions) if view.version <= version)
 
     @property
     def original(self) -> "PlannedView":
@@ -127,14 +139,9 @@ class PlannedView:
         return self.versions[0]
 
     @property
-    def corrected(self) -> "PlannedView":
-        """Of a view with the newest plan: itself with the first plan that has no ``faults``. That is version 3 or 4."""
-        return self.versions[-3]
-
-    @property
     def has_improved_plan(self) -> bool:
-        """Of a view with the newest plan: whether `corrected` has other steps than `original`."""
-        return replace(self.corrected, earlier_plans=()).digest != self.original.digest
+        """Whether versions 2 to 4 give it other steps than version 1."""
+        return replace(self.in_version(4), version=1).digest != self.original.digest
 
     @property
     def digests(self) -> set[str]:
@@ -162,8 +169,8 @@ class PlannedView:
 
     @property
     def has_shared_shuffle(self) -> bool:
-        """Whether its version is at least `SHARING_VERSION`."""
-        return len(self.earlier_plans) + 1 >= SHARING_VERSION
+        """Whether it uses the shuffle topic of all views, and shares the work of the views that it reads."""
+        return self.version >= 3
 
     @property
     def shuffle_topic(self) -> str:
@@ -216,7 +223,7 @@ class PlannedView:
     @property
     def begins_with_epochs(self) -> bool:
         """Whether it has epochs from its first record on. A plan of version 1 may have begun in 0.3, which had none."""
-        return bool(self.earlier_plans)
+        return self.version >= 2
 
     @property
     def route(self) -> list[str]:

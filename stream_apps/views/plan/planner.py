@@ -18,7 +18,7 @@ from fluvial.stream_apps.views.plan.lossy_types import inline_lossy_columns, is_
 from fluvial.stream_apps.views.plan.names import Field, Relation
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Node, Scan, is_time
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
-from fluvial.stream_apps.views.plan.planned import SHARING_VERSION, PlannedView
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.pruning import prune_columns
 from fluvial.stream_apps.views.plan.queries import QueryPlanner, Readable
 from fluvial.stream_apps.views.plan.syntax import (
@@ -32,8 +32,8 @@ from fluvial.stream_apps.views.plan.syntax import (
 )
 from fluvial.stream_apps.views.plan.time_column import choose_time, list_time_candidates
 from fluvial.stream_apps.views.plan.top_rows import add_places
-from fluvial.stream_apps.views.plan.traversal import count_tree_nodes, list_nodes, rewrite_nodes
-from fluvial.stream_apps.views.plan.versions import add_version_5, add_version_6, apply_newest_rules, apply_rules
+from fluvial.stream_apps.views.plan.traversal import as_tree, count_tree_nodes, list_nodes, rewrite_nodes
+from fluvial.stream_apps.views.plan.versions import add_versions_5_and_6, plan_version_1, plan_version_2, plan_version_3
 from fluvial.stream_apps.views.plan.view_scans import is_worth_scanning, keeps_types, rename_outputs, scan_view
 from fluvial.stream_apps.views.plan.windows import plan_windows
 from fluvial.stream_apps.views.results.layout import NULL_TYPE
@@ -49,18 +49,6 @@ def plan_view(
     materialized: Sequence[PlannedView] = (),
 ) -> PlannedView:
     """Return the plan of a view that can read some tables, and the ``earlier`` views. Of these, some are ``materialized``."""
-    corrected = _plan_through_version_4(view, tables, earlier, result_topic, [one.corrected for one in materialized])
-    version_5 = add_version_5(corrected, [one.versions[-2] for one in materialized])
-    return add_version_6(version_5, materialized)
-
-
-def _plan_through_version_4(
-    view: View,
-    tables: Sequence[SqlTable],
-    earlier: Sequence[View],
-    result_topic: str,
-    materialized: Sequence[PlannedView],
-) -> PlannedView:
     builder = Builder()
     readables = {
         table.name.lower(): Readable(partial(_describe_table, table), partial(_read_table, builder, table))
@@ -77,17 +65,22 @@ def _plan_through_version_4(
     except NotDivisibleError:
         planned = None
     if planned is not None:
-        planned = _plan_with_scans(planner, planned, [other.versions[SHARING_VERSION - 1] for other in scannable])
+        planned = _plan_with_scans(planner, planned, [other.in_version(3) for other in scannable])
         builder.faults.update(*(other.faults for other in scannable))
-        if not builder.faults:
-            return planned
-    builder.is_correcting = True
-    corrected = _replan(planner, planned, {}) if planned else None
-    if planned is None or corrected is None:
-        # The earlier versions have no plan, or one with wrong types of columns. No table of theirs can be kept.
-        return replace(plan_first_versions(), faults=frozenset(builder.faults))
-    corrected = _plan_with_scans(planner, corrected, list(filter(keeps_types, scannable)))
-    return replace(corrected, earlier_plans=(*planned.earlier_plans, planned.nodes), faults=frozenset(builder.faults))
+    if planned is None or builder.faults:
+        builder.is_correcting = True
+        corrected = _add_version_4(planner, planned, scannable) if planned else None
+        # If the faults leave no plan, or wrong types of columns, no table can be kept. All versions are corrected then.
+        planned = corrected or plan_first_versions()
+    return add_versions_5_and_6(replace(planned, faults=frozenset(builder.faults)), materialized)
+
+
+def _add_version_4(planner: QueryPlanner, view: PlannedView, scannable: Sequence[PlannedView]) -> PlannedView | None:
+    """Plan a view again, without its faults. Return None if its columns would have other types."""
+    if (corrected := _replan(planner, view, {})) is None:
+        return None
+    corrected = _plan_with_scans(planner, corrected, [other.in_version(4) for other in scannable if keeps_types(other)])
+    return view.with_plan(4, corrected.nodes)
 
 
 def _divide(
@@ -162,7 +155,9 @@ def _plan_first_versions(
         raise PlanTooLargeError(f"its plan has more than {MAX_STEPS:,} steps")
     check_clock_is_planned(view, upstream, list_nodes(last))
     needed_columns = {*result.columns, *alert_columns, *place_columns}
-    nodes, *later_plans = map(list_nodes, apply_rules(builder, last, needed_columns, by_name))
+    tree = as_tree(last)
+    nodes = list_nodes(plan_version_1(builder, tree, needed_columns, by_name))
+    root_2 = plan_version_2(builder, tree, needed_columns, by_name)
     planned = PlannedView(
         declared=view,
         upstream=upstream,
@@ -179,7 +174,7 @@ def _plan_first_versions(
         declared_layout=layout,
         place_columns=place_columns,
     )
-    return replace(planned, nodes=later_plans[-1], earlier_plans=(nodes, *later_plans[:-1]))
+    return planned.with_plan(2, list_nodes(root_2)).with_plan(3, list_nodes(plan_version_3(root_2)))
 
 
 def _add_views(planner: QueryPlanner, views: Sequence[View], scanned: Mapping[str, PlannedView]) -> QueryPlanner:
@@ -213,7 +208,7 @@ def _replan(planner: QueryPlanner, view: PlannedView, scanned: Mapping[str, Plan
     check_clock_is_planned(view.declared, view.upstream, list_nodes(last))
     former_columns = (*view.outputs, *view.alert_columns, *view.place_columns)
     sources = dict(zip(former_columns, (*result.columns, *alert_columns, *place_columns), strict=True))
-    last = apply_newest_rules(builder, last, set(sources.values()), view.tables)
+    last = plan_version_3(plan_version_2(builder, as_tree(last), set(sources.values()), view.tables))
     if not scanned and SHUFFLE in view.topics and last.traits.place != SHUFFLE:
         last = exchange(last, (ID,))  # the newest plan decides whether the shuffle topic exists for the others
     return replace(view, nodes=list_nodes(rename_outputs(last, sources)))

@@ -3,8 +3,14 @@
 Another plan has another state and other ids of rows. So a view keeps the version with which it began, until it is rebuilt, and a
 released version never changes. All plans of a view have the same result topic and the same table.
 
-Version 4 has the rules of version 3, and corrects the `faults` of the others. Version 5 has the same steps, which do less
-work in a backlog, and order integer keys. Version 6 stores fewer rows, and sorts backlogs.
+1. The plan of 0.3, which includes the queries of the views that it reads.
+2. Has epochs from its first record on, and more rules that save work.
+3. Uses the shuffle topic of all views, and scans the views that it reads.
+4. Corrects the `faults` of the others. A view without any skips it.
+5. The plan of 0.4. It does less work in a backlog, and orders integer keys.
+6. Stores fewer rows, and sorts backlogs.
+
+Versions 2 to 4 are deployed too: since 0.4, a rebuild chooses one if no newer plan can continue the view's frozen states.
 """
 
 from collections.abc import Callable, Mapping, Sequence, Set
@@ -36,68 +42,39 @@ from fluvial.stream_apps.views.plan.rules.shared_subplans import share_subplans
 from fluvial.stream_apps.views.plan.rules.summaries import drop_stored_input, summarize
 from fluvial.stream_apps.views.plan.rules.unused_columns import prune_unused
 from fluvial.stream_apps.views.plan.rules.window_limits import filter_in_window, order_top_rows, put_off_merges
-from fluvial.stream_apps.views.plan.traversal import as_tree, list_nodes, rewrite_nodes
+from fluvial.stream_apps.views.plan.traversal import list_nodes, rewrite_nodes
 
 
-def apply_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> list[Node]:
-    """Return the last node of the plan in versions 1 to 3."""
-    tree = as_tree(root)
-    first, second = (plan(builder, tree, outputs, tables) for plan in (_plan_version_1, _plan_version_2))
-    return [first, second, _add_version_3(second)]
-
-
-def apply_newest_rules(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
-    """Return the last node in version 3 or 4, whose nodes may scan other views."""
-    return _add_version_3(_plan_version_2(builder, as_tree(root), outputs, tables))
-
-
-def add_version_5(view: PlannedView, upstream: Sequence[PlannedView]) -> PlannedView:
-    """Return a view of version 3 or 4 with the next plan. The views that it may scan have that already."""
-
-    def upgrade(node: Recompute) -> Node:
-        return order_scopes(view.types, replace(node, batches_backlogs=True))
-
-    return _add_plan(view, view.nodes[-1], upstream, upgrade)
-
-
-def add_version_6(view: PlannedView, upstream: Sequence[PlannedView]) -> PlannedView:
-    """Like `add_version_5`, for a view of version 5."""
+def add_versions_5_and_6(view: PlannedView, upstream: Sequence[PlannedView]) -> PlannedView:
+    """Return a view of version 3 or 4 with the later plans. The views that it may scan have these already."""
+    upstream_by_name = {other.name: other for other in upstream}
     builder = Builder()
     builder.types = dict(view.types)
     builder.labels = dict(view.labels)
     builder.is_correcting = True
 
-    def upgrade(node: Recompute) -> Node:
-        return order_scopes(builder.types, replace(node, batches_backlogs=True, sorts_backlogs=True))
-
-    root = _apply(builder, view.nodes[-1], move_conditions_into_key, join_changes, shorten_distinct_counts)
-    root = _apply(builder, aggregate_before_joins(builder, root), accumulate_wide_sums, compile_merge)
-    root = _apply(builder, root, bound_top, limit_filtered_ranks, limit_sorted_ranks)
-    return _add_plan(replace(view, types=builder.types, labels=builder.labels), root, upstream, upgrade)
-
-
-def _add_plan(
-    view: PlannedView, root: Node, upstream: Sequence[PlannedView], upgrade: Callable[[Recompute], Node]
-) -> PlannedView:
-    """Return a view with a further plan, which has upgraded stateful nodes and scans ``upstream``."""
-    by_name = {other.name: other for other in upstream}
-
-    def rewrite(node: Node) -> Node:
+    def upgrade(version: int, node: Node) -> Node:
         if isinstance(node, ViewScan):
-            scanned = by_name[node.view_name]
+            scanned = upstream_by_name[node.view_name].in_version(version)
             return replace(node, view=scanned, view_digest=scanned.plan_digest)
-        return upgrade(node) if isinstance(node, Recompute) else node
+        if isinstance(node, Recompute):
+            return order_scopes(builder.types, replace(node, batches_backlogs=True, sorts_backlogs=version >= 6))
+        return node
 
-    nodes = list_nodes(rewrite_nodes(root, rewrite))
-    return replace(view, nodes=nodes, earlier_plans=(*view.earlier_plans, view.nodes))
+    root_5 = rewrite_nodes(view.nodes[-1], partial(upgrade, 5))
+    root_6 = rewrite_nodes(_plan_version_6(builder, root_5), partial(upgrade, 6))
+    view = replace(view, types=builder.types, labels=builder.labels)
+    return view.with_plan(5, list_nodes(root_5)).with_plan(6, list_nodes(root_6))
 
 
-def _plan_version_1(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
+def plan_version_1(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
+    """Apply the rules of version 1 to a plan in which no node has several readers."""
     root = fold_totals(prune_columns(root, outputs), tables, builder.types)
     return _apply(builder, root, aggregate_panes, split_distinct_counts, summarize)
 
 
-def _plan_version_2(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
+def plan_version_2(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:
+    """Like `plan_version_1`, with further rules."""
     root = _apply(
         builder,
         prune_unused(builder, share_subplans(builder, root), outputs),
@@ -110,12 +87,19 @@ def _plan_version_2(builder: Builder, root: Node, outputs: Set[str], tables: Map
         carry_running_values,
         filter_in_window,
     )
-    root = _plan_version_1(builder, root, outputs, tables)
+    root = plan_version_1(builder, root, outputs, tables)
     return _apply(builder, root, partial(split_distinct_counts, can_merge=is_mergeable), summarize, drop_stored_input)
 
 
-def _add_version_3(root: Node) -> Node:
+def plan_version_3(root: Node) -> Node:
+    """Rewrite a plan of version 2. Version 4 has the same rules."""
     return rewrite_nodes(root, put_off_merges)
+
+
+def _plan_version_6(builder: Builder, root: Node) -> Node:
+    root = _apply(builder, root, move_conditions_into_key, join_changes, shorten_distinct_counts)
+    root = _apply(builder, aggregate_before_joins(builder, root), accumulate_wide_sums, compile_merge)
+    return _apply(builder, root, bound_top, limit_filtered_ranks, limit_sorted_ranks)
 
 
 def _apply(builder: Builder, root: Node, *rules: Callable[[Builder, Node], Node]) -> Node:

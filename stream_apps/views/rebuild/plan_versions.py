@@ -54,8 +54,7 @@ def list_fault_notes(views: Iterable[PlannedView], deployed: Deployed) -> list[s
 
 def _describe_faults(view: PlannedView, deployed_digest: str) -> str | None:
     problems = ", and ".join(sorted(fault.value for fault in view.faults - MINOR_FAULTS))
-    correct_versions = view.versions[view.versions.index(view.corrected) :]
-    if not problems or view.as_deployed([deployed_digest]) in correct_versions:
+    if not problems or view.as_deployed([deployed_digest]).version >= view.in_version(4).version:
         return None
     return f"View {view.name} may have wrong rows: its plan {problems}; run `fluvial apply --rebuild {view.name}`."
 

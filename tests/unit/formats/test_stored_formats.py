@@ -180,11 +180,10 @@ def test_newer_client_buffer_is_refused(tmp_path):
 
 
 def test_page_has_the_newest_version_of_each_format():
-    # A mean of integers has a plan of its own in version 4.
     sql = TABLE + "CREATE MATERIALIZED VIEW means AS SELECT city, avg(id) AS mean FROM orders GROUP BY city;"
     [view] = Catalog([Declaration.from_sql(sql)]).views
     newest_versions = {name: stored_format.newest for name, stored_format in FORMATS.items()} | {
-        "view plan": len(view.versions),
+        "view plan": view.version,
         "copier position": positions.VERSION,
         "archive file": max(map(int, archive_reader.FORMATS.values())),
         "client buffer": outbox.VERSION,

@@ -83,7 +83,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
         if any(table.retention_ms for table in planned.tables.values()):
             Lifetimes(planned).check()
             # A retention needs no rebuild, so the view may still run with the steps before version 6.
-            Lifetimes(planned.corrected).check()
+            Lifetimes(planned.in_version(4)).check()
         graph.notices += [
             f"{view.location}: view {view.name} recomputes a {node.description}; each change reads all rows of that query, "
             f"in one partition (see `fluvial explain {view.name}`)"

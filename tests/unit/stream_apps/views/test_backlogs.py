@@ -129,7 +129,7 @@ def test_backfill_of_totals_reads_ahead_in_a_second_thread():
     view = plan("SELECT site, sum(power) AS total FROM readings GROUP BY ALL")
     records = random_records(random.Random(1), count=200)
     refreshes = Counter()
-    for version in (view.corrected, view):
+    for version in (view.in_version(4), view):
         partitions = Partitions(version)
         for first in range(0, 240, 30):
             partitions.send("readings", records["readings"][first : first + 30])
@@ -140,7 +140,7 @@ def test_backfill_of_totals_reads_ahead_in_a_second_thread():
                 partitions.restart()
                 refreshes[version] += 1
         assert_same_rows(partitions.rows.values(), rows_by_sql(view, records))
-    assert refreshes[view] < refreshes[view.corrected]
+    assert refreshes[view] < refreshes[view.in_version(4)]
 
 
 @pytest.mark.parametrize(

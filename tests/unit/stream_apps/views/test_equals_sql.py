@@ -46,7 +46,7 @@ def allows_retention(step):
 
 def check_rebuild_keeps_history(view):
     """The frozen states of version 5 must give the newest plan all rows that they give their own."""
-    deployed = view.versions[-2]
+    deployed = view.in_version(5)
     frozen = {step.digest: None for step in list_first_steps(deployed) if allows_retention(step)}
     horizons = {"readings": SAMPLE_CLOCK_MS}
     before, after = (

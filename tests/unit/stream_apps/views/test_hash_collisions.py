@@ -51,7 +51,7 @@ def test_view_tells_colliding_keys_apart(case, keys, monkeypatch):
     [view] = Catalog([Declaration.from_sql(f"{TABLES} CREATE MATERIALIZED VIEW v AS {VIEWS[case]}")]).views
     # In the order of the column a, only the keys with a null still collide.
     has_leading_column = any(access.leading for node in view.nodes for access in getattr(node, "accesses", ()))
-    partitions = Partitions(view.corrected if keys is PAIRS and has_leading_column else view)
+    partitions = Partitions(view.in_version(4) if keys is PAIRS and has_leading_column else view)
     sent = []
 
     def check(records):
