@@ -10,7 +10,6 @@ from typing import Any
 from faust.types import TP
 
 from fluvial.errors import CheckpointError, StorageUnavailableError
-from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile, arrays_of
 from fluvial.stream_apps.moved_sources import require_same_sources
@@ -18,13 +17,11 @@ from fluvial.stream_apps.operators.protocol import ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import awaits_identity, identify_from
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
 from fluvial.stream_apps.usage import USAGE
-from fluvial.stream_apps.worker_metrics import WorkerMetrics
+from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.admin import TopicShape
-from fluvial.transport.app import BatchApp
 from fluvial.transport.reading import LogReader
 
 log = logging.getLogger(__name__)
@@ -38,20 +35,15 @@ SHORT_RESTORE_SECONDS = 5.0
 
 @dataclass(slots=True)
 class Assignment:
-    """The partitions of one worker.
+    """Adds, replaces and drops the states of a worker's partitions.
 
     Attributes:
-        states: the assigned partitions; `update` changes them.
         check_stores: is called in a thread before a partition starts without a checkpoint, and raises if it must not.
         unused: the assigned partitions without a state, because nothing runs there any more.
     """
 
-    states: dict[TP, PartitionState]
-    app: BatchApp
-    kafka: KafkaSettings
-    factory: StageFactory
+    context: WorkerContext
     checkpoints: CheckpointWriter
-    metrics: WorkerMetrics
     check_stores: Callable[[], None] | None
     unused: set[TP] = field(default_factory=set)
     # The loads of interrupted updates. Their threads go on, and the next update uses the segments that they download.
@@ -67,51 +59,51 @@ class Assignment:
         self.unused.clear()
         for tp in self._restores.keys() - tps:
             self._restores.pop(tp).cancel()
-        for tp, state in list(self.states.items()):
+        for tp, state in list(self.context.states.items()):
             if tp not in tps or state.topic_id != self._topic_id(tp):
-                del self.states[tp]
-                self.metrics.revoked(tp)
+                self._drop(tp)
+
+    def _drop(self, tp: TP) -> None:
+        del self.context.states[tp]
+        self.context.metrics.revoked(tp)
 
     async def update(self, tps: frozenset[TP]) -> None:
         """Restore the partitions that are new."""
-        await self._wait_for_restores()
+        await self.wait_for_restores()
         await self._drop_replaced_states()
-        if any(plan.erasing_steps for plan in self.factory.plans.values()):
+        if any(plan.erasing_steps for plan in self.context.factory.plans.values()):
             await self.checkpoints.store.register_storage(await self.checkpoints.publisher())
-        new = [tp for tp in tps if tp not in self.states and tp.topic in self.factory.plans]
+        new = [tp for tp in tps if tp not in self.context.states and tp.topic in self.context.factory.plans]
         groups = self._load_groups(new)
         lacks_checkpoints = False
         while group := await self._load_next(groups) if new else None:
             lacks_checkpoints |= any(snapshot is None for snapshot in group.values())
             for place in list(group):
                 tp = TP(place.topic, place.partition)
-                if self.factory.plans[tp.topic].tables:
+                if self.context.factory.plans[tp.topic].tables:
                     self._restores[tp] = asyncio.create_task(self._restore_despite_outages(tp, group.pop(place)))
-                    await self._wait_for_restores()
+                    await self.wait_for_restores()
                 else:
                     await self._restore(tp, group.pop(place))
         self._loads = [load for load in self._loads if not load.done()]
         if lacks_checkpoints and self.check_stores is not None:
             await asyncio.to_thread(self.check_stores)
         await self._start_identities()
-        for topic in sorted({tp.topic for tp in new if tp in self.states}):
-            starts = {
-                tp.partition: self.states[tp].stage.live_offset for tp in self.states.keys() & new if tp.topic == topic
-            }
+        stages = {tp: stage for tp, stage in self.context.stages.items() if tp in new}
+        for topic in sorted({tp.topic for tp in stages}):
+            starts = {tp.partition: stage.live_offset for tp, stage in stages.items() if tp.topic == topic}
             log.info("%s: reading %s", topic, ", ".join(f"[{p}] from {at}" for p, at in sorted(starts.items())))
 
     async def _drop_replaced_states(self) -> None:
         """Drop the states that have had another owner meanwhile, who may have removed their files."""
-        for place in await self.checkpoints.store.find_unlinked(list(map(self.checkpoints.id_of, self.states))):
-            tp = TP(place.topic, place.partition)
-            del self.states[tp]
-            self.metrics.revoked(tp)
+        for place in await self.checkpoints.store.find_unlinked(list(map(self.checkpoints.id_of, self.context.states))):
+            self._drop(TP(place.topic, place.partition))
 
     def _load_groups(self, tps: list[TP]) -> Iterator[_Snapshots]:
         """Yield the checkpoints of some partitions, and then check those of other topics that were read with them. Blocking."""
         store = self.checkpoints.store
         yield from store.load_in_groups([self.checkpoints.id_of(tp) for tp in tps])
-        require_same_sources(self.factory.plans, self.factory.deployment, store.list_known_manifests())
+        require_same_sources(self.context.factory.plans, self.context.factory.deployment, store.list_known_manifests())
 
     async def _load_next(self, groups: Iterator[_Snapshots]) -> _Snapshots:
         if self._loads:
@@ -123,11 +115,12 @@ class Assignment:
         # Only deployments with views load DuckDB and Arrow.
         from fluvial.stream_apps.views.storage.segments import cache_segment
 
-        if self.app.should_stop:
+        if self.context.app.should_stop:
             raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")
-        return cache_segment(self.factory.settings, file)
+        return cache_segment(self.context.factory.settings, file)
 
-    async def _wait_for_restores(self) -> None:
+    async def wait_for_restores(self) -> None:
+        """Return when no partition is being restored, also not for an interrupted `update`."""
         for tp, task in list(self._restores.items()):
             await asyncio.wait([task])
             if self._restores.get(tp) is task:
@@ -135,7 +128,7 @@ class Assignment:
 
     def _require_assigned(self, tp: TP, task: asyncio.Task[None] | None, began_at: float) -> None:
         """End a restore that is of no use any more. Called in its thread."""
-        delays_stop = self.app.should_stop and self.checkpoints.clients.clock() - began_at > SHORT_RESTORE_SECONDS
+        delays_stop = self.context.app.should_stop and self.context.clients.clock() - began_at > SHORT_RESTORE_SECONDS
         if task is not None and (delays_stop or self._restores.get(tp) is not task):
             raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")
 
@@ -144,37 +137,37 @@ class Assignment:
             try:
                 return await self._restore(tp, snapshot)
             except StorageUnavailableError as error:
-                if self.app.should_stop:
+                if self.context.app.should_stop:
                     raise
                 log.warning("%s[%d] waits for the store: %s", *tp, error.message)
                 await asyncio.sleep(STORE_RETRY_SECONDS)
 
     async def _restore(self, tp: TP, snapshot: Mapping[str, Any] | None) -> None:
-        stage = self.factory.new_stage(tp.topic, tp.partition)
+        stage = self.context.factory.new_stage(tp.topic, tp.partition)
         if snapshot is not None and self._is_of_replaced_topic(stage, snapshot):
             log.warning("%s[%d]: ignoring a checkpoint that an outdated worker has written during a rebuild", *tp)
             snapshot = None
         if snapshot is not None:
             self._check_identity(tp, snapshot)
         stage.report_progress = partial(
-            self._require_assigned, tp, self._restores.get(tp), self.checkpoints.clients.clock()
+            self._require_assigned, tp, self._restores.get(tp), self.context.clients.clock()
         )
         snapshot = await self._restore_stage(stage, snapshot, {})
         if not stage.branches:
             self.unused.add(tp)
             return
         stage.report_progress = ignore_progress
-        is_stored = snapshot is None or snapshot.get("revision", 0) == self.factory.deployment.revision
+        is_stored = snapshot is None or snapshot.get("revision", 0) == self.context.factory.deployment.revision
         # Commands wait until checkpoints show a view at the end of the shuffle topic, and a new one may begin there.
         new_views = {view.name for view in stage.plan.views}.difference(snapshot["components"] if snapshot else ())
         is_stored = is_stored and not any(map(stage.rebuilds.first_offset, new_views))
         checkpointed = stage.next_offset if is_stored and not stage.has_outdated_digests else -1
-        self.states[tp] = PartitionState(
-            stage, self._topic_id(tp), checkpointed=checkpointed, flushed_at=self.checkpoints.clients.clock()
+        self.context.states[tp] = PartitionState(
+            stage, self._topic_id(tp), checkpointed=checkpointed, flushed_at=self.context.clients.clock()
         )
         if snapshot is not None:  # commands take an outdated checkpoint for that of an outdated worker
-            self.states[tp].postponed_since = float("-inf")
-        self.metrics.assigned(stage)
+            self.context.states[tp].postponed_since = float("-inf")
+        self.context.metrics.assigned(stage)
 
     async def _restore_stage(
         self, stage: PartitionStage, snapshot: Mapping[str, Any] | None, loaded_seeds: _Seeds
@@ -188,7 +181,7 @@ class Assignment:
             # Only deployments with tables load DuckDB and Arrow.
             from fluvial.stream_apps.views.deployment.table_starter import TableStarter
 
-            tables = TableStarter(stage, snapshot, self.factory.settings, self.factory.table_logs)
+            tables = TableStarter(stage, snapshot, self.context.factory.settings, self.context.factory.table_logs)
             snapshot = await asyncio.to_thread(tables.add_listed, self.checkpoints.store, self._shape_of(tp))
         if seed_names := stage.rebuilds.list_missing_seeds(snapshot):
             seeds = loaded_seeds | await self._load_seeds(tp, (name for name in seed_names if name not in loaded_seeds))
@@ -201,14 +194,9 @@ class Assignment:
         return snapshot
 
     async def _load_seeds(self, tp: TP, names: Iterable[str]) -> _Seeds:
-        places = [StateId(name, tp.partition, self.factory.settings.generation) for name in names]
+        places = [StateId(name, tp.partition, self.context.factory.settings.generation) for name in names]
         seeds = await asyncio.to_thread(self.checkpoints.store.load, places) if places else {}
         return {place.topic: seed for place, seed in seeds.items()}
-
-    async def replace_factory(self, factory: StageFactory) -> None:
-        """Create further stages for another revision. The existing ones need a `reload`."""
-        await self._wait_for_restores()
-        self.factory = factory
 
     async def reload(self, state: PartitionState) -> None:
         """Give a partition a stage of the present factory, between two batches.
@@ -216,7 +204,7 @@ class Assignment:
         Tables and views are restored from a snapshot, which shares their files. Pipelines move over as they are.
         """
         former = state.stage
-        stage = await asyncio.to_thread(self.factory.new_stage, *state.tp)
+        stage = await asyncio.to_thread(self.context.factory.new_stage, *state.tp)
         stage.branches = [branch for branch in stage.branches if branch.step.name in stage.plan.erasing_steps]
         seeds = await self._load_seeds(state.tp, stage.rebuilds.list_seeds_since(former.rebuilds))
         async with state.checkpointing, state.lock:
@@ -234,24 +222,27 @@ class Assignment:
             stage.newest_record_ms = former.newest_record_ms
             if stage.branches:
                 state.replace_stage(stage)
-                self.metrics.assigned(stage)
+                self.context.metrics.assigned(stage)
 
     def list_outdated(self) -> list[PartitionState]:
         """Return the partitions whose stages are not of the present factory."""
-        return [one for one in self.states.values() if one.stage.rebuilds.deployment is not self.factory.deployment]
+        return [
+            one
+            for one in self.context.states.values()
+            if one.stage.rebuilds.deployment is not self.context.factory.deployment
+        ]
 
     def drop_outdated(self) -> None:
         """Drop those, after their hand-over."""
         for state in self.list_outdated():
-            del self.states[state.tp]
-            self.metrics.revoked(state.tp)
+            self._drop(state.tp)
 
     async def _start_identities(self) -> None:
         """Let pipelines that have got an identity use it after all records whose rows earlier workers may have written."""
-        waiting = {tp: state for tp, state in self.states.items() if awaits_identity(state.stage)}
+        waiting = {tp: state for tp, state in self.context.states.items() if awaits_identity(state.stage)}
         if not waiting:
             return
-        async with LogReader(self.kafka, {tp.topic for tp in waiting}) as reader:
+        async with LogReader(self.context.kafka, {tp.topic for tp in waiting}) as reader:
             bounds = await reader.bounds(waiting)
         for tp, state in waiting.items():
             identify_from(state.stage, bounds[tp][1])
@@ -262,7 +253,7 @@ class Assignment:
     def _is_of_replaced_topic(self, stage: PartitionStage, snapshot: Mapping[str, Any]) -> bool:
         """`fluvial apply` deletes such checkpoints, but cannot wait for a worker that is outside its group."""
         topic_ids = {snapshot.get("topic_id"), self._topic_id(TP(stage.plan.topic, stage.partition))}
-        is_outdated = snapshot.get("revision", 0) < self.factory.deployment.revision
+        is_outdated = snapshot.get("revision", 0) < self.context.factory.deployment.revision
         return (
             all(topic_ids) and len(topic_ids) == 2 and is_outdated and not stage.rebuilds.current_components(snapshot)
         )
@@ -273,7 +264,7 @@ class Assignment:
         require_same_shape(tp.topic, before, now, since=f"the checkpoint of its partition {tp.partition}")
 
     def _shape_of(self, tp: TP) -> TopicShape:
-        return TopicShape(self._topic_id(tp), self.factory.partitions[tp.topic])
+        return TopicShape(self._topic_id(tp), self.context.factory.partitions[tp.topic])
 
     def _topic_id(self, tp: TP) -> str:
-        return self.app.topic_ids.get(tp.topic, "")
+        return self.context.app.topic_ids.get(tp.topic, "")

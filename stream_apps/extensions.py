@@ -1,12 +1,21 @@
 """What an engine adds to a worker besides its operators: timers, background services, and options of the clients."""
 
 from collections.abc import Set
+from typing import NamedTuple
 
 from faust.types import TP
 
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.transport.app import FetchOptions
 from fluvial.transport.fetch import FetchedBatch
+
+
+class PublisherLimits(NamedTuple):
+    """The options of the publisher of results; see `Publisher`."""
+
+    linger_ms: int
+    max_in_flight: int
 
 
 class WorkerExtension:
@@ -32,8 +41,13 @@ class WorkerExtension:
     def on_skipped(self, state: PartitionState) -> None:
         """Note that a partition has passed over deleted records."""
 
-    def prepare_bounded_run(self) -> None:
-        """Change options, before the worker starts."""
+    def adjust_publisher(self, limits: PublisherLimits) -> PublisherLimits:
+        """Return the limits with which the publisher of results opens."""
+        return limits
+
+    def choose_fetch_options(self) -> FetchOptions | None:
+        """Return other options than the default ones. Called before the start, and again if the run becomes bounded."""
+        return None
 
     @property
     def waiting_in_catch_up(self) -> Set[TP]:

@@ -15,7 +15,7 @@ from typing import Any, Self
 from fluvial.errors import FluvialError, TransportError
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter, small_groups, worth_a_checkpoint
-from fluvial.transport.app import BatchApp
+from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.lag import CHECKS_PER_STALL
 from fluvial.transport.stall_clock import StallClock
 
@@ -35,18 +35,15 @@ class HandOver:
 
     def __init__(
         self,
-        app: BatchApp,
+        context: WorkerContext,
         checkpoints: CheckpointWriter,
         stop_reading: Callable[[], Coroutine[Any, Any, None]],
-        stall_seconds: float,
     ) -> None:
         """``stop_reading`` stops the readers other than the app's consumer."""
-        self._app = app
+        self._context = context
         self._checkpoints = checkpoints
         self._stop_reading = stop_reading
-        self._stall_seconds = stall_seconds
-        #: Grows while long batches make progress.
-        self.progress = 0
+        self._stall_seconds = context.factory.settings.stall_seconds
         # Its own tasks, and those that it has left running.
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -60,7 +57,7 @@ class HandOver:
 
     async def revoke(self, states: Sequence[PartitionState]) -> None:
         """Return when the partitions have checkpoints of all that they have processed, or at the time limit."""
-        limit = HAND_OVER_SHARE * self._app.drain_seconds
+        limit = HAND_OVER_SHARE * self._context.app.drain_seconds
         deadline = asyncio.get_running_loop().time() + limit
         for state in states:
             state.is_revoked = True
@@ -116,19 +113,19 @@ class HandOver:
         clock = StallClock()
         standing_seconds = 0.0
         while (batches := _list_tasks(states)) or steps:
-            earlier_progress = self.progress
+            earlier_progress = self._context.slow_progress
             finished, unfinished = await asyncio.wait(batches | steps, timeout=interval)
             steps = steps - finished
             states = [state for state in states if state.is_revoked]
             standing_seconds += clock.count(interval)
-            if not batches or finished or self.progress != earlier_progress:
+            if not batches or finished or self._context.slow_progress != earlier_progress:
                 standing_seconds = 0.0
             if standing_seconds >= self._stall_seconds:
                 error = TransportError(
                     f"no progress for {self._stall_seconds:.0f} s in a hand-over: {_describe_waits(states, steps)}",
                     hint="check Kafka with `fluvial status`; raise worker.stall_seconds if one batch can take so long",
                 )
-                await asyncio.shield(self._app.fail_stop(error))  # stopping the app cancels this task
+                await asyncio.shield(self._context.app.fail_stop(error))  # stopping the app cancels this task
                 return
             if unfinished:
                 log.warning("the hand-over is slow: %s", _describe_waits(states, steps))
@@ -139,7 +136,7 @@ def _list_tasks(states: Collection[PartitionState]) -> set[asyncio.Task[None]]:
 
 
 def _describe_waits(states: Sequence[PartitionState], steps: Collection[asyncio.Task[None]]) -> str:
-    """Return, for example, "rides[0], rides[1] waiting in Worker._handle > Worker._process_batch > Worker._in_thread"."""
+    """Return, for example, "rides[0], rides[1] waiting in BatchScheduler._handle > BatchPath.process > BatchThreads.run"."""
     waiters = defaultdict(set)
     for state in states:
         partition = f"{state.tp.topic}[{state.tp.partition}]"

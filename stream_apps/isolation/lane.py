@@ -1,25 +1,25 @@
 """A lane runs some suspended views of one partition in a stage of their own, outside the partition's lock and threads.
 
-After each batch, it publishes the output, waits for Kafka, and only then replaces the suspended branches in the partition's stage.
+After each batch, it publishes the output, waits for Kafka, and only then replaces their branches in the partition's stage.
 So a lane can be abandoned at any moment: the next one, here or on another worker, continues from these branches.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NamedTuple
-
-from faust.types import TP
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
 
 from fluvial.errors import FluvialError, TransportError
 from fluvial.formats.avro.schema import RegistryUnavailableError
-from fluvial.formats.columnar.records import RecordColumns, before_offset
+from fluvial.formats.columnar.records import before_offset
+from fluvial.stream_apps.batches.path import BatchPath
 from fluvial.stream_apps.file_waits import use_waiter
 from fluvial.stream_apps.hand_over import PartitionDroppedError
-from fluvial.stream_apps.isolation.records import RecentBatches
+from fluvial.stream_apps.isolation.catch_up import RecentBatches, read_batch
 from fluvial.stream_apps.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.isolation.suspended import Pause, can_pause
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
@@ -27,28 +27,14 @@ from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecord
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import Branch, PartitionStage
 from fluvial.stream_apps.tasks.file_retries import BatchFileWaiter
+from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.reading import OffsetGoneError
-
-if TYPE_CHECKING:
-    from fluvial.stream_apps.worker import Worker
 
 log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 2.0
 POLL_SECONDS = 0.5
-
-
-@dataclass(frozen=True, slots=True)
-class LaneHost:
-    """The parts of a worker's path of a batch that lanes use too."""
-
-    worker: "Worker"
-    read_batch: Callable[[TP, int], Awaitable[FetchedBatch]]
-    wait_for_room: Callable[[PartitionStage], Awaitable[None]]
-    parse: Callable[[FetchedBatch], RecordColumns]
-    encode: Callable[[PartitionStage, StageOutput], list[EncodedColumns | EncodedRecords]]
-    announce_batch: Callable[[PartitionState], None]
 
 
 class LaneKind(NamedTuple):
@@ -65,13 +51,19 @@ class _Outcome(NamedTuple):
 
 
 class Lane:
-    """For use in the event loop. ``branches`` are its suspended ones in the partition's stage, all at one offset."""
+    """Runs suspended views. ``branches`` are their snapshots in the partition's stage, all at one offset."""
 
     def __init__(
-        self, host: LaneHost, state: PartitionState, branches: Sequence[Branch], kind: LaneKind, recent: RecentBatches
+        self,
+        context: WorkerContext,
+        path: BatchPath,
+        state: PartitionState,
+        branches: Sequence[Branch],
+        kind: LaneKind,
+        recent: RecentBatches,
     ) -> None:
-        self._host = host
-        self._worker = host.worker
+        self._context = context
+        self._path = path
         self._recent = recent
         self._home = state.stage
         self._first_live_offset = state.stage.live_offset
@@ -80,7 +72,7 @@ class Lane:
         self.state = state
         self.branches = list(branches)
         self.kind = kind
-        self.stopwatch = Stopwatch(host.worker.clients)
+        self.stopwatch = Stopwatch(context.clients)
         self.has_ended = False
         self.is_computing = False
         self.is_returning = False
@@ -89,9 +81,9 @@ class Lane:
     def is_current(self) -> bool:
         """Whether the worker still has its partition and its branches."""
         state = self.state
-        if self.has_ended or state.broken or state.stage is not self._home or self._worker.app.failure is not None:
+        if self.has_ended or state.broken or state.stage is not self._home or self._context.app.failure is not None:
             return False
-        return state in self._worker.list_states() and set(self.branches) <= set(self._home.branches)
+        return state in self._context.list_states() and set(self.branches) <= set(self._home.branches)
 
     @property
     def has_work(self) -> bool:
@@ -131,14 +123,14 @@ class Lane:
 
     async def rest(self, seconds: float = 0.0) -> None:
         """Wait for some time, and then for the end of a rebalance, unless the lane ends."""
-        clock = self._worker.clients.clock
+        clock = self._context.clients.clock
         until = clock() + seconds
-        while not self.has_ended and (clock() < until or self.state.is_revoked or not self._worker.is_following):
+        while not self.has_ended and (clock() < until or self.state.is_revoked or not self._context.is_following):
             await self.wait_for_records()
 
     async def advance(self, turn: asyncio.Lock, pool: Executor) -> None:
         """Process and publish the next records. The lane ends if one of its views fails."""
-        await self._host.wait_for_room(self._home)
+        await self._path.wait_for_room(self._home)
         try:
             async with turn:
                 if not self.is_current:
@@ -156,9 +148,9 @@ class Lane:
     async def write_marks(self) -> None:
         """Let its views ask for the refreshes that are due."""
         if self._stage is not None and not self.has_ended and not self._home.is_backlog:
-            clients = self._worker.clients
+            clients = self._context.clients
             output = self._stage.flush(Flush(FlushReason.TIMER, clients.clock(), clients.is_simulated))
-            await self._publish(self._host.encode(self._stage, output))
+            await self._publish(self._path.encode(self._stage, output))
 
     async def return_views(self) -> None:
         """Give its views back to the partition's stage and end, unless they are far behind. The caller has the lock.
@@ -177,10 +169,10 @@ class Lane:
             self.end()
             with suppress(PartitionDroppedError):  # the next lane or batch tries again
                 await asyncio.to_thread(self._resume_at_home)
-            self._worker.metrics.update(self._home, StageOutput())
+            self._context.metrics.update(self._home, StageOutput())
 
     def _resume_at_home(self) -> None:
-        with use_waiter(BatchFileWaiter(self._worker.app, ignore_progress)):
+        with use_waiter(BatchFileWaiter(self._context.app, ignore_progress)):
             self._home.resume(self.branches)
             self._home.share_sources()
 
@@ -188,8 +180,9 @@ class Lane:
         offset = self.branches[0].next_offset
         batch = self._recent.join_from(offset)
         if batch is None and self._is_behind:
+            read = self._context.clients.read_batch or partial(read_batch, self._context.kafka)
             try:
-                batch = await self._host.read_batch(self.state.tp, offset)
+                batch = await read(self.state.tp, offset)
             except OffsetGoneError as error:
                 views = ",".join(branch.step.owner for branch in self.branches)
                 hint = f"compute the rows again from the stored tables: `fluvial apply --rebuild {views}`"
@@ -213,15 +206,12 @@ class Lane:
 
     def _compute(self, batch: FetchedBatch | None, live_offset: int) -> _Outcome:
         output = StageOutput()
-        with use_waiter(BatchFileWaiter(self._worker.app, self._require_running)):
+        with use_waiter(BatchFileWaiter(self._context.app, self._require_running)):
             stage = self._stage = self._stage or self._home.resume_apart(self.branches, self.stopwatch)
-            stage.report_progress = self._require_running
-            try:
-                if batch is not None:
-                    output = stage.advance(before_offset(self._host.parse(batch), live_offset), batch.log_end)
-            finally:
-                stage.report_progress = ignore_progress  # a reference cycle would keep its files
-            return _Outcome(stage.save(stage.branches), output, self._host.encode(stage, output))
+            if batch is not None:
+                with self._path.watching(stage, self._require_running):
+                    output = stage.advance(before_offset(self._path.parse(batch), live_offset), batch.log_end)
+            return _Outcome(stage.save(stage.branches), output, self._path.encode(stage, output))
 
     def _require_running(self) -> None:
         if self.has_ended:
@@ -236,7 +226,7 @@ class Lane:
         if not self.is_current:
             self.end()
         elif records:
-            await self._worker.publish_and_wait(records)
+            await self._path.publishers.publish_and_wait(records)
 
     def _replace_branches(self, outcome: _Outcome) -> None:
         if not self.is_current:
@@ -247,7 +237,7 @@ class Lane:
                 log.info("view %s has resumed in %s[%d]", new.step.owner, *self.state.tp)
         self._home.replace_branches(self.branches, outcome.branches)
         self.branches = outcome.branches
-        self._worker.metrics.update(self._home, outcome.output)
-        self._host.announce_batch(self.state)
+        self._context.metrics.update(self._home, outcome.output)
+        self._path.announce_batch(self.state)
         if self._stage is None or any(branch.is_suspended for branch in self._stage.branches):
             self.end()

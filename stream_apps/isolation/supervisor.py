@@ -8,13 +8,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Self
 
-from fluvial.stream_apps.isolation.lane import Lane, LaneHost, LaneKind
-from fluvial.stream_apps.isolation.records import RecentBatches
+from fluvial.stream_apps.batches.path import BatchPath
+from fluvial.stream_apps.isolation.catch_up import RecentBatches
+from fluvial.stream_apps.isolation.lane import Lane, LaneKind
 from fluvial.stream_apps.isolation.slowness import DecayingSum, SlowViews
 from fluvial.stream_apps.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.stage import Branch, PartitionStage
+from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.stall_clock import MeasuredPool
 
@@ -43,12 +45,12 @@ class _Partition:
 
 
 class ViewIsolation:
-    """It does nothing without views, nor in a bounded run, which has to wait for all of them anyway."""
+    """Moves views between stages and lanes. It does nothing in a bounded run, which has to wait for all views anyway."""
 
-    def __init__(self, host: LaneHost) -> None:
-        self._host = host
-        self._worker = host.worker
-        self._clock = host.worker.clients.clock
+    def __init__(self, context: WorkerContext, path: BatchPath) -> None:
+        self._context = context
+        self._path = path
+        self._clock = context.clients.clock
         self._partitions: dict[PartitionState, _Partition] = {}
         self._slow_views: dict[str, SlowViews] = {}
         self._lanes: list[Lane] = []
@@ -81,8 +83,8 @@ class ViewIsolation:
 
     async def review_all(self) -> None:
         """`review` each partition, after an assignment."""
-        states = [state for state in self._worker.list_states() if self._applies_to(state)]
-        if visits := [self._worker.start_visit(state, self._review_between_batches) for state in states]:
+        states = [state for state in self._context.list_states() if self._applies_to(state)]
+        if visits := [self._context.start_visit(state, self._review_between_batches) for state in states]:
             await asyncio.wait(visits)
 
     async def before_batch(self, state: PartitionState, batch: FetchedBatch) -> None:
@@ -108,14 +110,14 @@ class ViewIsolation:
             return
         if not self._has_started:
             self._has_started = True
-            await self._worker.app.add_async_context(self)
+            await self._context.app.add_async_context(self)
         stage = state.stage
         partition = self._open_partition(state)
         stage.stopwatch = partition.stopwatch
         self._take_laps(partition, partition.stopwatch, partition.allowance.read(self._clock()))
         if leaving := self._choose_leaving(stage, partition):
             await asyncio.to_thread(stage.suspend, leaving)
-            self._worker.metrics.update(stage, StageOutput())
+            self._context.metrics.update(stage, StageOutput())
         self._start_lanes(state, partition)
 
     async def _review_between_batches(self, state: PartitionState) -> None:
@@ -123,28 +125,28 @@ class ViewIsolation:
             await self.review(state)
 
     def _applies_to(self, state: PartitionState) -> bool:
-        if not self._worker.is_live or self._has_stopped or state.broken or self._worker.app.failure is not None:
+        if not self._context.is_live or self._has_stopped or state.broken or self._context.app.failure is not None:
             return False
         return any(branch.step.can_be_isolated for branch in state.stage.branches)
 
     def _open_partition(self, state: PartitionState) -> _Partition:
         if state not in self._partitions:
             slow_views = self._slow_views.setdefault(state.tp.topic, SlowViews(state.tp.topic, self._clock))
-            self._partitions[state] = _Partition(Stopwatch(self._worker.clients), slow_views)
+            self._partitions[state] = _Partition(Stopwatch(self._context.clients), slow_views)
         return self._partitions[state]
 
     # --- which views leave their stage
 
     def _list_steps(self) -> set[str]:
         """Return the names of the worker's steps, apart from tables."""
-        plans = self._worker.factory.plans.values()
+        plans = self._context.factory.plans.values()
         tables = {step.name for plan in plans for step in plan.tables}
         return {step.name for plan in plans for step in plan.steps} - tables
 
     @property
     def _has_one_view(self) -> bool:
         """Such a view holds back nothing, and is faster in the worker's own threads."""
-        return len(self._list_steps()) == 1 and not self._worker.clients.is_simulated
+        return len(self._list_steps()) == 1 and not self._context.clients.is_simulated
 
     def _take_laps(self, partition: _Partition, stopwatch: Stopwatch, allowance_seconds: float) -> None:
         if stopwatch.long_laps and self._has_one_view:
@@ -184,7 +186,7 @@ class ViewIsolation:
                 self._interrupt_long_laps()
 
     def _drop_outdated(self) -> None:
-        for state in self._partitions.keys() - self._worker.list_states():
+        for state in self._partitions.keys() - self._context.list_states():
             del self._partitions[state]
         for lane in self._lanes:
             if not lane.is_current:
@@ -210,7 +212,7 @@ class ViewIsolation:
             if branch.is_suspended and branch not in running:
                 groups[_find_kind(partition, branch), branch.next_offset].append(branch)
         for (kind, _), branches in groups.items():
-            lane = Lane(self._host, state, branches, kind, partition.recent)
+            lane = Lane(self._context, self._path, state, branches, kind, partition.recent)
             partition.lanes.append(lane)
             self._lanes.append(lane)
             self._start(partial(self._run_lane, lane, partition))
@@ -226,8 +228,8 @@ class ViewIsolation:
         finally:
             lane.end()
             self._lanes.remove(lane)
-        if lane.state in self._worker.list_states() and self._applies_to(lane.state):
-            self._worker.start_visit(lane.state, self._review_between_batches)
+        if lane.state in self._context.list_states() and self._applies_to(lane.state):
+            self._context.start_visit(lane.state, self._review_between_batches)
 
     async def _take_turn(self, lane: Lane, partition: _Partition) -> None:
         if lane.has_work:
@@ -240,7 +242,7 @@ class ViewIsolation:
             lane.end()
         await lane.write_marks()
         if self._can_return(lane):
-            await asyncio.wait([self._worker.start_visit(lane.state, lambda _: self._return_views(lane, partition))])
+            await asyncio.wait([self._context.start_visit(lane.state, lambda _: self._return_views(lane, partition))])
         if not lane.has_work and not lane.has_ended:
             await lane.wait_for_records()
 
@@ -262,7 +264,7 @@ class ViewIsolation:
             try:
                 await work()
             except Exception as error:  # noqa: BLE001 — after any error, views would stay suspended silently
-                await asyncio.shield(self._worker.app.fail_stop(error))  # stopping the app cancels this task
+                await asyncio.shield(self._context.app.fail_stop(error))  # stopping the app cancels this task
 
         start_task(stop_on_error(), self._tasks)
 

@@ -3,8 +3,9 @@
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 from faust.types import TP
@@ -19,12 +20,11 @@ from fluvial.errors import (
     UnknownFormatError,
 )
 from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId
+from fluvial.stream_apps.checkpoints.removal import SWEEP_SECONDS
 from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, CheckpointStore, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.usage import USAGE
-from fluvial.stream_apps.worker_metrics import WorkerMetrics
-from fluvial.transport.app import BatchApp
-from fluvial.transport.clients import Clients
+from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.publisher import Publisher
 
 log = logging.getLogger(__name__)
@@ -45,58 +45,64 @@ LONG_PAUSE_SECONDS = 60.0
 # While a view sorts a backlog, most of its files are temporary. So its partition waits up to this long for the end.
 MAX_POSTPONED_SECONDS = 180.0
 STORAGE_RETRY_SECONDS = 2.0
+# `fluvial apply` follows a rebuild by its checkpoints, while the tables wait. Expensive ones are still written less often.
+PROGRESS_SECONDS = 2.0
 
 
 @dataclass(slots=True)
 class CheckpointWriter:
-    """The checkpoints of one worker.
+    """Writes the checkpoints of one worker, with the publisher that ``publisher`` returns."""
 
-    Attributes:
-        states: returns the assigned partitions.
-        partitions: the number of partitions of each topic.
-        publisher: returns the publisher for checkpoints.
-    """
-
-    app: BatchApp
+    context: WorkerContext
     store: CheckpointStore
-    generation: int
-    states: Callable[[], Collection[PartitionState]]
-    partitions: Mapping[str, int]
     publisher: Callable[[], Awaitable[Publisher]]
-    metrics: WorkerMetrics
-    clients: Clients
     _cost: float = 0.0
     _last_round_at: float = 0.0
     _last_round_cost: float = 0.0
     _paused_at: float = 0.0
     _tending: Housekeeping = field(default_factory=lambda: Housekeeping(log, "unused files stay for now"))
 
+    def start_timers(self) -> None:
+        """Let the app write checkpoints and remove unused files regularly."""
+        app = self.context.app
+        seconds = self.context.factory.settings.checkpoint_seconds
+        app.timer(seconds, name="fluvial.checkpoints")(partial(self.write_if_due, CHECKPOINT_SHARE))
+        if seconds > PROGRESS_SECONDS:
+            app.timer(PROGRESS_SECONDS, name="fluvial.progress")(self._write_during_rebuilds)
+        app.timer(SWEEP_SECONDS, name="fluvial.files")(self.tend_files)
+
+    async def _write_during_rebuilds(self) -> None:
+        deployment = self.context.factory.deployment
+        if any(map(deployment.is_held, deployment.rebuilds)):
+            has_backlog = any(stage.is_backlog for stage in self.context.stages.values())
+            await self.write_if_due(CHECKPOINT_SHARE if has_backlog else AWAITED_SHARE)
+
     def id_of(self, tp: TP) -> StateId:
         """Return the id of a partition's checkpoints."""
-        return StateId(tp.topic, tp.partition, self.generation)
+        return StateId(tp.topic, tp.partition, self.context.factory.settings.generation)
 
     async def write_if_due(self, cpu_share: float) -> None:
         """Write checkpoints, unless they would take more of the CPU time. A failure is only logged."""
-        now = self.clients.clock()
-        states = [state for state in self.states() if not _postpone(state, now)]
+        now = self.context.clients.clock()
+        states = [state for state in self.context.list_states() if not _postpone(state, now)]
         try:
             if now >= self._last_round_at + self._last_round_cost / cpu_share:
                 self._cost = 0.0
                 await self.write_each(states)
-                self._last_round_at = self.clients.clock()
+                self._last_round_at = self.context.clients.clock()
                 self._last_round_cost = self._cost
             elif now >= self._paused_at + LONG_PAUSE_SECONDS:
                 await self.write_each(worth_a_checkpoint(states))
             else:
                 return
         except (LostStateError, UnknownFormatError) as e:  # no later checkpoint would succeed
-            await asyncio.shield(self.app.fail_stop(e))
+            await asyncio.shield(self.context.app.fail_stop(e))
         except LostFileError as e:  # another owner has removed it, and has left a checkpoint that does not need it
-            await asyncio.shield(self.app.fail_stop(LostStateError(e.message, hint="start the worker again")))
+            await asyncio.shield(self.context.app.fail_stop(LostStateError(e.message, hint="start the worker again")))
         except FluvialError as e:
             # A checkpoint is a cache: without a new one, recovery only takes longer.
             log.warning("cannot write a checkpoint: %s", e)
-        self._paused_at = self.clients.clock()
+        self._paused_at = self.context.clients.clock()
 
     async def write_each(self, states: Iterable[PartitionState]) -> None:
         """Send checkpoints one after the other, because each copies its state, and confirm them together.
@@ -128,11 +134,11 @@ class CheckpointWriter:
 
     async def tend_files(self) -> None:
         """Keep the files that the partitions need, also idle ones, and remove unused files. A failure is only logged."""
-        states = {self.id_of(state.tp): state for state in self.states()}
+        states = {self.id_of(state.tp): state for state in self.context.list_states()}
         has_files = (
             any(state.stage.plan.erasing_steps for state in states.values()) or self.store.remover.has_candidates
         )
-        if not has_files or not states or self.app.failure is not None:
+        if not has_files or not states or self.context.app.failure is not None:
             return
         with self._tending.attempt():
             unlinked_states = [states[place] for place in await self.store.find_unlinked(states)]
@@ -143,7 +149,7 @@ class CheckpointWriter:
 
     async def finish(self) -> None:
         """End a bounded run: write all checkpoints, and remove the unused files of earlier runs."""
-        await self.write_each(self.states())
+        await self.write_each(self.context.list_states())
         await self.tend_files()
         with self._tending.attempt():
             await self.store.remover.leave_notes(await self.publisher())
@@ -154,15 +160,15 @@ class CheckpointWriter:
             try:
                 return await self.write_each([state])
             except StorageUnavailableError as error:
-                if self.app.should_stop:
+                if self.context.app.should_stop:
                     raise
                 log.warning("%s waits for the storage: %s", self.id_of(state.tp), error)
                 await asyncio.sleep(STORAGE_RETRY_SECONDS)
 
     async def confirm(self, states: Iterable[PartitionState]) -> list[PartitionState]:
         """Confirm the sent checkpoints. Return the partitions that need another one, because their writer is fenced."""
-        by_place = {self.id_of(state.tp): state for state in states if state in self.states()}
-        if not by_place or self.app.failure is not None:
+        by_place = {self.id_of(state.tp): state for state in states if state in self.context.list_states()}
+        if not by_place or self.context.app.failure is not None:
             return []
         fenced_states = [by_place[place] for place in await self.store.confirm(await self.publisher(), by_place)]
         for state in fenced_states:
@@ -175,7 +181,7 @@ class CheckpointWriter:
         Raises:
             FluvialError: Kafka does not acknowledge the checkpoint.
         """
-        if state not in self.states():  # it has moved to another worker meanwhile
+        if state not in self.context.list_states():  # it has moved to another worker meanwhile
             return
         async with state.checkpointing:
             has_changed = state.stage.next_offset != state.checkpointed or state.has_new_repairs
@@ -196,15 +202,15 @@ class CheckpointWriter:
                 since = time.perf_counter()
                 snapshot, more = await asyncio.to_thread(self._timed, state.stage.state, buffer)
                 snapshot["topic_id"] = state.topic_id
-                snapshot["partitions"] = self.partitions[state.stage.plan.topic]
+                snapshot["partitions"] = self.context.partitions[state.stage.plan.topic]
                 snapshot[NEWEST_MS] = state.stage.newest_ms
-                if state.stage.usage.meters and not self.clients.is_simulated:  # a seed must decide all bytes
+                if state.stage.usage.meters and not self.context.clients.is_simulated:  # a seed must decide all bytes
                     snapshot[USAGE] = state.stage.usage.report()
                 stalled = time.perf_counter() - since
                 covered = set(state.unfinished)
             if covered:
                 await asyncio.wait(covered)
-            if self.app.failure is not None or state not in self.states():
+            if self.context.app.failure is not None or state not in self.context.list_states():
                 return
             try:
                 if erasures != state.checkpointed_erasures:
@@ -213,12 +219,12 @@ class CheckpointWriter:
                     await self.store.write(await self.publisher(), place, covers, snapshot)
                 written = await self.store.send(await self.publisher(), place, covers, snapshot)
             except FluvialError:
-                self.metrics.checkpoint_failed(place.topic)
+                self.context.metrics.checkpoint_failed(place.topic)
                 raise
             state.checkpointed = covers
             state.postponed_since = None
             state.checkpointed_erasures = erasures
-            self.metrics.checkpoint(state.stage, covers, written.bytes, stalled)
+            self.context.metrics.checkpoint(state.stage, covers, written.bytes, stalled)
             self._cost += cost + more + written.cpu_seconds
             log.debug(
                 "%s: checkpoint at %d: %d of %d blocks, %d bytes, stalled %.0f ms",
@@ -232,8 +238,8 @@ class CheckpointWriter:
 
     def _timed(self, call: Callable[..., _T], *args: Any) -> tuple[_T, float]:
         """Return the result of ``call`` and its CPU seconds."""
-        before = self.clients.cpu_clock()
-        return call(*args), self.clients.cpu_clock() - before
+        before = self.context.clients.cpu_clock()
+        return call(*args), self.context.clients.cpu_clock() - before
 
 
 def _postpone(state: PartitionState, now: float) -> bool:

@@ -26,17 +26,17 @@ SELECT truck, typical FROM speeds JOIN trucks USING (truck) WHERE typical > max_
 # One of its batches needs a second of CPU time, which takes much longer than a stall may.
 EXPENSIVE_RUN = """
 import runpy, time
-from fluvial.stream_apps.worker import Worker
-parse = Worker._parse
-def parse_slowly(worker, batch):
-    records = parse(worker, batch)
-    if len(records) > 100 and batch.partition == 0 and not hasattr(worker, "was_slow"):
-        worker.was_slow = True
+from fluvial.stream_apps.batches.path import BatchPath
+parse = BatchPath.parse
+def parse_slowly(path, batch):
+    records = parse(path, batch)
+    if len(records) > 100 and batch.partition == 0 and not hasattr(path, "was_slow"):
+        path.was_slow = True
         end = time.thread_time() + 1
         while time.thread_time() < end:
             pass
     return records
-Worker._parse = parse_slowly
+BatchPath.parse = parse_slowly
 runpy.run_module("fluvial", run_name="__main__")
 """
 STALL_SECONDS = 6

@@ -32,9 +32,9 @@ CREATE MATERIALIZED VIEW sizes AS SELECT pieces % 5 AS size, count(*) AS sales F
 STUCK_WORKER = """
 import runpy, threading
 from fluvial.run import lifecycle
-from fluvial.stream_apps.worker import Worker
+from fluvial.stream_apps.batches.path import BatchPath
 lifecycle.EXIT_SECONDS = 1
-Worker._run_stage = lambda *_: threading.Event().wait()
+BatchPath._run_stage = lambda *_: threading.Event().wait()
 runpy.run_module("fluvial", run_name="__main__")
 """
 
@@ -53,7 +53,8 @@ class SlowWorker:
 
         def process_slowly(operator, flow):
             process(operator, flow)
-            if threading.current_thread() not in self.worker._pool._threads | self.worker._turns.own_thread._threads:
+            threads = self.worker.path.threads
+            if threading.current_thread() not in threads.pool._threads | threads.own_thread._threads:
                 return
             self.waiting_partitions.add(flow.records.partition)
             try:
@@ -126,7 +127,7 @@ def test_slow_worker_keeps_one_partition_and_drops_the_other(views, run_scenario
                 await eventually(lambda: sum(read_committed()) >= views.published)
 
     run_scenario(scenario)
-    assert "sales[1] waiting in Worker._handle > Worker._process_batch" in caplog.text
+    assert "sales[1] waiting in BatchScheduler._handle > BatchPath.process" in caplog.text
 
 
 def test_slow_worker_stops_without_an_error(run_scenario):

@@ -12,6 +12,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.operations.audit.ledger import read_ledger
 from fluvial.run.worker import build_worker
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.batches.path import BatchPath
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker import Worker
@@ -42,13 +43,13 @@ async def test_successor_of_a_stopped_worker_reads_nothing_again(
     kafka: KafkaSettings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handled: list[tuple[int, int]] = []
-    run_stage = Worker._run_stage
+    run_stage = BatchPath._run_stage
 
-    def noted(self: Worker, stage: PartitionStage, batch: FetchedBatch, step: Any) -> Any:
+    def noted(self: BatchPath, stage: PartitionStage, batch: FetchedBatch, step: Any) -> Any:
         handled.append((batch.first_offset, batch.next_offset))
         return run_stage(self, stage, batch, step)
 
-    monkeypatch.setattr(Worker, "_run_stage", noted)
+    monkeypatch.setattr(BatchPath, "_run_stage", noted)
     with isolated_pipeline(kafka, tmp_path) as isolated, Registry(isolated.settings.registry) as registry:
         group = isolated.settings.worker.group
 

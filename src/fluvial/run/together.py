@@ -127,7 +127,7 @@ async def _run_bounded(
         async def catch_up() -> None:
             await copiers.catch_up(report)
             is_copied.set()
-            await _caught_up(settings, progress, worker, sink, set(worker.factory.plans), report)
+            await _caught_up(settings, progress, worker, sink, set(worker.context.factory.plans), report)
 
         async def outlast_traffic() -> None:
             await is_copied.wait()
@@ -149,7 +149,12 @@ async def _worker_and_sink(
         with Registry(settings.registry) as registry, ExitStack() as clients:
             with building_worker(settings, catalog, registry, from_available, tracing) as worker:
                 sink = build_sink(
-                    settings, catalog, registry, from_available, traces=tracing, deployment=worker.deployment
+                    settings,
+                    catalog,
+                    registry,
+                    from_available,
+                    traces=tracing,
+                    deployment=worker.context.factory.deployment,
                 )
                 clients.callback(sink.close)
             worker.assignment.check_stores = None  # the sink has just made this check, and repeats it
@@ -163,7 +168,7 @@ def _should_collect(worker: Worker, pipelines: Mapping[str, PlannedPipeline], re
     if (pipeline := pipelines.get(result_topic)) is None:
         return False
     unread = sum(stage.unread_offsets for tp, stage in worker.stages.items() if tp.topic == pipeline.source)
-    return unread >= BACKFILL_RECORDS or (worker.is_behind and pipeline.window.keeps_only_newest)
+    return unread >= BACKFILL_RECORDS or (worker.path.is_behind and pipeline.window.keeps_only_newest)
 
 
 def _ready(worker: Worker, sink: Sink, copiers: Copiers, ticker: Ticker | None = None) -> ReadinessCheck:
@@ -211,7 +216,7 @@ async def _caught_up(
         report(ProgressStep("worker", f"correcting the alerts of {pending:,} keys"))
         await asyncio.sleep(POLL_SECONDS)
     await worker.finish()
-    await worker.publish_open_rows()
+    await worker.flusher.publish_open_rows()
     sink.expects_more = lambda topic: False
     await pipelines.repair_all()
     # Each round ends an epoch of the views, or does a further portion of their work.
@@ -219,7 +224,7 @@ async def _caught_up(
     while has_dirty_views:
         await wait_for_worker()
         has_dirty_views = await worker.extension(ViewTasks).mark_dirty_views()
-    await worker.checkpoint_at_end()  # for the ledger: a stop may leave out large states
+    await worker.checkpoints.finish()  # for the ledger: a stop may leave out large states
     if sink.topics:
         await _wait_for_no_lag(
             partial(progress.positions, settings.sink.group, sink.topics),

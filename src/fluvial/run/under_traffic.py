@@ -15,9 +15,10 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.tasks.flusher import FLUSH_SECONDS
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
-from fluvial.stream_apps.worker import FLUSH_SECONDS, Worker
+from fluvial.stream_apps.worker import Worker
 from fluvial.transport.groups import GroupProgress, Patience
 
 log = logging.getLogger(__name__)
@@ -35,21 +36,23 @@ async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: W
     )
     log.info("events keep arriving: the run ends when the current ones are in Cassandra")
     sink.expects_more = lambda topic: False
-    catalog = await asyncio.to_thread(read_deployed_catalog, settings, catalog, worker.deployment)
-    progress = await asyncio.to_thread(RebuildProgress, settings, worker.deployment, list_awaited_steps(catalog, names))
+    catalog = await asyncio.to_thread(read_deployed_catalog, settings, catalog, worker.context.factory.deployment)
+    progress = await asyncio.to_thread(
+        RebuildProgress, settings, worker.context.factory.deployment, list_awaited_steps(catalog, names)
+    )
     while (backlog := await asyncio.to_thread(progress.poll)) is not None:
         if backlog.has_only_new_repairs:
             progress.skip()
             continue
-        for state in worker.list_states():
+        for state in worker.context.list_states():
             if worker.app.flow_control.is_active():
-                await asyncio.wait([worker.start_visit(state, worker.flush_if_due)])
+                await asyncio.wait([worker.context.start_visit(state, worker.flusher.flush_if_due)])
         if worker.app.flow_control.is_active():
             worker.extension(ViewTasks).write_barriers()
         await asyncio.sleep(FLUSH_SECONDS)
-        await worker.checkpoint()
-    await worker.publish_open_rows()
-    await worker.checkpoint_at_end()
+        await worker.checkpoints.write_each(worker.context.list_states())
+    await worker.flusher.publish_open_rows()
+    await worker.checkpoints.finish()
     await GroupProgress(settings.kafka).wait_for_sink(settings.sink.group, sink.topics, Patience())
 
 

@@ -15,7 +15,7 @@ from fluvial.run.lifecycle import run_apps
 from fluvial.run.sink import build_sink
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
-from fluvial.stream_apps.worker import PROGRESS_SECONDS
+from fluvial.stream_apps.tasks.checkpoint_writer import PROGRESS_SECONDS
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.gaps import MissingOffsetsError
 from fluvial.transport.groups import GroupProgress, Patience

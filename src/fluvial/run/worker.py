@@ -183,7 +183,7 @@ async def reload_worker(worker: Worker, registry: Registry, revision: Revision) 
 
 def _prepare_reload(worker: Worker, registry: Registry, revision: Revision) -> tuple[StageFactory, TopicEncoders]:
     settings, catalog, deployment = revision
-    running = worker.factory
+    running = worker.context.factory
     UnappliedEdits(settings, catalog, registry, deployment).check_reload(running.plans.values())
     catalog = settle_versions(settings, catalog, deployment)
     # Their operators stay, so the new plans must have the same objects.
@@ -198,7 +198,7 @@ def _prepare_reload(worker: Worker, registry: Registry, revision: Revision) -> t
     }
     factory = replace(factory, first_offsets={**of_pipelines, **factory.first_offsets}, lookups=running.lookups)
     factory = add_former_views(factory, running)
-    return factory, add_former_encoders(topic_encoders(plans, rekeyed, catalog, registry), worker.writers, factory)
+    return factory, add_former_encoders(topic_encoders(plans, rekeyed, catalog, registry), worker.path.writers, factory)
 
 
 def _new_factory(

@@ -33,30 +33,31 @@ class PipelineTasks(WorkerExtension):
         alert_history: AlertHistory | None,
         find_split_keys: FindSplitKeys = list,
     ) -> None:
-        factory = worker.factory
-        clock = worker.clients.clock
+        self._context = context = worker.context
+        factory = context.factory
+        clock = context.clients.clock
         self._worker = worker
         self._pacer = JoinPacer(clock)
         host = RepairHost(
-            partitions=worker.list_states,
+            partitions=context.list_states,
             encoder=self._new_encoder,
-            publish=worker.publish_and_wait,
+            publish=worker.publishers.publish_and_wait,
             settled=worker.metrics.repair,
             fail_stop=worker.app.fail_stop,
             clock=clock,
-            is_live=lambda: worker.is_live,
+            is_live=lambda: context.is_live,
         )
         self._repairs = None if repair_log is None else RepairService(host, repair_log)
         self._is_repairing = False
         self.split_watch = SplitWatch(self._has_misplaced_events, find_split_keys)
         worker.metrics.split_keys = self.split_watch.collect
-        publisher = worker.ensure_side_publisher
+        publisher = worker.publishers.ensure_side
         self._ticks = TickPublisher(int(factory.settings.silence_seconds * 1000), publisher, clock)
         self.lookup_marker = LookupMarker(factory.lookups, lambda: worker.stages.values(), publisher)
         self._start_timers()
         self._alert_corrector: AlertCorrector | None = None
         if alert_history is not None and any(plan.alerts for plan in factory.plans.values()):
-            self._alert_corrector = AlertCorrector(worker.app, alert_history, worker.list_states, publisher)
+            self._alert_corrector = AlertCorrector(worker.app, alert_history, context.list_states, publisher)
 
     async def on_assigned(self) -> None:
         if self._repairs is not None and not self._is_repairing:
@@ -90,17 +91,17 @@ class PipelineTasks(WorkerExtension):
     async def close_overtaken_windows(self) -> bool:
         """Publish ticks for the windows that rollups lack at the end of a bounded run (R50); return whether Kafka has got any."""
         has_published = False
-        for state in self._worker.list_states() if self._worker.factory.settings.silence_seconds else ():
+        for state in self._context.list_states() if self._context.factory.settings.silence_seconds else ():
             has_published |= await self._ticks.publish(state, state.silent_keys.last_ticks)
         return has_published
 
     def _start_timers(self) -> None:
         app = self._worker.app
-        factory = self._worker.factory
+        factory = self._context.factory
         settings = factory.settings
         plans = factory.plans.values()
         if settings.silence_seconds and any(is_closed_by_ticks(plan, p) for plan in plans for p in plan.pipelines):
-            close_silent_keys = partial(self._worker.visit_partitions, self._ticks.close_silent_keys)
+            close_silent_keys = partial(self._context.visit_partitions, self._ticks.close_silent_keys)
             app.timer(settings.silence_seconds / SILENCE_SEARCHES, name="fluvial.silent-keys")(close_silent_keys)
         if any(plan.join for plan in plans):
             app.timer(PACING_SECONDS, name="fluvial.joins")(self._pace_joins)
@@ -110,17 +111,16 @@ class PipelineTasks(WorkerExtension):
             app.timer(settings.checkpoint_seconds, name="fluvial.split-keys")(self.split_watch.check_if_due)
 
     def _new_encoder(self, stage: PartitionStage) -> CorrectionEncoder:
-        worker = self._worker
-        return CorrectionEncoder(
-            stage.plan, worker.writers, worker.factory.partitions, worker.deployment, worker.is_live
-        )
+        factory = self._context.factory
+        writers = self._worker.path.writers
+        return CorrectionEncoder(stage.plan, writers, factory.partitions, factory.deployment, self._context.is_live)
 
     async def _pace_joins(self) -> None:
         if self._worker.app.flow_control.is_active():
             self._pacer.pace(self._worker.stages, self._worker.app.consumer)
 
     async def _mark_new_versions(self) -> None:
-        if self._worker.is_following:
+        if self._context.is_following:
             await self.lookup_marker.try_marking()
 
     def _has_misplaced_events(self) -> bool:

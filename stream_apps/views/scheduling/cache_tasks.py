@@ -28,11 +28,13 @@ RESTART_SECONDS = 300.0
 
 
 class CacheTasks:
-    """Runs in the worker's event loop."""
+    """Keeps the disk cache within its limit, from the worker's event loop."""
 
     def __init__(self, worker: Worker) -> None:
-        settings = worker.factory.settings
-        self._worker = worker
+        settings = worker.context.factory.settings
+        self._context = worker.context
+        self._checkpoints = worker.checkpoints
+        self._threads = worker.path.threads
         self._cache = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb).cache
         self._checkpoint = Trigger(self._write_checkpoints, POLL_SECONDS)
         self._packing = Trigger(self._pack_ahead, POLL_SECONDS)
@@ -47,7 +49,7 @@ class CacheTasks:
         if settings.view_cache_dir:  # nobody expects rows to stay among the temporary files
             self._cache.folder.make_persistent()
         worker.metrics.view_cache = self._collect_metrics
-        if not worker.clients.is_simulated:
+        if not worker.context.clients.is_simulated:
             worker.app.task(self._packing.serve)
         worker.app.task(self._checkpoint.serve)
         worker.app.timer(CLEAN_SECONDS, name="fluvial.cache")(self.clean)
@@ -57,7 +59,7 @@ class CacheTasks:
         if self._was_assigned:
             return
         self._was_assigned = True
-        await self._worker.app.add_async_context(self._saving_files())
+        await self._context.app.add_async_context(self._saving_files())
         self._cache.folder.release_leftovers()
         with self._cleaning.attempt():
             await asyncio.to_thread(self._remove_abandoned, 0.0)
@@ -77,7 +79,7 @@ class CacheTasks:
                 await self._clean_other_folders()
 
     async def _clean_other_folders(self) -> None:
-        erasures = sum(branch.head.erasures for stage in self._worker.stages.values() for branch in stage.branches)
+        erasures = sum(branch.head.erasures for stage in self._context.stages.values() for branch in stage.branches)
         has_erased = erasures != self._erasures
         if has_erased:
             gc.collect()  # a dropped partition in a reference cycle would keep its files
@@ -86,7 +88,7 @@ class CacheTasks:
 
     def _remove_abandoned(self, min_seconds: float) -> None:
         folder = self._cache.folder
-        now = self._worker.clients.clock()
+        now = self._context.clients.clock()
         self._abandoned_since = {path: self._abandoned_since.get(path, now) for path in folder.list_abandoned()}
         folder.remove_abandoned(path for path, since in self._abandoned_since.items() if now - since >= min_seconds)
 
@@ -104,14 +106,14 @@ class CacheTasks:
     async def _pack_ahead(self) -> None:
         # In the threads of the batches, whose pauses it fills. A third thread would mostly interrupt them.
         with self._packing_ahead.attempt():
-            while await self._worker.in_thread(self._cache.pack_ahead):
+            while await self._threads.run(self._cache.pack_ahead):
                 pass
-        if any(state.lock.locked() for state in self._worker.list_states()):  # a large merge fills the tier many times
+        if any(state.lock.locked() for state in self._context.list_states()):  # a large merge fills the tier many times
             self.on_batch()
 
     async def wait_for_room(self) -> None:
         """Wait while too many files cannot be evicted. The caller must hold no lock that a checkpoint needs."""
-        app = self._worker.app
+        app = self._context.app
         is_reported = False
         with ExitStack() as waits:
             while self._exceeds(BACKPRESSURE_AT_SHARE) and app.flow_control.is_active() and app.failure is None:
@@ -120,18 +122,18 @@ class CacheTasks:
                     is_reported = True
                     waits.enter_context(app.expected_wait("the cache of views is full until its files are uploaded"))
                 # A stalled batch, for which the checkpoint waits, must still be noticed.
-                if not any(state.lock.locked() for state in self._worker.list_states()):
-                    app.advancing_topics.update(self._worker.factory.partitions)
+                if not any(state.lock.locked() for state in self._context.list_states()):
+                    app.advancing_topics.update(self._context.factory.partitions)
                 await asyncio.sleep(POLL_SECONDS)
 
     async def _write_checkpoints(self) -> None:
-        if not self._exceeds(CHECKPOINT_AT_SHARE) or not self._worker.app.flow_control.is_active():
+        if not self._exceeds(CHECKPOINT_AT_SHARE) or not self._context.app.flow_control.is_active():
             return
         added_bytes = self._cache.unsent.added_bytes
         try:
-            await self._worker.checkpoint()
+            await self._checkpoints.write_each(self._context.list_states())
         except LostFileError as error:
-            await asyncio.shield(self._worker.app.fail_stop(error))  # stopping the app cancels this task
+            await asyncio.shield(self._context.app.fail_stop(error))  # stopping the app cancels this task
         except FluvialError as error:
             log.warning("cannot upload files, so the cache cannot evict them: %s", error)
             self._is_upload_failing = True

@@ -6,7 +6,8 @@ from functools import partial
 from faust.types import TP
 
 from fluvial.errors import CorruptRecordBatchError
-from fluvial.stream_apps.extensions import WorkerExtension
+from fluvial.stream_apps.batches.scheduler import FETCH_BYTES
+from fluvial.stream_apps.extensions import PublisherLimits, WorkerExtension
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.partition_state import PartitionState
@@ -20,7 +21,7 @@ from fluvial.stream_apps.views.scheduling.copier_watch import POLL_SECONDS, Copi
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.stream_apps.views.scheduling.rounds import Round
-from fluvial.stream_apps.worker import FETCH_BYTES, Worker
+from fluvial.stream_apps.worker import Worker
 from fluvial.transport.app import FetchOptions
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS
@@ -44,42 +45,41 @@ BUSY_FLUSH_SECONDS = 1.0
 
 
 class ViewTasks(WorkerExtension):
-    """It changes nothing in a worker without views and tables."""
+    """Writes the marks and barriers of views, and reports their positions. It does nothing without views and tables."""
 
     def __init__(self, worker: Worker) -> None:
-        self._worker = worker
-        self._has_views = any(plan.views for plan in worker.factory.plans.values())
-        self._cpu_budget = CpuBudget(worker.clients.clock, worker.clients.process_clock)
+        self._context = context = worker.context
+        self._flusher = worker.flusher
+        self._publish = worker.publishers.publish_and_wait
+        self._has_views = any(plan.views for plan in context.factory.plans.values())
+        self._cpu_budget = CpuBudget(context.clients.clock, context.clients.process_clock)
         self._early_flush = Trigger(self._flush_early, FLUSH_SECONDS)
-        self._pacer = EpochPacer(worker.plans, worker.partitions)
+        self._pacer = EpochPacer(context.plans, context.partitions)
         self._expiry_pacer = ExpiryPacer()
-        self._copiers = CopierWatch(worker.kafka, worker.clients.wall_clock)
-        self._started_ms = int(1000 * worker.clients.wall_clock())
+        self._copiers = CopierWatch(context.kafka, context.clients.wall_clock)
+        self._started_ms = int(1000 * context.clients.wall_clock())
         self._newest_delayed_ms = 0
         self._round = Round()
         self._is_round_overdue = False
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
         self._positions: dict[TP, ConfirmedPositions] = {}
         self._cache_tasks = None
-        if any(plan.erasing_steps for plan in worker.plans.values()):  # `fluvial apply` may add the first view
+        if any(plan.erasing_steps for plan in context.plans.values()):  # `fluvial apply` may add the first view
             from fluvial.stream_apps.views.scheduling.cache_tasks import CacheTasks  # loads DuckDB and Arrow
 
-            partitions = max(worker.factory.partitions.values())
-            worker.max_in_flight = min(worker.max_in_flight, RECORDS_IN_FLIGHT_PER_PARTITION * partitions)
-            worker.app.fetch_options = FetchOptions.for_bursts(FETCH_BYTES, FETCH_WAIT_MS)
             worker.app.task(self._early_flush.serve)
             worker.app.timer(BUSY_FLUSH_SECONDS, name="fluvial.marks")(self._write_marks)
-            if not worker.clients.is_simulated:  # the simulation has no copiers
+            if not context.clients.is_simulated:  # the simulation has no copiers
                 worker.app.timer(POLL_SECONDS, name="fluvial.copiers")(self._poll_copiers)
             self._cache_tasks = CacheTasks(worker)
             worker.app.describe_commit = self._describe_commit
 
     async def on_assigned(self) -> None:
         self._positions = {}
-        for state in self._worker.list_states():
+        for state in self._context.list_states():
             self._open_positions(state)
             if state.stage.plan.views:
-                self._worker.start_visit(state, self._note_positions_between_batches)
+                self._context.start_visit(state, self._note_positions_between_batches)
         if self._cache_tasks is not None:
             await self._cache_tasks.on_assigned()
 
@@ -104,7 +104,7 @@ class ViewTasks(WorkerExtension):
             return BATCH_DELAY_SECONDS
         if not all(progress.is_dirty for progress in list_progress([stage])):  # it may get no mark
             return 0.0
-        newest_ms = min(int(records.timestamp[-1]), int(1000 * self._worker.clients.wall_clock()))
+        newest_ms = min(int(records.timestamp[-1]), int(1000 * self._context.clients.wall_clock()))
         self._newest_delayed_ms = max(self._newest_delayed_ms, newest_ms)
         return MARK_DELAY_SECONDS
 
@@ -117,7 +117,7 @@ class ViewTasks(WorkerExtension):
 
     def on_skipped(self, state: PartitionState) -> None:
         if state.stage.plan.views:  # no further batch may come
-            self._worker.start_visit(state, self._note_positions_between_batches)
+            self._context.start_visit(state, self._note_positions_between_batches)
 
     async def _note_positions_between_batches(self, state: PartitionState) -> None:
         async with state.lock:  # old records may be processed already
@@ -137,42 +137,47 @@ class ViewTasks(WorkerExtension):
     def _describe_commit(self, tp: TP, max_bytes: int) -> str:
         return self._positions[tp].encode(max_bytes) if tp in self._positions else ""
 
-    def prepare_bounded_run(self) -> None:
-        if self._has_views:  # nothing else happens while their marks are on their way
-            self._worker.app.fetch_options = FetchOptions(
-                FETCH_BYTES, min_bytes=1, wait_ms=BACKLOG_WAIT_MS, longest_wait_ms=BACKLOG_WAIT_MS
-            )
-            self._worker.linger_ms = BOUNDED_LINGER_MS
+    def adjust_publisher(self, limits: PublisherLimits) -> PublisherLimits:
+        if self._cache_tasks is None:
+            return limits
+        max_in_flight = RECORDS_IN_FLIGHT_PER_PARTITION * max(self._context.factory.partitions.values())
+        linger_ms = BOUNDED_LINGER_MS if self._has_views and not self._context.is_live else limits.linger_ms
+        return PublisherLimits(linger_ms, min(limits.max_in_flight, max_in_flight))
+
+    def choose_fetch_options(self) -> FetchOptions | None:
+        if self._has_views and not self._context.is_live:  # nothing else happens while their marks are on their way
+            return FetchOptions(FETCH_BYTES, min_bytes=1, wait_ms=BACKLOG_WAIT_MS, longest_wait_ms=BACKLOG_WAIT_MS)
+        return None if self._cache_tasks is None else FetchOptions.for_bursts(FETCH_BYTES, FETCH_WAIT_MS)
 
     async def mark_dirty_views(self) -> bool:
         """Write a mark into each partition that has dirty rows of a view; return whether there was any."""
         barriers = self._list_barriers(FlushReason.END_OF_RUN)
-        await self._worker.publish_and_wait(barriers)
+        await self._publish(barriers)
         # All at once: otherwise each mark would wait for the refreshes and the output that the earlier ones have caused.
-        return any(await asyncio.gather(*map(self._mark_partition, self._worker.list_states()))) or bool(barriers)
+        return any(await asyncio.gather(*map(self._mark_partition, self._context.list_states()))) or bool(barriers)
 
     async def _mark_partition(self, state: PartitionState) -> bool:
         # The ledger decides, not the output: the timer may have written the mark a moment ago.
-        ledger = await self._worker.flush_at_end(state, ViewStep)
+        ledger = await self._flusher.flush_at_end(state, ViewStep)
         return any(ledger.get(view.name, {}).get("holds_rows") for view in state.stage.plan.views)
 
     async def _flush_early(self) -> None:
-        worker = self._worker
-        states = [state for state in worker.list_states() if _has_live_dirty_views(state.stage)]
-        if not (states or self._is_clock_due_soon()) or not worker.is_following:
+        context = self._context
+        states = [state for state in context.list_states() if _has_live_dirty_views(state.stage)]
+        if not (states or self._is_clock_due_soon()) or not context.is_following:
             return
         self._early_flush.fire()  # until they are clean: an expensive view lets some flushes pass
         is_due = self._cpu_budget.has_spare_time() or self._is_round_overdue
-        if is_due and self._round.is_worth_polling(worker.clients.clock()):
+        if is_due and self._round.is_worth_polling(context.clients.clock()):
             await self._write_marks()
 
     async def _write_marks(self) -> None:
         """The worker's own timer visits one partition after the other, which takes long if all are busy."""
-        worker = self._worker
-        if not worker.is_following:
+        context = self._context
+        if not context.is_following:
             return
-        now = worker.clients.clock()
-        starts_round = self._round.has_ended(worker.list_states(), now)
+        now = context.clients.clock()
+        starts_round = self._round.has_ended(context.list_states(), now)
         self._is_round_overdue = not starts_round and now >= self._round.started_at + BUSY_FLUSH_SECONDS / 2
         if starts_round:
             self.write_barriers()
@@ -180,19 +185,19 @@ class ViewTasks(WorkerExtension):
         if self._is_clock_due_soon():
             self._early_flush.fire()
         self._visits = {state: visit for state, visit in self._visits.items() if not visit.done()}
-        for state in worker.list_states():
+        for state in context.list_states():
             unmarked = (progress for progress in list_progress([state.stage]) if progress.needs_mark)
             if state not in self._visits and any(starts_round or progress.has_barriers for progress in unmarked):
-                flush = partial(worker.flush_if_due, kind=ViewStep, starts_epochs=starts_round)
-                self._visits[state] = worker.start_visit(state, flush)
+                flush = partial(self._flusher.flush_if_due, kind=ViewStep, starts_epochs=starts_round)
+                self._visits[state] = context.start_visit(state, flush)
 
     def write_barriers(self) -> None:
         """Begin to publish the barriers that are due. An error stops the worker."""
         if barriers := self._list_barriers(FlushReason.TIMER):
-            self._worker.start_visit(self._worker.list_states()[0], lambda _: self._worker.publish_and_wait(barriers))
+            self._context.start_visit(self._context.list_states()[0], lambda _: self._publish(barriers))
 
     def _list_barriers(self, reason: FlushReason) -> list[EncodedRecords]:
-        clients = self._worker.clients
+        clients = self._context.clients
         request = Flush(reason, clients.clock(), clients.is_simulated)
         earliest_ms = max(int(1000 * (clients.wall_clock() - CLOCK_SKEW_SECONDS)), self._newest_delayed_ms)
         waiting_views: set[str] = set()
@@ -200,18 +205,18 @@ class ViewTasks(WorkerExtension):
             earliest_ms = min(earliest_ms, self._started_ms)
         elif not clients.is_simulated:
             waiting_views = self._copiers.list_waiting_views(self._list_clock_views())
-        stages = self._worker.stages.values()
-        expiry_marks = self._expiry_pacer.list_marks(stages, self._worker.partitions, earliest_ms)
+        stages = self._context.stages.values()
+        expiry_marks = self._expiry_pacer.list_marks(stages, self._context.partitions, earliest_ms)
         barriers = self._pacer.list_barriers(stages, request, earliest_ms, waiting_views, 1000 * clients.wall_clock())
         return [*expiry_marks, *barriers]
 
     def _list_clock_views(self) -> set[PlannedView]:
-        return {view for plan in self._worker.plans.values() for view in plan.views if view.has_clock}
+        return {view for plan in self._context.plans.values() for view in plan.views if view.has_clock}
 
     def _is_clock_due_soon(self) -> bool:
         """Return whether a view needs an epoch before the next timer."""
-        soon_ms = 1000 * (self._worker.clients.wall_clock() - CLOCK_SKEW_SECONDS + BUSY_FLUSH_SECONDS)
-        return any(progress.clock_due_ms <= soon_ms for progress in list_progress(self._worker.stages.values()))
+        soon_ms = 1000 * (self._context.clients.wall_clock() - CLOCK_SKEW_SECONDS + BUSY_FLUSH_SECONDS)
+        return any(progress.clock_due_ms <= soon_ms for progress in list_progress(self._context.stages.values()))
 
     async def _poll_copiers(self) -> None:
         if sources := list_clock_sources(self._list_clock_views()):

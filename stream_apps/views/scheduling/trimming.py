@@ -32,17 +32,17 @@ class TopicTrimmer(WorkerExtension):
     """The owner of a topic's first partition trims all its partitions."""
 
     def __init__(self, worker: Worker, settings: Settings) -> None:
-        self._worker = worker
+        self._context = worker.context
         self._settings = settings
         self._housekeeping = Housekeeping(log, "old records of changing tables stay (docs/deployment.md#retention)")
-        if not worker.clients.is_simulated:
+        if not self._context.clients.is_simulated:
             worker.app.timer(TRIM_SECONDS, name="fluvial.trimming")(self._trim)
 
     async def _trim(self) -> None:
-        plans = [stage.plan for stage in self._worker.stages.values() if stage.partition == 0]
+        plans = [stage.plan for stage in self._context.stages.values() if stage.partition == 0]
         topics = [plan.topic for plan in plans if any(step.table.primary_key for step in plan.tables)]
         with self._housekeeping.attempt():
-            await asyncio.to_thread(trim_topics, self._settings, topics, int(1000 * self._worker.clients.wall_clock()))
+            await asyncio.to_thread(trim_topics, self._settings, topics, int(1000 * self._context.clients.wall_clock()))
 
 
 def trim_topics(settings: Settings, topics: Collection[str], now_ms: int) -> None:

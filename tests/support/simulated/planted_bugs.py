@@ -19,7 +19,8 @@ from fluvial.sinks import tables
 from fluvial.sinks.app import Sink
 from fluvial.sinks.rows import RowTimestamps, group_keys
 from fluvial.storage.log.versions import MAX_OFFSET
-from fluvial.stream_apps import worker
+from fluvial.stream_apps.batches import path as batch_path
+from fluvial.stream_apps.batches.scheduler import BatchScheduler
 from fluvial.stream_apps.checkpoints.snapshots import stored_field
 from fluvial.stream_apps.pipelines.engine.accumulators.plain import PlainAccumulator
 from fluvial.stream_apps.pipelines.engine.aligned_windows import AlignedWindows
@@ -34,6 +35,7 @@ from fluvial.stream_apps.pipelines.operators.windows.repair.recompute import Win
 from fluvial.stream_apps.pipelines.operators.windows.repair.state import WindowRepairs
 from fluvial.stream_apps.pipelines.repair import corrections
 from fluvial.stream_apps.pipelines.repair.corrections import CorrectionEncoder
+from fluvial.stream_apps.publishing import Publishers
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker import Worker
 from fluvial.testing.alert_history import MemoryHistory
@@ -162,7 +164,7 @@ def dropped_delivery_report(wait: Any, delivery: Delivery) -> Any:
     return wait(delivery) if _process().name.startswith("gateway") else asyncio.sleep(0).__await__()
 
 
-@plant(plan_filters.deliveries_lost_between_checkpoints, Worker, "_finish")
+@plant(plan_filters.deliveries_lost_between_checkpoints, BatchScheduler, "_finish")
 async def checkpoint_of_what_is_not_published(finish: Any, *finished: Any) -> None:
     """Write checkpoints without waiting for the rows that they cover."""
     task = asyncio.create_task(finish(*finished))
@@ -262,12 +264,12 @@ def generation_not_raised(columns: Any, aggregation: Aggregation, rows: Any) -> 
     return columns(aggregation, rows)
 
 
-@plant(plan_filters.garbage, worker, "encode_output")
+@plant(plan_filters.garbage, batch_path, "encode_output")
 def dead_letters_are_only_counted(encode: Any, out: Any, *more: Any) -> Any:
     return encode(replace(out, dead=[]), *more)
 
 
-@plant(plan_filters.always, worker, "encode_output")
+@plant(plan_filters.always, batch_path, "encode_output")
 def late_events_are_only_counted(encode: Any, out: Any, *more: Any) -> Any:
     return encode(replace(out, late=[]), *more)
 
@@ -297,9 +299,9 @@ def running_repair_is_not_in_the_checkpoint(state: Any, repairs: WindowRepairs, 
         repairs._taken = taken
 
 
-@plant(plan_filters.corrections_lost, Worker, "publish_and_wait")
-async def repair_settled_before_the_acknowledgement(_: Any, repairing: Worker, output: Any) -> None:
-    await worker.publish_output(output, await repairing._ensure_publisher())
+@plant(plan_filters.corrections_lost, Publishers, "publish_and_wait")
+async def repair_settled_before_the_acknowledgement(_: Any, publishers: Publishers, output: Any) -> None:
+    await publishers.publish(output)
 
 
 @plant(plan_filters.with_late_events, WindowRecomputation, "_stamp")

@@ -78,7 +78,19 @@ VIEW_PACKAGES = (
     *("tables", "storage", "plan", "read", "results", "declare"),
 )
 # These run the operators of both engines through the protocol.
-NEUTRAL = ("checkpoints", "encoding", "hand_over", "left_out", "operators", "rebuilds", "stage", "tasks", "worker")
+NEUTRAL = (
+    "batches",
+    "checkpoints",
+    "encoding",
+    "hand_over",
+    "left_out",
+    "operators",
+    "rebuilds",
+    "stage",
+    "tasks",
+    "worker",
+    "worker_context",
+)
 FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
 # The oracle shares nothing with the engine but the declarations; the standard library comes on top.
 DATA = {

@@ -8,7 +8,7 @@ import pytest
 from faust.types import TP
 
 from fluvial import Count, Declaration, Pipeline, Tumbling
-from fluvial.stream_apps.tasks import catch_up
+from fluvial.stream_apps.isolation import catch_up
 from fluvial.transport.fetch import batch_of
 from support.stages import Stages, fetch, tick
 
@@ -88,7 +88,7 @@ class BusyPartition:
         app = SimpleNamespace(
             consumer=self, failure=None, add_async_context=mock.AsyncMock(), fail_stop=mock.AsyncMock()
         )
-        reader = catch_up.CatchUpReader(app, None, self.process)
+        reader = catch_up.CatchUpReader(mock.Mock(app=app, extensions=[]), self.process, mock.Mock())
         with mock.patch.object(catch_up, "LogReader", return_value=self):
             await reader.start({PLACE: self.stage})
             await self.is_closed.wait()

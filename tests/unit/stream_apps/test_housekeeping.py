@@ -32,7 +32,8 @@ async def clean_cache(fail, monkeypatch):
 
 async def tend_files(fail, monkeypatch):
     store = Mock(find_unlinked=fail)
-    await CheckpointWriter(Mock(failure=None), store, 0, lambda: [Mock()], {}, AsyncMock(), Mock(), Mock()).tend_files()
+    context = Mock(app=Mock(failure=None), list_states=lambda: [Mock()])
+    await CheckpointWriter(context, store, AsyncMock()).tend_files()
 
 
 async def check_stores(fail, monkeypatch):

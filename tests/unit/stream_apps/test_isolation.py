@@ -63,8 +63,8 @@ class Partition:
             read_batch=self.read_batch,
         )
         self.worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices([ViewTasks]), clients=clients)
-        self.worker._publisher = mock.Mock()
-        self.state = self.worker._states[TP("sales", 0)] = PartitionState(stages.new("sales"), "")
+        self.worker.publishers._main = mock.Mock()
+        self.state = self.worker.context.states[TP("sales", 0)] = PartitionState(stages.new("sales"), "")
         self.stages = stages
         self.log = []
         self.log_start = 0
@@ -88,8 +88,8 @@ class Partition:
             while not condition():
                 if state.stage.live_offset < len(self.log):
                     batch = await self.read_batch(state.tp, state.stage.live_offset)
-                    await self.worker._start(state, [batch], PartitionStage.process)
-                await self.worker.flush_if_due(state)
+                    await self.worker._scheduler._start(state, [batch], PartitionStage.process)
+                await self.worker.flusher.flush_if_due(state)
                 self.worker.extension(ViewTasks).write_barriers()
                 await asyncio.sleep(0.01)
                 self.app.fail_stop.assert_not_called()
@@ -118,7 +118,7 @@ class Partition:
         await self.run_until(lambda: self.count_rows("roots") == self.count_rows("reader") == rows)
         await self.run_until(lambda: all(branch.head.shares for branch in self.state.stage.branches[1:]))
         stage = self.stages.new("sales")
-        assert self.results == list_results(self.worker._encode(stage, stage.process(fetch(stage, self.log))))
+        assert self.results == list_results(self.worker.path.encode(stage, stage.process(fetch(stage, self.log))))
 
 
 def list_results(output):
@@ -148,7 +148,7 @@ async def partition(stages, monkeypatch):
     monkeypatch.setattr(supervisor, "MAX_LAP_SECONDS", 0.05)
     async with AsyncExitStack() as exits:
         partition = Partition(stages, exits)
-        monkeypatch.setattr("fluvial.stream_apps.worker.publish_output", partition.publish)
+        monkeypatch.setattr("fluvial.stream_apps.publishing.publish_output", partition.publish)
         await partition.sell()
         yield partition
 
@@ -191,7 +191,7 @@ async def test_an_endless_statement_holds_back_neither_views_nor_checkpoints_nor
     monkeypatch.setattr(slowness.SlowViews, "_is_slow", lambda *_: False)
     async with partition.state.lock:
         partition.state.stage = partition.stages.restart(partition.state.stage)
-        await partition.worker.isolation.review(partition.state)
+        await partition.worker._isolation.review(partition.state)
     await partition.recover()
 
 
@@ -214,7 +214,7 @@ async def test_views_stay_together_in_a_backlog(partition):
     def take_long(_):
         partition.cpu_seconds += 1.5
 
-    await partition.worker.isolation.before_batch(partition.state, mock.Mock(size_bytes=4 << 20))
+    await partition.worker._isolation.before_batch(partition.state, mock.Mock(size_bytes=4 << 20))
     partition.before_roots = take_long
     await partition.sell()
     await partition.run_until(lambda: partition.count_rows("reader") == 2)
@@ -246,7 +246,7 @@ async def test_a_view_that_was_suspended_in_the_checkpoint_shares_its_table_agai
     state.stage.suspend(state.stage.branches[1:])
     state.stage = partition.stages.restart(state.stage)
     assert not any(branch.head.shares for branch in state.stage.branches)
-    await partition.worker.flush_if_due(state)
+    await partition.worker.flusher.flush_if_due(state)
     assert all(branch.head.shares for branch in state.stage.branches[1:])
 
 
@@ -270,7 +270,9 @@ async def test_batches_of_a_backlog_are_decoded_once_and_ahead_of_their_turn(par
         batch.log_end = len(log)
     stage.validate = mock.Mock(wraps=stage.validate)
     stage.validate_ahead = mock.Mock(wraps=stage.validate_ahead)
-    await asyncio.gather(*(partition.worker._start(partition.state, [one], PartitionStage.process) for one in batches))
+    await asyncio.gather(
+        *(partition.worker._scheduler._start(partition.state, [one], PartitionStage.process) for one in batches)
+    )
     partition.app.fail_stop.assert_not_called()
     assert (stage.validate.call_count, stage.validate_ahead.call_count) == (4, 3)
     assert (stage.dead_lettered, stage.ledger()["other"]["aggregated"]) == (1, aggregated + 3)

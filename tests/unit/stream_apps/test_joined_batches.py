@@ -1,15 +1,14 @@
 """A busy worker processes the live batches of a partition together, and acknowledges each."""
 
 from functools import partial
-from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 from faust.types import TP
 
-from fluvial.stream_apps.admission import Admission
+from fluvial.stream_apps.batches.path import BatchOutput, BatchPath
+from fluvial.stream_apps.batches.scheduler import BatchScheduler
 from fluvial.stream_apps.partition_state import PartitionState, wait_for_tasks
-from fluvial.stream_apps.worker import Worker, _BatchOutput
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.joined_batches import join_batches
 
@@ -20,20 +19,12 @@ def batch(first, end, log_end=0, is_brokers=True):
 
 async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_a_seek():
     state, acknowledged = PartitionState(Mock(plan=Mock(views=(), tables=())), "id"), []
-    worker = Worker.__new__(Worker)
-    metrics = Mock(unfinished=0)
-    vars(worker).update(
-        app=SimpleNamespace(failure=None),
-        metrics=metrics,
-        _states={TP("t", 0): state},
-        _admission=Admission(metrics, lambda: True),
-        _guard=None,
-        is_live=False,
-        isolation=AsyncMock(),
-        _process_batch=AsyncMock(return_value=_BatchOutput([])),
-        _extensions=[],
-        _ensure_publisher=AsyncMock(),
-    )
+    context = Mock(states={TP("t", 0): state}, guard=None, is_live=False, extensions=[])
+    context.app.failure = None
+    context.metrics.unfinished = 0
+    path = BatchPath(context, AsyncMock(), Mock(), {}, Mock())
+    path.process = AsyncMock(return_value=BatchOutput([]))
+    scheduler = BatchScheduler(context, path, AsyncMock(), ())
     batches = [batch(0, 1), batch(1, 2), batch(2, 3, log_end=9), batch(3, 9), batch(5, 9)]
 
     async def stream():
@@ -42,13 +33,13 @@ async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_
             yield fetched
 
     async with state.lock:
-        await worker._agent(stream())
+        await scheduler.consume(stream())
     await wait_for_tasks(state)
 
-    processed = [call.args[1] for call in worker._process_batch.await_args_list]
+    processed = [call.args[1] for call in path.process.await_args_list]
     assert [(b.first_offset, b.next_offset, b.log_end) for b in processed] == [(0, 3, 9), (3, 9, 0), (5, 9, 0)]
     assert acknowledged == [0, 1, 2, 3, 4]
-    assert (worker.metrics.unfinished, worker._admission.unfinished_bytes, state.waiting) == (0, 0, [])
+    assert (context.metrics.unfinished, scheduler._admission.unfinished_bytes, state.waiting) == (0, 0, [])
 
 
 def test_joined_batch_knows_whose_timestamps_its_records_have():

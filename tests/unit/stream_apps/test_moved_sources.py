@@ -32,9 +32,10 @@ async def assign_refunds(places, record):
     deployment = Stages(Declaration.from_sql(SQL)).deployment
     settings = WorkerSettings(generation=record.worker_generation)
     factory = StageFactory(settings, deployment.plans, {"refunds": mock.Mock()}, {"refunds": 2}, record)
-    assignment = Assignment({}, mock.Mock(should_stop=False), KafkaSettings(), factory, writer, mock.Mock(), None)
+    context = mock.Mock(states={}, stages={}, app=mock.Mock(should_stop=False), factory=factory, clients=writer.clients)
+    assignment = Assignment(context, writer, None)
     await assignment.update(frozenset([TP("refunds", 0)]))
-    return assignment.states
+    return assignment.context.states
 
 
 async def test_a_view_cannot_move_to_another_table():

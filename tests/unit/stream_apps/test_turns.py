@@ -2,20 +2,18 @@
 
 import asyncio
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
 
-from fluvial.stream_apps.tasks.turns import Turns
+from fluvial.stream_apps.batches.threads import BatchThreads
 
 
 @pytest.fixture
 def turns():
-    with ThreadPoolExecutor(2) as pool:
-        turns = Turns(pool)
-        with turns.own_thread:
-            yield turns
+    threads = BatchThreads()
+    with threads.pool, threads.own_thread:
+        yield threads
 
 
 async def run_in_turn(turns, work):
@@ -24,13 +22,13 @@ async def run_in_turn(turns, work):
 
 
 async def test_short_batches_share_one_thread(turns, monkeypatch):
-    monkeypatch.setattr("fluvial.stream_apps.tasks.turns.MAX_TURN_SECONDS", 3600)
+    monkeypatch.setattr("fluvial.stream_apps.batches.threads.MAX_TURN_SECONDS", 3600)
     threads = await asyncio.gather(*(run_in_turn(turns, threading.get_ident) for _ in range(5)))
     assert len(set(threads) - {threading.get_ident()}) == 1
 
 
 async def test_a_stuck_batch_loses_its_turn(turns, monkeypatch):
-    monkeypatch.setattr("fluvial.stream_apps.tasks.turns.MAX_TURN_SECONDS", 0.01)
+    monkeypatch.setattr("fluvial.stream_apps.batches.threads.MAX_TURN_SECONDS", 0.01)
     released = threading.Event()
     was_released, _ = await asyncio.gather(
         run_in_turn(turns, lambda: released.wait(30)), run_in_turn(turns, released.set)

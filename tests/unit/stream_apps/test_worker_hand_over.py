@@ -13,12 +13,11 @@ import pytest
 from fluvial.errors import PublishError
 from fluvial.operations.files.table_progress import CHECKPOINT_WAIT_SECONDS
 from fluvial.run.waiting import STUCK_SECONDS
-from fluvial.stream_apps.admission import UNFINISHED_BATCHES, Admission
+from fluvial.stream_apps.batches.admission import UNFINISHED_BATCHES, Admission
 from fluvial.stream_apps.hand_over import HandOver
+from fluvial.stream_apps.isolation import catch_up
 from fluvial.stream_apps.partition_state import PartitionState, start_task
-from fluvial.stream_apps.tasks import catch_up
 from fluvial.stream_apps.tasks.checkpoint_writer import LONG_PAUSE_SECONDS, MAX_POSTPONED_SECONDS, CheckpointWriter
-from fluvial.stream_apps.worker import Worker
 from fluvial.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.transport.timeouts import running_timeout
 
@@ -30,7 +29,9 @@ def partition(megabytes: int = 1, new_records: int = 1) -> PartitionState:
 
 
 def new_hand_over(send: Any, drain_seconds: float = 60, stall_seconds: float = 120) -> Any:
-    return HandOver(AsyncMock(drain_seconds=drain_seconds), AsyncMock(send=send), AsyncMock(), stall_seconds)
+    context = Mock(app=AsyncMock(drain_seconds=drain_seconds))
+    context.factory.settings.stall_seconds = stall_seconds
+    return HandOver(context, AsyncMock(send=send), AsyncMock())
 
 
 async def never_ends(*_: Any) -> None:
@@ -79,7 +80,7 @@ async def test_stuck_batch_stops_the_worker_after_the_hand_over() -> None:
     start_task(never_ends(), state.working)
     failures = asyncio.Queue()
     async with new_hand_over(AsyncMock(), drain_seconds=0.01, stall_seconds=0.1) as hand_over:
-        hand_over._app.fail_stop = failures.put
+        hand_over._context.app.fail_stop = failures.put
         await hand_over.revoke([state])
         assert "in a hand-over: readings[0] waiting in never_ends" in str(await failures.get())
 
@@ -140,8 +141,7 @@ async def test_busy_partition_gets_a_checkpoint_during_a_long_pause() -> None:
     quiet, busy = partition(1000, 1000), partition(1000, 10**7)
     clients = SimpleNamespace(clock=lambda: LONG_PAUSE_SECONDS)
     writer: Any = SimpleNamespace(
-        states=lambda: [quiet, busy],
-        clients=clients,
+        context=Mock(list_states=lambda: [quiet, busy], clients=clients),
         _paused_at=0,
         _last_round_at=0,
         _last_round_cost=180,
@@ -155,20 +155,16 @@ async def test_busy_partition_gets_a_checkpoint_during_a_long_pause() -> None:
 @pytest.mark.parametrize(("is_backlog", "checkpoints"), [(False, 1), (True, 0)])
 async def test_costly_checkpoint_does_not_hold_up_the_end_of_a_rebuild(is_backlog: bool, checkpoints: int) -> None:
     writer: Any = SimpleNamespace(
-        states=list,
-        clients=SimpleNamespace(clock=lambda: 10),
+        context=Mock(list_states=list, clients=SimpleNamespace(clock=lambda: 10)),
         _paused_at=0,
         _last_round_at=0,
         _last_round_cost=2,
         write_each=AsyncMock(),
     )
     writer.write_if_due = partial(CheckpointWriter.write_if_due, writer)
-    worker: Any = SimpleNamespace(
-        deployment=DeploymentRecord(rebuilds={"totals": Rebuild("", 1, is_held=True)}),
-        stages={0: SimpleNamespace(is_backlog=is_backlog)},
-        _checkpoints=writer,
-    )
-    await Worker._checkpoint_rebuilds(worker)
+    writer.context.factory.deployment = DeploymentRecord(rebuilds={"totals": Rebuild("", 1, is_held=True)})
+    writer.context.stages = {0: SimpleNamespace(is_backlog=is_backlog)}
+    await CheckpointWriter._write_during_rebuilds(writer)
     assert writer.write_each.await_count == checkpoints
 
 
@@ -179,8 +175,9 @@ def test_commands_wait_for_a_postponed_checkpoint() -> None:
 async def test_sorted_backlog_does_not_postpone_the_checkpoint_of_an_erasure() -> None:
     state = partition()
     state.stage.branches = [Mock(head=Mock(has_temporary_files=True), operators=[Mock(erasures=1)])]
-    writer = Mock(states=lambda: [state], _last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
-    writer.clients.clock.return_value = 0
+    writer = Mock(_last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
+    writer.context.list_states.return_value = [state]
+    writer.context.clients.clock.return_value = 0
     await CheckpointWriter.write_if_due(writer, 0.05)
     writer.write_each.assert_awaited_with([state])
 
@@ -188,8 +185,9 @@ async def test_sorted_backlog_does_not_postpone_the_checkpoint_of_an_erasure() -
 async def test_checkpoint_waits_for_the_end_of_a_sorted_backlog_but_not_for_ever() -> None:
     sorting, other = partition(), partition()
     sorting.stage.branches = [Mock(head=Mock(has_temporary_files=True), operators=[])]
-    writer = Mock(states=lambda: [sorting, other], _last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
+    writer = Mock(_last_round_at=0, _last_round_cost=0, write_each=AsyncMock())
+    writer.context.list_states.return_value = [sorting, other]
     for now, expected in ((0, [other]), (60, [other]), (MAX_POSTPONED_SECONDS, [sorting, other])):
-        writer.clients.clock.return_value = now
+        writer.context.clients.clock.return_value = now
         await CheckpointWriter.write_if_due(writer, 0.05)
         writer.write_each.assert_awaited_with(expected)

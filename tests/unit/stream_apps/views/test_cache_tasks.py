@@ -46,8 +46,9 @@ def test_rebalance_ends_the_wait_for_a_file(app, error):
 async def test_batches_wait_for_one_checkpoint_even_if_it_frees_nothing(app, monkeypatch, tmp_path, is_rebalancing):
     workspace = Workspace(tmp_path, 0, 1)
     monkeypatch.setattr(cache_tasks, "open_workspace", lambda *_: workspace)
-    worker = mock.MagicMock(app=app, checkpoint=mock.AsyncMock(side_effect=[OUTAGE, None]))
-    worker.factory.settings = WorkerSettings()
+    worker = mock.MagicMock(app=app, context=mock.MagicMock(app=app))
+    worker.checkpoints.write_each = mock.AsyncMock(side_effect=[OUTAGE, None])
+    worker.context.factory.settings = WorkerSettings()
     app.flow_control.is_active.return_value = not is_rebalancing
     tasks = cache_tasks.CacheTasks(worker)
     serving = asyncio.create_task(app.task.call_args.args[0]())
@@ -56,5 +57,5 @@ async def test_batches_wait_for_one_checkpoint_even_if_it_frees_nothing(app, mon
     await asyncio.wait_for(tasks.wait_for_room(), 60)
 
     serving.cancel()
-    assert worker.checkpoint.await_count == (0 if is_rebalancing else 2)
+    assert worker.checkpoints.write_each.await_count == (0 if is_rebalancing else 2)
     assert segment.open().to_pydict() == {"n": [1]}

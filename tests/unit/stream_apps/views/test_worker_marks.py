@@ -36,7 +36,7 @@ def new_worker(deployment, stage):
     app = mock.Mock(add_async_context=mock.AsyncMock(), failure=None)
     clients = replace(DEFAULT_CLIENTS, app=mock.Mock(return_value=app), publisher=mock.Mock())
     worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices([ViewTasks]), clients=clients)
-    worker._states[TP(stage.plan.topic, stage.partition)] = PartitionState(stage, "")
+    worker.context.states[TP(stage.plan.topic, stage.partition)] = PartitionState(stage, "")
     return worker
 
 
@@ -61,7 +61,7 @@ async def test_a_bounded_run_holds_back_neither_marks_nor_many_records():
     worker.prepare_bounded_run()
     await worker.extension(ViewTasks).mark_dirty_views()
 
-    options = worker.clients.publisher.call_args.kwargs
+    options = worker.context.clients.publisher.call_args.kwargs
     assert worker.app.fetch_options.min_bytes == 1
     assert options["linger_ms"] < LINGER_MS
     assert options["max_in_flight"] < MAX_IN_FLIGHT_RECORDS
@@ -76,21 +76,21 @@ async def test_a_live_view_waits_for_the_timer_only_under_load(has_spare_time, l
     tasks = worker.extension(ViewTasks)
     tasks._cpu_budget = mock.Mock(has_spare_time=lambda: has_spare_time)
     tasks._early_flush = mock.Mock()
-    worker._publisher = mock.AsyncMock()
-    worker._publisher.publish_records.side_effect = lambda *_: asyncio.sleep(0)
+    worker.publishers._main = mock.AsyncMock()
+    worker.publishers._main.publish_records.side_effect = lambda *_: asyncio.sleep(0)
     event = stages.deployment.writer("sales").write({"shop": "a", "event_time": 0})
     batch = batch_of(columns_of("sales", 0, [PlainRecord(0, 0, b"a", event)], 1), 0)
     batch.log_end = log_end
     stream = mock.MagicMock()
     stream.__aiter__.return_value = [batch]
 
-    await worker._agent(stream)
+    await worker._scheduler.consume(stream)
     await worker.finish()
     assert tasks._early_flush.fire.called == (log_end == 1)
 
     await tasks._flush_early()
     await worker.finish()
-    assert worker._publisher.publish_records.await_count == marks
+    assert worker.publishers._main.publish_records.await_count == marks
 
 
 @pytest.mark.parametrize("ending", ["mark", "hand-over"])
@@ -99,22 +99,22 @@ async def test_the_events_of_a_dirty_view_wait_for_its_mark(ending, monkeypatch)
     stages = Stages(Declaration.from_sql(SQL))
     stage = stages.new("sales")
     worker = new_worker(stages.deployment, stage)
-    worker._publisher = mock.AsyncMock()
-    worker._publisher.publish.side_effect = lambda *_, **__: asyncio.sleep(0)
+    worker.publishers._main = mock.AsyncMock()
+    worker.publishers._main.publish.side_effect = lambda *_, **__: asyncio.sleep(0)
     monkeypatch.setattr(type(worker.metrics), "batch", mock.Mock())
     event = stages.deployment.writer("sales").write({"shop": "a", "event_time": 0})
 
     async def deliver(record):
         stream = mock.MagicMock()
         stream.__aiter__.return_value = [batch_of(columns_of("sales", 0, [record], record.offset + 1), record.offset)]
-        await worker._agent(stream)
+        await worker._scheduler.consume(stream)
         await asyncio.sleep(0)
 
     await deliver(PlainRecord(0, 0, b"a", event))
     await worker.finish()
     await deliver(PlainRecord(1, 0, b"a", event))
     await deliver(PlainRecord(2, 0, b"a", event))
-    assert not worker.list_states()[0].waiting_is_due.is_set()
+    assert not worker.context.list_states()[0].waiting_is_due.is_set()
     if ending == "mark":
         [mark] = stage.flush(Flush(FlushReason.TIMER, 1.0)).marks
         await deliver(PlainRecord(3, 0, mark.key, None, mark.headers))

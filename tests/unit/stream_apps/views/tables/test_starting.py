@@ -59,12 +59,13 @@ async def test_a_restore_outlasts_the_time_limit_of_a_rebalance():
         WorkerSettings(), deploy(SQL).plans, {"sales": mock.Mock()}, {"sales": 1}, DeploymentRecord(), table_logs=logs
     )
     app = mock.Mock(should_stop=False)
-    assignment = Assignment({}, app, KafkaSettings(), factory, writer, mock.Mock(), None)
+    context = mock.Mock(states={}, stages={}, app=app, factory=factory, clients=writer.clients)
+    assignment = Assignment(context, writer, None)
     partitions = frozenset([TP("sales", 0)])
 
     update = asyncio.create_task(assignment.update(partitions))
     await asyncio.to_thread(barrier.wait)
     update.cancel()
     await asyncio.gather(assignment.update(partitions), asyncio.to_thread(barrier.wait))
-    assert assignment.states.keys() == partitions
+    assert assignment.context.states.keys() == partitions
     assert logs.read_start.call_count == 1

@@ -1,24 +1,29 @@
-"""Read the log for views and pipelines that are behind, while the worker's consumer stays with the live ones.
+"""The records for views and pipelines that are behind, while the worker's consumer stays with the live ones.
 
-A fetched batch waits for its turn, and meanwhile the live offset moves on. Under steady traffic, the two would never meet. So
-the reader applies backpressure: it pauses the live partition whenever the distance does not shrink, and for the last records.
-In a live worker, a view that is behind its table gets a lane instead, which pauses nothing; see `isolation`.
+In a live worker, a view that is behind its table runs in a lane. That takes `RecentBatches`, or else calls `read_batch`.
+
+Everything else catches up inside its stage, through the `CatchUpReader`. A fetched batch waits for its turn there, and meanwhile
+the live offset moves on. Under steady traffic, the two would never meet. So the reader applies backpressure: it pauses the live
+partition whenever the distance does not shrink, and for the last records.
 """
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Set
-from contextlib import asynccontextmanager
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, aclosing
+from typing import cast
 
 from faust.types import TP
 
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.app import BatchApp
+from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import Gap, GapPolicy, MissingOffsetsError
-from fluvial.transport.reading import LogReader
+from fluvial.transport.joined_batches import join_batches
+from fluvial.transport.reading import LogReader, read_batches
 
 log = logging.getLogger(__name__)
 
@@ -27,25 +32,21 @@ FETCH_BYTES = 512 << 10
 POLL_SECONDS = 0.5
 WAITING_SECONDS = 0.05
 RETRY_SECONDS = 2.0
+# A lane processes about so much at a time.
+MAX_LANE_BYTES = 1 << 20
+MAX_LANE_BATCHES = 512
 
 
-class CatchUpReader:
+class CatchUpReader(AbstractAsyncContextManager["CatchUpReader"]):
     """Passes the records of stages that are catching up to ``process``, one batch at a time, in the background."""
 
     def __init__(
-        self,
-        app: BatchApp,
-        kafka: KafkaSettings,
-        process: Callable[[FetchedBatch], Awaitable[None]],
-        waiting: Callable[[], Set[TP]] = frozenset,
-        gaps: GapPolicy | None = None,
+        self, context: WorkerContext, process: Callable[[FetchedBatch], Awaitable[None]], gaps: GapPolicy
     ) -> None:
-        """``waiting`` returns the partitions that should not be read for now."""
-        self._waiting = waiting
-        self._gaps = gaps or GapPolicy()
+        self._context = context
+        self._app = context.app
+        self._gaps = gaps
         self._paused: set[TP] = set()
-        self._app = app
-        self._kafka = kafka
         self._process = process
         self._task: asyncio.Task[None] | None = None
         self._stops_with_app = False
@@ -56,7 +57,7 @@ class CatchUpReader:
         if behind := {tp: stage for tp, stage in stages.items() if stage.is_catching_up}:
             if not self._stops_with_app:
                 self._stops_with_app = True
-                await self._app.add_async_context(self._stop_on_exit())
+                await self._app.add_async_context(self)
             self._task = asyncio.create_task(self._run(behind))
 
     async def stop(self) -> None:
@@ -69,12 +70,8 @@ class CatchUpReader:
                 await asyncio.wait([task], timeout=RETRY_SECONDS)
             self._pause_only(set())
 
-    @asynccontextmanager
-    async def _stop_on_exit(self) -> AsyncIterator[None]:
-        try:
-            yield
-        finally:
-            await self.stop()
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
 
     async def _run(self, stages: dict[TP, PartitionStage]) -> None:
         # The consumer first checks that no partition lacks records. Otherwise, a table would be updated in part.
@@ -82,8 +79,9 @@ class CatchUpReader:
             await asyncio.sleep(WAITING_SECONDS)
         self._paused = set()  # a rebalance resumes all partitions
         while stages and self._app.failure is None:
+            topics = {tp.topic for tp in stages}
             try:
-                async with LogReader(self._kafka, {tp.topic for tp in stages}, partition_bytes=FETCH_BYTES) as reader:
+                async with LogReader(self._context.kafka, topics, partition_bytes=FETCH_BYTES) as reader:
                     await self._seek(reader, stages)
                     await self._read(reader, stages)
             except MissingOffsetsError as e:
@@ -111,7 +109,8 @@ class CatchUpReader:
                 log.info("%s[%d]: all pipelines have caught up", *tp)
                 reader.stop(tp)
                 del stages[tp]
-            readable = stages.keys() - self._waiting()
+            waiting = {tp for extension in self._context.extensions for tp in extension.waiting_in_catch_up}
+            readable = stages.keys() - waiting
             self._pause_only(self._paused & readable)
             if not stages:
                 return
@@ -143,3 +142,48 @@ class CatchUpReader:
 
 def _measure_distance(stage: PartitionStage) -> int:
     return stage.live_offset - stage.catch_up_offset
+
+
+class RecentBatches:
+    """Consecutive batches that a stage has processed."""
+
+    def __init__(self) -> None:
+        self._batches = deque[FetchedBatch]()
+        self._size_bytes = 0
+
+    def add(self, batch: FetchedBatch, needed_offset: int) -> None:
+        """Add the newest batch. Drop those before an offset, and the oldest ones beyond the limits."""
+        batches = self._batches
+        if batches and batches[-1].next_offset != batch.first_offset:
+            self.clear()
+        batches.append(batch)
+        self._size_bytes += batch.size_bytes
+        while len(batches) > 1 and (self._is_full or batches[0].next_offset <= needed_offset):
+            self._size_bytes -= batches.popleft().size_bytes
+
+    @property
+    def _is_full(self) -> bool:
+        return self._size_bytes > MAX_LANE_BYTES or len(self._batches) > MAX_LANE_BATCHES
+
+    def clear(self) -> None:
+        """Drop all."""
+        self._batches.clear()
+        self._size_bytes = 0
+
+    def join_from(self, offset: int) -> FetchedBatch | None:
+        """Return the batch that has an offset, joined with all later ones."""
+        batches = [batch for batch in self._batches if batch.next_offset > offset]
+        return join_batches(batches) if batches and batches[0].first_offset <= offset else None
+
+
+async def read_batch(kafka: KafkaSettings, tp: TP, offset: int) -> FetchedBatch:
+    """Return the records from an offset on. No connection stays open, because the next read may be minutes away.
+
+    Raises:
+        OffsetGoneError: Kafka has deleted them.
+        TransportError: it does not answer.
+    """
+    async with LogReader(kafka, [tp.topic], partition_bytes=MAX_LANE_BYTES) as reader:
+        batches = read_batches(reader, tp.topic, {tp.partition: (offset, offset + 1)})
+        async with aclosing(cast(AsyncGenerator[FetchedBatch], batches)):
+            return await anext(batches)

@@ -1,4 +1,4 @@
-"""Lets small batches take turns, with each other and with the event loop.
+"""The threads that process batches. Small batches take turns, with each other and with the event loop.
 
 Their time is mostly Python's, in thousands of short calls that release the interpreter's lock. Two threads would pass that lock
 back and forth at each of them, which takes longer than working one after the other.
@@ -7,11 +7,13 @@ back and forth at each of them, which takes longer than working one after the ot
 import asyncio
 import concurrent.futures
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import cache
-from typing import TypeVar
+from typing import Any, TypeVar
 
+from fluvial.stream_apps.worker_context import WorkerContext
+from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.stall_clock import MeasuredPool
 
 _Result = TypeVar("_Result")
@@ -26,16 +28,30 @@ MAX_BLOCKING_SECONDS = 0.2
 LOOP_SHARE = 0.1
 
 
-class Turns:
-    """For use in the event loop."""
+def are_small_and_live(context: WorkerContext, batches: Sequence[FetchedBatch]) -> bool:
+    """Return whether batches are little work. The marks of a bounded run are small too, but each stands for much work."""
+    return context.is_live and sum(batch.size_bytes for batch in batches) < SMALL_BATCH_BYTES
 
-    def __init__(self, pool: concurrent.futures.Executor) -> None:
+
+class BatchThreads(AbstractAsyncContextManager["BatchThreads"]):
+    """Runs the work on stages outside the event loop. As an async context manager, it ends its threads."""
+
+    def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        self._pool = pool
+        self.pool = MeasuredPool(2, "fluvial-stage")
         # Each thread has its own prepared statements, so one runs as many as possible.
         self.own_thread = MeasuredPool(1, "fluvial-turns")
         self._running = 0
         self._rest_seconds = 0.0
+
+    async def __aexit__(self, *_: object) -> None:
+        # Python would wait for a stuck thread for ever. For the threads of its event loop, a service has a time limit.
+        for pool in (self.pool, self.own_thread):
+            asyncio.get_running_loop().run_in_executor(None, pool.shutdown)
+
+    async def run(self, call: Callable[..., _Result], *args: Any) -> _Result:
+        """Return the result of a call in any thread of the pool."""
+        return await asyncio.get_running_loop().run_in_executor(self.pool, call, *args)
 
     @asynccontextmanager
     async def taking_turn(self, view_count: int) -> AsyncIterator[None]:
@@ -53,7 +69,7 @@ class Turns:
     async def run_alone(self, work: Callable[[], _Result]) -> _Result:
         """Run a function in a thread, and block the event loop unless it takes long."""
         began = time.monotonic()
-        future = (self._pool if self._running else self.own_thread).submit(work)
+        future = (self.pool if self._running else self.own_thread).submit(work)
         concurrent.futures.wait([future], MAX_BLOCKING_SECONDS)
         self._rest_seconds = LOOP_SHARE * min(time.monotonic() - began, MAX_BLOCKING_SECONDS)
         if future.done():

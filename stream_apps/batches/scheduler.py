@@ -1,0 +1,152 @@
+"""Decides when a fetched batch runs.
+
+A batch waits for its admission, and then in the queue of its partition, where later ones can join it. Extensions may delay a
+small one for that purpose. With the partition's lock, it then takes the `BatchPath`. Partitions run concurrently.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Container, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from typing import Any
+
+from faust.types import TP
+
+from fluvial.errors import FluvialError
+from fluvial.formats.avro.schema import RegistryUnavailableError
+from fluvial.stream_apps.batches.admission import Admission
+from fluvial.stream_apps.batches.path import BatchOutput, BatchPath, StageMethod
+from fluvial.stream_apps.batches.threads import are_small_and_live
+from fluvial.stream_apps.hand_over import PartitionDroppedError
+from fluvial.stream_apps.isolation.supervisor import ViewIsolation
+from fluvial.stream_apps.partition_state import PartitionState, start_task
+from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.worker_context import WorkerContext
+from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.joined_batches import join_batches
+from fluvial.transport.publisher import Delivery
+
+# The batches that wait for their admission.
+BUFFERED_BATCHES = 2
+# Smaller fetches cost more CPU time. While a batch is processed, its columns take about twenty times its fetched size.
+FETCH_BYTES = 2 << 20
+
+
+class BatchScheduler:
+    """Runs the batches of each partition in their order. ``unused`` are the assigned partitions in which nothing runs."""
+
+    def __init__(
+        self, context: WorkerContext, path: BatchPath, isolation: ViewIsolation, unused: Container[TP]
+    ) -> None:
+        self._context = context
+        self._path = path
+        self._isolation = isolation
+        self._unused = unused
+        self._admission = Admission(context.metrics, lambda: bool(context.app.flow_control.is_active()))
+
+    async def consume(self, stream: Any) -> None:
+        """Take each live batch of a topic, and start its handling. This is the topic's Faust agent."""
+        async for batch in stream:
+            batch.hold()
+            state = self._context.states.get(TP(batch.topic, batch.partition))
+            if state is None:  # revoked meanwhile: its new owner reads it again
+                if TP(batch.topic, batch.partition) in self._unused:
+                    batch.ack()
+                continue
+            if self._context.guard is not None:
+                self._context.guard.note_fetched(batch)
+            await self._admit(state, batch)
+            if state.can_join(batch, FETCH_BYTES):
+                # One by one, small batches would take longer than the worker has, and it would stay behind.
+                state.waiting.append(batch)
+                self._context.metrics.unfinished -= 1
+            else:
+                state.waiting = [batch]
+                self._start(state, state.waiting, PartitionStage.process)
+            if delay := self._choose_delay(state, batch):
+                asyncio.get_running_loop().call_later(delay, state.waiting_is_due.set)
+            else:
+                state.waiting_is_due.set()
+
+    async def catch_up(self, batch: FetchedBatch) -> None:
+        """Process a batch with the pipelines that are behind. It takes turns with live batches for the partition's lock."""
+        if state := self._context.states.get(TP(batch.topic, batch.partition)):
+            await self._admit(state, batch)
+            # Not awaited directly: cancelling it would leave the state ahead of the published output.
+            await asyncio.wait([self._start(state, [batch], PartitionStage.catch_up)])
+
+    async def _admit(self, state: PartitionState, batch: FetchedBatch) -> None:
+        await self._path.wait_for_room(state.stage)
+        await self._admission.admit(batch)
+
+    def _choose_delay(self, state: PartitionState, batch: FetchedBatch) -> float:
+        if not are_small_and_live(self._context, state.waiting) or self._admission.is_half_full or state.is_revoked:
+            return 0.0
+        return max((extension.choose_delay(state.stage, batch) for extension in self._context.extensions), default=0.0)
+
+    def _start(self, state: PartitionState, batches: list[FetchedBatch], method: StageMethod) -> asyncio.Task[None]:
+        state.waiting_is_due.set()  # earlier batches must not hold these back
+        if state.waiting is batches:
+            state.waiting_is_due = asyncio.Event()
+        return start_task(self._handle(state, batches, method), state.working)
+
+    async def _handle(self, state: PartitionState, batches: list[FetchedBatch], method: StageMethod) -> None:
+        """Process admitted batches as one, and publish their output."""
+        try:
+            async with self._waiting_in_queue(state, batches), state.lock:
+                if state.waiting is batches:
+                    state.waiting = []
+                batch = join_batches(batches)
+                if state.broken or state.is_revoked or self._context.app.failure is not None:
+                    self._admission.release(batch)
+                    return
+                await self._isolation.before_batch(state, batch)
+                output = await self._path.process(state.stage, batch, method)
+                deliveries = await self._path.publish(batch, output)
+                await self._isolation.after_batch(state)
+                start_task(self._finish(batch, output, deliveries), state.unfinished)
+                self._path.announce_batch(state)
+        except BaseException as e:  # noqa: BLE001 — raises it again, or stops the worker
+            await self._give_up(state, join_batches(batches), e)
+
+    async def _finish(self, batch: FetchedBatch, output: BatchOutput, deliveries: list[Delivery]) -> None:
+        try:
+            await self._path.acknowledge(batch, output, deliveries)
+        finally:
+            self._admission.release(batch)
+
+    async def _give_up(self, state: PartitionState, batch: FetchedBatch, error: BaseException) -> None:
+        """Drop a partition whose state may be ahead of its published output."""
+        state.broken = True
+        if self._context.states.get(TP(batch.topic, batch.partition)) is state:
+            del self._context.states[TP(batch.topic, batch.partition)]
+        self._admission.release(batch)
+        if not isinstance(error, Exception):
+            raise error
+        if not isinstance(error, RegistryUnavailableError | PartitionDroppedError):  # or the next owner retries
+            await self._context.app.fail_stop(error)
+
+    @asynccontextmanager
+    async def _waiting_in_queue(self, state: PartitionState, batches: list[FetchedBatch]) -> AsyncIterator[None]:
+        """Wait until batches are next in their partition, and due. Meanwhile, further ones can join them."""
+        async with AsyncExitStack() as turn:
+            async with state.next_in_queue:
+                if self._is_worth_decoding_ahead(state.stage, batches):
+                    await self._path.threads.run(self._decode_ahead, state.stage, batches[0])
+                await turn.enter_async_context(state.queue)
+            if state.waiting is batches:
+                await state.waiting_is_due.wait()
+            view_count = len(state.stage.plan.views)
+            takes_turns = view_count and are_small_and_live(self._context, batches)
+            async with self._path.threads.taking_turn(view_count) if takes_turns else nullcontext():
+                yield
+
+    def _is_worth_decoding_ahead(self, stage: PartitionStage, batches: Sequence[FetchedBatch]) -> bool:
+        """In the backlog of a table with one partition, the second thread is idle while the rows are stored."""
+        if not stage.plan.tables or len(batches) > 1 or self._context.clients.is_simulated:
+            return False
+        [batch] = batches
+        return self._context.partitions[batch.topic] == 1 and stage.live_offset < batch.next_offset < batch.log_end
+
+    def _decode_ahead(self, stage: PartitionStage, batch: FetchedBatch) -> None:
+        with suppress(FluvialError):  # processing reports it
+            stage.validate_ahead(batch.keep_columns())
