@@ -47,7 +47,7 @@ def test_kafka_holds_the_files_without_a_store(monkeypatch):
 def test_changes_that_are_lost_during_a_backfill_are_found(monkeypatch):
     receive_rows = EpochFlow.receive_rows
     monkeypatch.setattr(
-        EpochFlow, "receive_rows", lambda flow, *rows: flow._dataflow.backfill or receive_rows(flow, *rows)
+        EpochFlow, "receive_rows", lambda flow, *rows: flow._dataflow.is_backfilling or receive_rows(flow, *rows)
     )
 
     # With some seeds, `apply` is killed until the traffic has ended.

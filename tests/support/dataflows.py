@@ -14,7 +14,13 @@ import pyarrow as pa
 
 from fluvial import Declaration
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
-from fluvial.stream_apps.views.dataflow.dataflow import TABLE, Dataflow, name_results, serialize_for_scan
+from fluvial.stream_apps.views.dataflow.dataflow import (
+    TABLE,
+    Dataflow,
+    RefreshRequest,
+    name_results,
+    serialize_for_scan,
+)
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.messages.shuffle import cut_pieces
@@ -23,6 +29,7 @@ from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN, ViewScan
 from fluvial.stream_apps.views.plan.planner import plan_view
 from fluvial.stream_apps.views.runtime.table_updates import erase_rows, open_table
+from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace, carrier_type
 
 PARTITIONS = 2
@@ -155,6 +162,20 @@ def random_records(rng, count=60):
     }
 
 
+def admit(flow, channel, stream):
+    flow.admit(channel, Segment(shared_workspace(), stream, is_brief=True))
+
+
+def erase(flow, table, mark):
+    if len(removals := erase_rows(table, mark)):
+        admit(flow, TABLE, serialize_rows(flow.projection.project_erasure(removals, table)))
+    flow.purge(TABLE)
+
+
+def find_stateful_runners(flow):
+    return {number: runner.unwrap() for number, runner in flow._graph.runners.items() if runner.stores}
+
+
 class Partitions:
     """All partitions of one view. Each of its scans of another view gets a copy of that."""
 
@@ -183,9 +204,7 @@ class Partitions:
             scanned.erase(column, value)
         for place, table in self._tables.items():
             if column in table.schema.names:
-                changes = erase_rows(table, ErasureMark.of(column, [value]))
-                for stream in self.flows[place].serialize_erasure(changes):
-                    self.flows[place].receive(TABLE, stream)
+                erase(self.flows[place], table, ErasureMark.of(column, [value]))
 
     def send(self, name, records):
         for scanned in self._scanned.values():
@@ -224,10 +243,10 @@ class Partitions:
         """Return the changes of the view, by place and partition."""
         for number, scanned in self._scanned.items():
             for place, changes in scanned.refresh(is_backlog=is_backlog).items():
-                self.flows[place].receive(number, serialize_for_scan(self.view.nodes[number], changes))
+                admit(self.flows[place], number, serialize_for_scan(self.view.nodes[number], changes))
         published = {}
         for place, flow in self.flows.items():
-            refreshed = flow.refresh(is_backlog=is_backlog, open_channels=self.open_channels)
+            refreshed = flow.refresh(RefreshRequest(is_backlog, self.open_channels, self._tables.get(place)))
             if refreshed.last_changes is not None:
                 published[place] = refreshed.last_changes
             self.failures += refreshed.failures
@@ -236,7 +255,7 @@ class Partitions:
                 for piece in cut_pieces(self.view.nodes[number], changes, PARTITIONS):
                     stream += piece.rows
                     if piece.is_last:
-                        self.flows[SHUFFLE, piece.partition].receive(number, pa.py_buffer(stream))
+                        admit(self.flows[SHUFFLE, piece.partition], number, pa.py_buffer(stream))
                         stream = b""
             for change in name_results(self.view, refreshed.last_changes).to_pylist() if refreshed.last_changes else ():
                 row_id = change.pop(ID)

@@ -3,7 +3,7 @@
 The node's own state mixes expired and present events. An erasure or a rebuild needs this copy to compute it again.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -12,40 +12,29 @@ from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.frozen_states import BEGAN_LATE, COMPLETE_FROM, read_complete_from
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.dataflow.dataflow import Dataflow
+from fluvial.stream_apps.views.dataflow.graph import NodeGraph, RefreshRequest
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
-from fluvial.stream_apps.views.nodes.mapping import Mapper
-from fluvial.stream_apps.views.nodes.stateful import StatefulNode
+from fluvial.stream_apps.views.nodes.factory import TABLE
+from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
-from fluvial.stream_apps.views.plan.expiry.frontiers import NodeCutoffs
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Map
-from fluvial.stream_apps.views.storage.changes import (
-    ADDED,
-    find_difference,
-    is_among,
-    numbers_of,
-    with_sign,
-)
+from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers, NodeCutoffs
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage.changes import ADDED, find_difference, is_among, numbers_of, with_sign
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.portions import cut_portions
 from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.views.tables.packing import open_projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 _NO_SCOPES = np.zeros(0, np.int64)
 
 
-class _AddingDataflow(Dataflow):
-    """It gets no removals, so it need not store the answers of functions."""
-
-    def _open_mapper(self, node: Map) -> Mapper:
-        return Mapper(node, self._view.types, self._workspace)
-
-
 class FrozenState:
-    """It changes together with the table, however far the node is behind.
+    """A copy of a node that has got only the expired events. It changes together with the table, however far the node is behind.
 
     Attributes:
         complete_from: the time before which its output lacks rows or events, if there is one.
@@ -56,37 +45,35 @@ class FrozenState:
     def __init__(self, step: FirstStep, workspace: Workspace, table: StoredTable) -> None:
         self.step = step
         self._workspace = workspace
-        self._flow = self._open_flow(table)
+        self._projection = open_projection(step.plan, step.scan.table)
+        self._graph, self.runner = self._open_copy(table)
         self.complete_from: int | None = None
         self.began_late = False
         self.stale_scopes: I64 = _NO_SCOPES
 
-    @property
-    def runner(self) -> StatefulNode:
-        """The copy of the node."""
-        return _runner_of(self._flow)
-
-    def _open_flow(self, table: StoredTable) -> Dataflow:
-        flow = _AddingDataflow(self.step.plan, self.step.scan.table, table.partition, self._workspace, table)
-        flow.table = None  # it must not keep the files of that moment
-        return flow
+    def _open_copy(self, table: StoredTable) -> tuple[NodeGraph, NodeRunner]:
+        """Return empty copies of the nodes from the table to the step, and the runner of the last."""
+        graph = NodeGraph(self.step.plan, self.step.scan.table, table.partition, self._workspace, is_append_only=True)
+        return graph, graph.runners[max(graph.runners)].unwrap()
 
     def add_events(self, events: Iterable[pa.Table], memory_mb: int) -> None:
         """Add events that expire, in the order of their ids."""
-        self._feed(self._flow, events, memory_mb)
+        self._feed(self._graph, events, memory_mb)
 
-    def _feed(self, flow: Dataflow, events: Iterable[pa.Table], memory_mb: int) -> None:
+    def _feed(self, graph: NodeGraph, events: Iterable[pa.Table], memory_mb: int) -> None:
         """The node itself has reported the failures."""
-        flow.set_memory(memory_mb)
+        graph.set_memory(memory_mb)
+        request = RefreshRequest(is_backlog=False)
         names = [ID, SIGN, *self.step.plan.fields_of(self.step.scan.table)]
         for portion in cut_portions(rows.select(names) for rows in events):
-            flow.receive_rows(portion)
-            while flow.is_dirty:
-                flow.refresh(is_backlog=False)
+            if len(portion):
+                graph.run({TABLE: self._projection.consolidate(self._projection.project(portion))}, request)
+            while graph.status.is_dirty:
+                graph.run({}, request)
 
     def expire(self, cutoffs: NodeCutoffs) -> None:
         """Drop the rows that the node has dropped."""
-        expire_rows(self.step.node, self.runner, cutoffs)
+        expire_rows(self.step.node, self.runner.stores, cutoffs)
         if cutoffs.output is not None:
             self.complete_from = max(cutoffs.output.time, self.complete_from or -LAST)
 
@@ -98,9 +85,9 @@ class FrozenState:
         columns = self.step.list_erasable_columns(mark.column)
         scopes = [self.stale_scopes, *(self._drop_id(mark, column) for column in columns)]
         if name_stored_rows(node) == "output":
-            of_removals = self._open_flow(table)
-            self._feed(of_removals, [with_sign(removals, ADDED)], self._flow.memory_mb)
-            for rows in _runner_of(of_removals).stores[-1].scan():
+            graph, of_removals = self._open_copy(table)
+            self._feed(graph, [with_sign(removals, ADDED)], self._graph.memory_mb)
+            for rows in of_removals.stores[-1].scan():
                 frozen_rows = self.runner.stores[-1].read(_cover_scopes(np.unique(numbers_of(rows, SCOPE))))
                 scopes.append(numbers_of(frozen_rows, SCOPE))
         self.stale_scopes = np.unique(np.concatenate(scopes))
@@ -122,18 +109,16 @@ class FrozenState:
             store.drop_rows(find_erased if has_column else lambda rows: is_among(numbers_of(rows, SCOPE), scopes))
         return scopes
 
-    def correct(self, runner: StatefulNode, table: StoredTable, cutoffs: NodeCutoffs | None) -> pa.Table:
+    def correct(self, stores: Sequence[Store], table: StoredTable, horizons: Mapping[str, int]) -> pa.Table:
         """Compute the stale scopes of the node from this state and the table, and return the changes of its output."""
-        flow = self._open_flow(table)
-        exact = _runner_of(flow)
+        graph, exact = self._open_copy(table)
         exact.restore(arrays_of(self.runner.state()))
-        self._feed(flow, table.scan(), self._flow.memory_mb)
-        if cutoffs is not None:
-            expire_rows(self.step.node, exact, cutoffs)
+        self._feed(graph, table.scan(), self._graph.memory_mb)
+        exact.expire(Frontiers(self.step.plan, horizons, 0))
         regions = _cover_scopes(self.stale_scopes)
         self.stale_scopes = _NO_SCOPES
         changes = []
-        for store, exact_store in zip(runner.stores, exact.stores, strict=True):
+        for store, exact_store in zip(stores, exact.stores, strict=True):
             compared = [name for name in store.schema.names if name not in (POSITION, ID, SIGN)]
             changes.append(store.write(find_difference(store.read(regions), exact_store.read(regions), compared)))
         return changes[-1].select([ID, SIGN, *self.step.node.columns])
@@ -149,19 +134,14 @@ class FrozenState:
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        return {**self.describe_completeness(), "stale": self.stale_scopes, **with_prefix("nodes", self._flow.state())}
+        return {**self.describe_completeness(), "stale": self.stale_scopes, **with_prefix("nodes", self._graph.state())}
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned, also for a step of another view with the same digest."""
         self.complete_from = read_complete_from(arrays)
         self.began_late = BEGAN_LATE in arrays
         self.stale_scopes = arrays["stale"].copy()
-        self._flow.restore(part_of("nodes", arrays))
-
-
-def _runner_of(flow: Dataflow) -> StatefulNode:
-    [runner] = flow.stateful.values()
-    return runner
+        self._graph.restore(part_of("nodes", arrays))
 
 
 def _cover_scopes(scopes: I64) -> Regions:

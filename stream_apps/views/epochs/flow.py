@@ -12,13 +12,16 @@ import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.dataflow.dataflow import TABLE, Dataflow, Refreshed, list_ancestors
+from fluvial.stream_apps.views.dataflow.dataflow import TABLE, Dataflow, Refreshed, RefreshRequest
+from fluvial.stream_apps.views.dataflow.graph import list_ancestors
 from fluvial.stream_apps.views.epochs.alignment import Aligner, Barrier, Lane
 from fluvial.stream_apps.views.epochs.horizons import Horizons
 from fluvial.stream_apps.views.epochs.outbox import Outbox
 from fluvial.stream_apps.views.epochs.recent import RecentChanges
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import LOCAL_EPOCH, EpochMark
+from fluvial.stream_apps.views.plan.costs import name_stored_rows
+from fluvial.stream_apps.views.plan.expiry.first_steps import skip_maps
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN, Exchange, Node, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage import portions
@@ -80,6 +83,10 @@ class EpochFlow:
     ) -> None:
         """``partitions`` has the number of partitions of the view's topics."""
         self._dataflow = dataflow
+        self._view = view
+        self._workspace = workspace
+        #: The table as of the last received change.
+        self.table: StoredTable | None = None
         self.is_local = not view.has_barriers
         self._can_be_scanned = view.has_shared_shuffle
         self._is_shuffled = place == SHUFFLE
@@ -170,13 +177,21 @@ class EpochFlow:
 
     def read_published(self, last_node: Node, max_bytes: int) -> Iterator[pa.Table] | None:
         """Return the rows that it has published; see `Dataflow.read_output`."""
-        return None if self._outbox else self._dataflow.read_output(last_node, max_bytes)
+        node = skip_maps(last_node)
+        number = self._view.nodes.index(node)
+        stores = self._dataflow.list_stores().get(number)
+        if self._outbox or not stores or "output" not in (name_stored_rows(node) or ""):
+            return None
+        if stores[-1].size_bytes > max_bytes or max(self._dataflow.list_busy_nodes(), default=0) > number:
+            return None
+        return self._dataflow.read_output(None, lambda _: ())
 
     # --- input
 
     def begin_with(self, table: StoredTable) -> None:
         """See `Dataflow.begin_with`."""
         if self._dataflow.reads_table:
+            self.table = table
             self._dataflow.begin_with(table)
         else:
             self._has_begun_epoch = True
@@ -216,19 +231,23 @@ class EpochFlow:
         if not self._dataflow.reads_table:
             self._has_begun_epoch = True
             return
-        for stream in self._dataflow.serialize_erasure(removals):
-            self.receive(_TABLE_LANE, stream)
+        assert self.table is not None
+        if len(removals):
+            self.receive(_TABLE_LANE, serialize_rows(self._dataflow.projection.project_erasure(removals, self.table)))
+        self.receive(_TABLE_LANE, pa.py_buffer(b""))
 
     def receive(self, lane: Lane, changes: pa.Buffer) -> None:
         """Take serialized changes. No bytes mean a purge."""
         # No refresh limits how much a scanned view passes on, so that is always admitted in portions.
         if lane[0] in self.view_scans or self._is_blocked(lane):
             self._aligner.append(lane, changes)
+        elif changes.size:
+            self._dataflow.admit(lane[0], Segment(self._workspace, changes, is_brief=True))
         else:
-            self._dataflow.receive(lane[0], changes)
+            self._dataflow.purge(lane[0])
 
     def _is_blocked(self, lane: Lane) -> bool:
-        return self._aligner.is_blocked(lane) or (self.has_epochs and self._dataflow.backfill is not None)
+        return self._aligner.is_blocked(lane) or (self.has_epochs and self._dataflow.is_backfilling)
 
     def receive_barrier(self, lane: Lane, epoch: int, offset: int) -> bool:
         """Take the barrier of a sender. Return whether it was the last one for which some nodes have waited."""
@@ -288,7 +307,6 @@ class EpochFlow:
             self._advance_table(is_backlog=is_backlog)
         is_due = self.is_due
         self._admit_portion()
-        dataflow.is_table_ahead = bool(self._recent) or self._aligner.has_changes(_TABLE_LANE)
         aligned = self._aligner.list_aligned()
         refreshed = Refreshed()
         if dataflow.is_dirty:
@@ -320,10 +338,10 @@ class EpochFlow:
         return bool(np.count_nonzero(numbers_of(changes, SIGN) == REMOVED) >= HELD_REMOVAL_SHARE * len(changes))
 
     def _run_nodes(self, aligned: Set[int], *, is_backlog: bool) -> Refreshed:
-        self.has_purged |= bool(self._dataflow.purges.pending)
-        for isolator in self._dataflow.isolators:
-            isolator.halves_subqueries = not self.has_epochs
-        return self._dataflow.refresh(is_backlog=is_backlog, open_channels=self._channels - aligned)
+        self.has_purged |= self._dataflow.has_pending_purge
+        is_table_ahead = self.has_epochs and (bool(self._recent) or self._aligner.has_changes(_TABLE_LANE))
+        request = RefreshRequest(is_backlog, self._channels - aligned, self.table, is_table_ahead, not self.has_epochs)
+        return self._dataflow.refresh(request)
 
     def _advance_table(self, *, is_backlog: bool) -> None:
         if self._dataflow.needs_table:
@@ -346,12 +364,15 @@ class EpochFlow:
             aligner.goal = goal
             self._ended = set()
             self._dataflow.set_clock(time_of(goal))
-        if self._dataflow.backfill is not None:
+        if self._dataflow.is_backfilling:
             return
         admitted_bytes = 0
         table_batches = 0
         for channel, segment in aligner.take_admitted():
-            self._dataflow.admit(channel, segment)
+            if segment is None:
+                self._dataflow.purge(channel)
+            else:
+                self._dataflow.admit(channel, segment)
             if channel == TABLE:  # the sizes of its batches depend on how the log was fetched
                 table_batches += 1
             elif segment is not None:

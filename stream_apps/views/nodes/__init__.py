@@ -1,1 +1,1 @@
-"""Runs the nodes of a plan: `mapping` those without a state, and the other modules those that are `stateful`."""
+"""Runs the nodes of a plan. `runner` has the protocol, and `factory` lists the runner of each kind of node."""

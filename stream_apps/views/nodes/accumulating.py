@@ -6,7 +6,8 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.views.nodes.partials import fold_partial
-from fluvial.stream_apps.views.nodes.summaries import Summary
+from fluvial.stream_apps.views.nodes.runner import RunnerTraits
+from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Accumulate, Distinct
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
@@ -18,22 +19,23 @@ from fluvial.stream_apps.views.storage.changes import (
 )
 from fluvial.stream_apps.views.storage.equality import group_equal_rows, make_distinct
 from fluvial.stream_apps.views.storage.hashing import hash_rows
-from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS, Store
+from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
 
-class Accumulator(Summary):
-    """A group's scope and id are two hashes of its key."""
+class AccumulateRunner(SummaryRunner):
+    """Maintains counts, sums and extremes by group. A group's scope and id are two hashes of its key."""
+
+    _node: Accumulate
+    traits = RunnerTraits(is_aggregate=True, consolidates=True)
 
     def __init__(self, node: Accumulate, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        schema = workspace.schema_of([*KEY_COLUMNS, *node.groups, *node.partials], types)
-        [access] = node.accesses
-        output = Store(
-            workspace, schema, is_by_time=access.position is not None, policy=FREQUENT_LOOKUPS.adapt_to(access)
+        super().__init__(node, types, workspace, partition)
+        self._compared = list(node.partials)
+        self._open_output(
+            [*node.groups, *node.partials], FREQUENT_LOOKUPS, is_by_time=self._access.position is not None
         )
-        super().__init__(node, output, list(node.partials))
-        self._node = node
-        self._partition = partition
+        self._can_subtract = node.can_subtract
         hides_partials = not set(node.partials) <= set(node.columns)
         self._drops_unchanged = isinstance(node, Distinct) or (node.sorts_backlogs and hides_partials)
 

@@ -9,6 +9,7 @@ So such input waits on disk until its epoch is complete. No row is published bef
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -17,13 +18,13 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.reach import is_near_in_time
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, ClockFilter, Recompute
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerWrapper, Status
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Recompute
 from fluvial.stream_apps.views.storage.changes import has_removals
 from fluvial.stream_apps.views.storage.external_sort import ExternalSort
 from fluvial.stream_apps.views.storage.hashing import positions_of, scopes_of
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.store import Store
-from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.packing import Packer
 
 # Sorting begins with a batch that has so many scopes of one time,
@@ -34,47 +35,66 @@ MAX_ROWS_PER_SCOPE = 8
 MAX_SORTED_BYTES = 2 << 30
 _LEAST_SCOPE = -(1 << 63)
 
-Inputs = list[pa.Table | None]
-
 
 def can_sort(node: Recompute, types: Mapping[str, str]) -> bool:
     """Return whether a node may gain from sorted input. One that reads a sliding range of times prefers the order of the log."""
-    if not node.sorts_backlogs or not node.inputs or isinstance(node, ClockFilter):
+    if not node.sorts_backlogs or not node.inputs:
         return False
     is_sliding = all(is_near_in_time(access, types) and access.position not in access.scope for access in node.accesses)
     return not is_sliding and all(access.scope for access in node.accesses)
 
 
-class BacklogSorter:
-    """Stands before one node. Once a batch waits, all later ones do, so that the changes of a row keep their order."""
+class BacklogSorter(RunnerWrapper):
+    """Sorts the input of a runner. Once a batch waits, all later ones do, so that the changes of a row keep their order."""
 
-    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace) -> None:
-        self._node = node
-        self._types = types
-        self._workspace = workspace
+    _node: Recompute
+
+    def __init__(self, inner: NodeRunner) -> None:
+        super().__init__(inner)
+        node = self._node
+        for store in self.stores:
+            store.expect_sorted_writes()
         # Then times are sorted first, so that each file of the node still covers few of them.
-        self._is_by_time = all(is_near_in_time(one, types) and one.position in one.scope for one in node.accesses)
+        self._is_by_time = all(is_near_in_time(one, self._types) and one.position in one.scope for one in node.accesses)
         self._filling: ExternalSort | None = None
         self._draining: ExternalSort | None = None
         # Of the last large batch of each input.
         self._median_scopes = np.full(len(node.inputs), _LEAST_SCOPE)
 
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table | None:
+        if not self._has_changes and not (self._is_worth_sorting(inputs) and context.can_wait(self._node)):
+            return super().refresh(inputs, context)
+        self._add(inputs)
+        is_full = self._filling is not None and self._filling.added_bytes >= MAX_SORTED_BYTES
+        if self._draining is None and (is_full or not context.can_wait(self._node)):
+            self._draining = self._filling
+            self._filling = None
+        portion: Inputs = [None] * len(inputs)
+        if self._draining is not None and not self._inner.status.is_behind:
+            portion = self._draining.take_portion()
+            if self._draining.is_finished:
+                self._draining = None
+        if self._has_changes:
+            context = replace(context, read_input=lambda _: None)
+        # Waiting would add nothing to the scopes of a portion.
+        return super().refresh(portion, replace(context, is_backlog=False))
+
     @property
-    def has_changes(self) -> bool:
-        """Whether any input waits."""
+    def _has_changes(self) -> bool:
         return self._filling is not None or self._draining is not None
 
     @property
-    def is_draining(self) -> bool:
-        """Whether `take_portion` has a portion."""
-        return self._draining is not None
+    def status(self) -> Status:
+        status = self._inner.status
+        if not self._has_changes:
+            return status
+        return status._replace(is_dirty=True, is_sorting=True, is_behind=status.is_behind or self._draining is not None)
 
-    @property
-    def stores(self) -> list[Store]:
-        """Those with the waiting input."""
-        return [store for sort in (self._filling, self._draining) if sort is not None for store in sort.stores]
+    def list_stores(self) -> Sequence[Store]:
+        sorts = [sort for sort in (self._filling, self._draining) if sort is not None]
+        return [*self.stores, *(store for sort in sorts for store in sort.stores)]
 
-    def is_worth_sorting(self, inputs: Inputs) -> bool:
+    def _is_worth_sorting(self, inputs: Inputs) -> bool:
         """Return whether some changes should wait, if more will follow."""
         sides = (side for side, changes in enumerate(inputs) if changes is not None and len(changes) >= MANY_SCOPES)
         return any(self._has_scattered_scopes(side, self._normalize(inputs[side])) for side in sides)
@@ -101,33 +121,17 @@ class BacklogSorter:
         is_narrow = int(scopes[-1]) - int(scopes[0]) < 0.9 * (1 << 64)
         return has_advanced and is_narrow and len(self._node.inputs) == 1
 
-    def forget_scopes(self) -> None:
-        """Forget those of earlier batches, for an erasure. The scope of an integer key can be that key itself."""
+    def forget_keys(self) -> None:
+        """Forget the scopes of earlier batches. That of an integer key can be that key itself."""
         self._median_scopes[:] = _LEAST_SCOPE
 
-    def add(self, inputs: Inputs) -> None:
+    def _add(self, inputs: Inputs) -> None:
         """Let changes wait."""
         for side, changes in enumerate(inputs):
             if changes is not None:
                 self._filling = self._filling or self._open_sort()
                 changes = self._normalize(changes)
                 self._filling.add(side, changes, *self._find_keys(side, changes))
-        if self._filling is not None and self._filling.added_bytes >= MAX_SORTED_BYTES:
-            self.begin_draining()
-
-    def begin_draining(self) -> None:
-        """Make the waiting changes available, unless earlier ones still are."""
-        if self._draining is None:
-            self._draining = self._filling
-            self._filling = None
-
-    def take_portion(self) -> Inputs:
-        """Return the changes of the next scopes."""
-        assert self._draining is not None
-        inputs = self._draining.take_portion()
-        if self._draining.is_finished:
-            self._draining = None
-        return inputs
 
     def _open_sort(self) -> ExternalSort:
         return ExternalSort(self._workspace, self._list_schemas())
@@ -146,21 +150,20 @@ class BacklogSorter:
         return times, scopes_of(changes, access)
 
     def state(self) -> State:
-        """Return the state, for a checkpoint. It is empty without a backlog of many keys."""
-        state: State = {}
+        state = super().state()
         if (self._median_scopes > _LEAST_SCOPE).any():
-            state["median_scopes"] = self._median_scopes.copy()
+            state["sorter.median_scopes"] = self._median_scopes.copy()
         if self._filling is not None:
-            state |= with_prefix("filling", self._filling.state())
+            state |= with_prefix("sorter.filling", self._filling.state())
         if self._draining is not None:
-            state |= with_prefix("draining", self._draining.state())
+            state |= with_prefix("sorter.draining", self._draining.state())
         return state
 
     def restore(self, arrays: Arrays) -> None:
-        """Take over what `state` has returned."""
-        self._median_scopes[:] = arrays.get("median_scopes", _LEAST_SCOPE)
-        self._filling = self._restore_sort(part_of("filling", arrays))
-        self._draining = self._restore_sort(part_of("draining", arrays))
+        super().restore(arrays)
+        self._median_scopes[:] = arrays.get("sorter.median_scopes", _LEAST_SCOPE)
+        self._filling = self._restore_sort(part_of("sorter.filling", arrays))
+        self._draining = self._restore_sort(part_of("sorter.draining", arrays))
 
     def _restore_sort(self, arrays: Arrays) -> ExternalSort | None:
         if not arrays:
@@ -171,15 +174,15 @@ class BacklogSorter:
 
 
 class PackSorter(BacklogSorter):
-    """Stands before a `Fold`. It cannot take removed packs, which cancel all earlier ones of their groups."""
+    """Sorts the packs for a `Fold`. It cannot take removed packs, which cancel all earlier ones of their groups."""
 
-    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, packer: Packer) -> None:
-        super().__init__(node, types, workspace)
+    def __init__(self, inner: NodeRunner, packer: Packer) -> None:
+        super().__init__(inner)
         self._packer = packer
 
-    def is_worth_sorting(self, inputs: Inputs) -> bool:
+    def _is_worth_sorting(self, inputs: Inputs) -> bool:
         [packs] = inputs
-        return packs is not None and not has_removals(packs) and super().is_worth_sorting(inputs)
+        return packs is not None and not has_removals(packs) and super()._is_worth_sorting(inputs)
 
     def _list_schemas(self) -> Sequence[pa.Schema]:
         return [self._packer.derive_schema(self._workspace)]

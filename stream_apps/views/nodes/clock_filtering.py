@@ -4,6 +4,7 @@ A *sweep* visits these rows, a portion at each refresh. Changes wait meanwhile, 
 """
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -11,12 +12,11 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes.stateful import StatefulNode
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, Status
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, ClockFilter, columns_in
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
-    Failure,
     chain_changes,
     consolidate,
     drop_unchanged,
@@ -39,80 +39,86 @@ _NO_TIME = 0
 _ALL_ROWS = Regions(*np.array([[0], [-LAST], [LAST]], np.int64))
 
 
-class ClockFilterRunner(StatefulNode):
-    """Stores its input in the order of the compared value.
+class _Clock(NamedTuple):
+    """The start of the int64 array ``clock``. The key at which a sweep continues follows, if there is one."""
 
-    Attributes:
-        target_ms: the time to which it must advance.
-        due_ms: when it wants the next epoch. This only decides when barriers are written, and is in no checkpoint.
-    """
+    target_ms: int = _NO_TIME  # the time to which the node must advance
+    time_ms: int = _NO_TIME  # a sweep leads from this time
+    sweep_ms: int = _NO_TIME  # to this one,
+    next_region: int = 0  # and continues in this one of its regions
+
+
+class ClockFilterRunner(NodeRunner):
+    """Passes on the rows that meet a condition on ``now()``. It stores its input in the order of the compared value."""
+
+    _node: ClockFilter
 
     def __init__(self, node: ClockFilter, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        del partition  # rows keep their ids
+        super().__init__(node, types, workspace, partition)
         [source] = node.inputs
-        self._node = node
-        self._types = types
-        self._workspace = workspace
         self._compared = [column for column in source.columns if column in columns_in(node.clauses)]
         schema = workspace.schema_of([*KEY_COLUMNS, *source.columns], types)
         self._store = Store(workspace, schema, is_by_time=True)
         self._waiting = ChangeQueue(workspace, [ID, SIGN, *source.columns])
         self.stores = [self._store]
         self.queues = [self._waiting]
-        self.target_ms = _NO_TIME
-        self.due_ms = _NO_TIME
-        # A sweep leads from the first of these times to the second. It continues at a key in one of its regions.
-        self._clock_ms = _NO_TIME
-        self._sweep_ms = _NO_TIME
-        self._next_region = 0
+        # This only decides when barriers are written, and is in no checkpoint.
+        self._due_ms = _NO_TIME
+        self._clock = _Clock()
         self._next_key: Key = ()
         self._bounds: dict[int, pa.Table] = {}
 
     @property
-    def is_dirty(self) -> bool:
-        return bool(self._waiting) or self._clock_ms != self.target_ms
+    def status(self) -> Status:
+        is_dirty = bool(self._waiting) or self._clock.time_ms != self._clock.target_ms
+        return Status(is_dirty=is_dirty, is_behind=is_dirty, clock_due_ms=self._due_ms)
 
-    def is_behind(self) -> bool:
-        return self.is_dirty
+    def set_clock(self, time_ms: int) -> None:
+        self._clock = self._clock._replace(target_ms=time_ms)
 
-    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
-        del failures, is_backlog  # its statements cannot fail, and no work is worth postponing
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
+        del context  # its statements cannot fail, and no work is worth postponing
         self._waiting.append(inputs[0])
         outputs = [self._store.empty]
-        if self._sweep_ms == self._clock_ms:
-            self._sweep_ms = self.target_ms
+        if self._clock.sweep_ms == self._clock.time_ms:
+            self._clock = self._clock._replace(sweep_ms=self._clock.target_ms)
             if self._waiting:
                 outputs.append(self._apply(consolidate(self._waiting.take())))
-        if self._sweep_ms != self._clock_ms:
+        if self._clock.sweep_ms != self._clock.time_ms:
             outputs.append(self._sweep())
         self._waiting.spill()
-        if self._clock_ms != _NO_TIME and not self.is_dirty:
-            self.due_ms = self._find_due_time()
-        return drop_unchanged(chain_changes([rows.select([ID, SIGN, *self._node.columns]) for rows in outputs]))
+        if self._clock.time_ms != _NO_TIME and not self.status.is_dirty:
+            self._due_ms = self._find_due_time()
+        return drop_unchanged(chain_changes([rows.select(self._output_columns) for rows in outputs]))
+
+    def read_output(self, inputs: Sequence[Rows]) -> Rows:
+        del inputs
+        for rows in self._store.scan():
+            yield take_rows(rows.select(self._output_columns), self._find_passing(rows, self._clock.time_ms))
 
     def _apply(self, changes: pa.Table) -> pa.Table:
         keys = {SCOPE: np.zeros(len(changes), np.int64), POSITION: positions_of(changes, self._node.accesses[0])}
         self._store.write(with_columns(changes, keys))
-        return take_rows(changes, self._find_passing(changes, self._clock_ms))
+        return take_rows(changes, self._find_passing(changes, self._clock.time_ms))
 
     def _sweep(self) -> pa.Table:
         regions = _ALL_ROWS
-        if self._clock_ms != _NO_TIME:
-            bounds = [self._compute_bounds(time_ms)[:1] for time_ms in (self._clock_ms, self._sweep_ms)]
+        if self._clock.time_ms != _NO_TIME:
+            bounds = [self._compute_bounds(time_ms)[:1] for time_ms in (self._clock.time_ms, self._clock.sweep_ms)]
             regions = _find_crossed(pa.concat_tables(bounds))[0].merged()
         rows = self._store.empty
         if len(regions):
-            region = regions[self._next_region : self._next_region + 1]
+            region = regions[self._clock.next_region : self._clock.next_region + 1]
             rows, self._next_key = self._store.read_page(
                 region, self._next_key, count_portion_rows(self._store.row_bytes)
             )
-            self._next_region += not self._next_key
-        has_passed = self._find_passing(rows, self._clock_ms)
-        passes = self._find_passing(rows, self._sweep_ms)
-        if self._next_region == len(regions):
-            self._bounds.pop(self._clock_ms, None)
-            self._clock_ms = self._sweep_ms
-            self._next_region = 0
+            if not self._next_key:
+                self._clock = self._clock._replace(next_region=self._clock.next_region + 1)
+        has_passed = self._find_passing(rows, self._clock.time_ms)
+        passes = self._find_passing(rows, self._clock.sweep_ms)
+        if self._clock.next_region == len(regions):
+            self._bounds.pop(self._clock.time_ms, None)
+            self._clock = self._clock._replace(time_ms=self._clock.sweep_ms, next_region=0)
         signs = np.where(passes, ADDED, REMOVED).astype(np.int8)
         return take_rows(with_columns(rows, {SIGN: signs}), passes != has_passed)
 
@@ -137,18 +143,18 @@ class ClockFilterRunner(StatefulNode):
 
     def _find_due_time(self) -> int:
         """Return the last time ahead through which no row is due. So epochs come closer together as that time approaches."""
-        regions, steps = _find_crossed(self._compute_bounds(self._clock_ms))
+        regions, steps = _find_crossed(self._compute_bounds(self._clock.time_ms))
         first_step = steps[self._store.count(regions) > 0].min(initial=len(LOOK_AHEAD_MS) - 1)
-        return self._clock_ms + LOOK_AHEAD_MS[max(int(first_step), 1)]
+        return self._clock.time_ms + LOOK_AHEAD_MS[max(int(first_step), 1)]
 
     def state(self) -> State:
-        progress = [self.target_ms, self._clock_ms, self._sweep_ms, self._next_region, *self._next_key]
-        return super().state() | {"clock": np.array(progress, np.int64)}
+        return super().state() | {"clock": np.array([*self._clock, *self._next_key], np.int64)}
 
     def restore(self, arrays: Arrays) -> None:
         super().restore(arrays)
-        self.target_ms, self._clock_ms, self._sweep_ms, self._next_region, *next_key = arrays["clock"].tolist()
-        self._next_key = tuple(next_key)
+        numbers = arrays["clock"].tolist()
+        self._clock = _Clock(*numbers[: len(_Clock._fields)])
+        self._next_key = tuple(numbers[len(_Clock._fields) :])
 
 
 def _find_crossed(bounds: pa.Table) -> tuple[Regions, I64]:

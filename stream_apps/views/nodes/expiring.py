@@ -1,5 +1,6 @@
 """Drops the stored rows of a node that no change can reach any more. That passes nothing on."""
 
+from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
@@ -7,7 +8,6 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.records import Mask
 from fluvial.stream_apps.views.nodes.reach import find_needed
-from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.frontiers import Cutoff, NodeCutoffs
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access, Node, Reach
@@ -17,13 +17,13 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import Store
 
 
-def expire_rows(node: Node, runner: StatefulNode, cutoffs: NodeCutoffs) -> None:
+def expire_rows(node: Node, stores: Sequence[Store], cutoffs: NodeCutoffs) -> None:
     """Apply the cutoffs to the stores of a node that is not dirty."""
     stored = name_stored_rows(node) or ""
-    stores = list(zip(runner.stores, cutoffs.inputs, strict=False)) if "input" in stored else []
+    limited = list(zip(stores, cutoffs.inputs, strict=False)) if "input" in stored else []
     if "output" in stored:
-        stores.append((runner.stores[-1], cutoffs.output))
-    for store, cutoff in stores:
+        limited.append((stores[-1], cutoffs.output))
+    for store, cutoff in limited:
         if cutoff is None:
             continue
         keeps_rows = cutoff.column == POSITION and cutoff.kept_rows

@@ -1,6 +1,6 @@
 """Runs a `Fold`: adds the events of new packs to the stored partial results of their groups, without DuckDB."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 
 import numpy as np
@@ -9,7 +9,8 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.nodes.mapping import Mapper
 from fluvial.stream_apps.views.nodes.partials import fold_partial
-from fluvial.stream_apps.views.nodes.recomputing import Recomputer
+from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
+from fluvial.stream_apps.views.nodes.runner import Inputs, RefreshContext, RunnerTraits
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Fold
 from fluvial.stream_apps.views.storage.changes import ADDED, Failure, numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
@@ -23,24 +24,28 @@ from fluvial.stream_apps.views.tables.packing import EVENT_IDS, floor_times, unp
 _GROUP = "__group"
 
 
-class Folder(Recomputer):
-    """Stores only its output. If a pack is removed, its group starts anew: the same changes add all that remains of it."""
+class WindowAggregateRunner(RecomputeRunner):
+    """Aggregates events by key and tumbling window, and stores only its output.
+
+    If a pack is removed, its group starts anew: the same changes add all that remains of it.
+    """
+
+    _node: Fold
+    traits = RunnerTraits(is_aggregate=True, needs_event_order=True)
 
     def __init__(self, node: Fold, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         super().__init__(node, types, workspace, partition)
-        self._fold = node
         self._keys = [column for column in node.groups if column != node.bucket]
         self._mapper = None
         if node.mapping is not None:
             mapping = replace(node.mapping, columns=(_GROUP, *node.arguments))
             self._mapper = Mapper(mapping, {**types, _GROUP: "BIGINT"}, workspace)
 
-    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
         """Apply the consolidated packs of a `Packer`, and return those of the output."""
-        del is_backlog  # no work is worth postponing
         [packs] = inputs
-        changes = self._output.empty if packs is None else self._fold_packs(packs, failures)
-        return changes.select([ID, SIGN, *self._fold.columns])
+        changes = self._output.empty if packs is None else self._fold_packs(packs, context.failures)
+        return changes.select(self._output_columns)
 
     def _fold_packs(self, packs: pa.Table, failures: list[Failure]) -> pa.Table:
         groups, group_of_pack = self._find_groups(packs)
@@ -52,11 +57,11 @@ class Folder(Recomputer):
         is_unchanged = np.ones(len(old), np.bool_)  # other groups with the same hash
         is_unchanged[old_rows[old_rows != ABSENT]] = False
         old_rows[group_of_pack[~is_added]] = ABSENT
-        previous = old.select(list(self._fold.partials)).take(pa.array(old_rows, mask=old_rows == ABSENT))
+        previous = old.select(list(self._node.partials)).take(pa.array(old_rows, mask=old_rows == ABSENT))
         events = self._read_events(take_rows(with_columns(packs, {_GROUP: group_of_pack}), is_added), failures)
         partials = {
             column: fold_partial(partial, as_array(previous[column]), events, numbers_of(events, _GROUP))
-            for column, partial in self._fold.partials.items()
+            for column, partial in self._node.partials.items()
         }
         new = with_columns(groups, partials)
         results = [take_rows(new, numbers_of(new, next(iter(partials))) > 0)]
@@ -73,7 +78,7 @@ class Folder(Recomputer):
 
     def _find_groups(self, packs: pa.Table) -> tuple[pa.Table, I64]:
         """Return the groups of sorted packs with their scopes and positions, and the number of each pack's group."""
-        fold = self._fold
+        fold = self._node
         buckets = floor_times(numbers_of(packs, POSITION), fold.width_us)
         columns = {column: packs[fold.fields[column]] for column in self._keys}
         index = group_equal_rows(pa.table(columns), numbers_of(packs, SCOPE), buckets)
@@ -85,9 +90,9 @@ class Folder(Recomputer):
 
     def _read_events(self, packs: pa.Table, failures: list[Failure]) -> pa.Table:
         """Return the group and the arguments of each event that passes the filter."""
-        fields = self._fold.fields
+        fields = self._node.fields
         if self._mapper is None:
-            sources = {_GROUP: _GROUP, **{column: fields[column] for column in self._fold.arguments}}
+            sources = {_GROUP: _GROUP, **{column: fields[column] for column in self._node.arguments}}
         else:
             sources = {_GROUP: _GROUP, ID: EVENT_IDS, SIGN: SIGN, **fields}
         events = unpack_events(packs, list(sources.values())).rename_columns(list(sources))

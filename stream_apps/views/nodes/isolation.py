@@ -28,9 +28,9 @@ from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.workspace import ExpressionError, Workspace, format_rows, select_list
 
 # One bad row can fail with any number of partners.
-MOST_REPORTED_PAIRS = 50
+MAX_REPORTED_PAIRS = 50
 # Each costs a binary search with the whole query. With more, the node has no rows.
-MOST_OMITTED_ROWS = 32
+MAX_OMITTED_ROWS = 32
 
 
 class FailureIsolator:
@@ -42,11 +42,13 @@ class FailureIsolator:
         self._workspace = workspace
         self._select = f"SELECT {select_list(node.select, types)}"
         self._without_windows = replace_windows(node, types)
-        #: Halving leaves other work to the next refresh, so a view needs it while it repeats the output of 0.3.
-        self.halves_subqueries = False
 
-    def run(self, inputs: Sequence[pa.Table], failures: list[Failure], limits: Limits) -> pa.Table:
+    def run(
+        self, inputs: Sequence[pa.Table], failures: list[Failure], limits: Limits, *, halves_subqueries: bool = False
+    ) -> pa.Table:
         """Return the result of the node's statement, and add what is left out to ``failures``.
+
+        Halving leaves other work to the next refresh, so a view needs ``halves_subqueries`` to repeat the output of 0.3.
 
         Raises:
             ExpressionError: it fails, and the regions must be halved.
@@ -59,7 +61,7 @@ class FailureIsolator:
                 if isinstance(self._node, Join) and isinstance(error, ExpressionError):
                     return self._join_valid_pairs(self._node, inputs, str(error), failures, limits)
                 has_several_rows = self._node.kind == "subquery" and "More than one row returned" in str(error)
-                if has_several_rows and not self.halves_subqueries:
+                if has_several_rows and not halves_subqueries:
                     return self._run_on_single_matches(inputs, str(error), failures, limits)
                 if self._node.kind.startswith("whole"):
                     return self._run_on_valid_rows(inputs, failures, limits)
@@ -104,7 +106,7 @@ class FailureIsolator:
         columns = {column: column for source in join.inputs for column in source.columns}
         query = (
             f"SELECT {select_list(columns, self._types)} FROM __input0 {safe} "
-            f"WHERE try(hash({join.fallible_condition})) IS NULL LIMIT {MOST_REPORTED_PAIRS}"
+            f"WHERE try(hash({join.fallible_condition})) IS NULL LIMIT {MAX_REPORTED_PAIRS}"
         )
         pairs = self._workspace.run(query, inputs, self._types, limits)
         cause = Failure(message if len(pairs) == 1 else f"an error such as {message}", {})
@@ -171,7 +173,7 @@ class FailureIsolator:
         count = 0
         while cause := find_error(len(order)):
             count = bisect_left(range(len(order)), True, count, key=lambda count: bool(find_error(count)))
-            if count == 0 or len(errors) == MOST_OMITTED_ROWS:
+            if count == 0 or len(errors) == MAX_OMITTED_ROWS:
                 raise ExpressionError(cause.message)
             errors[int(order[count - 1])] = find_error(count) or cause
             order = np.delete(order, count - 1)

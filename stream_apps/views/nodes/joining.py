@@ -5,8 +5,9 @@ requires one batch at a time: the other side must not change until all matches a
 Equal keys are matched by their hashes. For further conditions, DuckDB finds the numbers of the matching rows.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -16,7 +17,7 @@ from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
-from fluvial.stream_apps.views.nodes.stateful import StatefulNode
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits, Status
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits
 from fluvial.stream_apps.views.plan.nodes import (
     ID,
@@ -61,27 +62,28 @@ COALESCED_BATCHES = 32
 MAX_JOINED_BYTES = 64 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class _Progress:
-    """The first change of a batch with matches left, and the key of its next partner if it has more than a portion."""
+class JoinProgress(NamedTuple):
+    """How far a batch is joined. The int64 array ``progress`` has these fields, with the items of the key at its end."""
 
-    row: int = 0
-    partner: Key = ()
+    side: int = 0  # that of the batch, or of the last one
+    row: int = 0  # its first change with matches left
+    partner: Key = ()  # the key of that change's next partner, if it has more than a portion
 
 
-class Joiner(StatefulNode):
-    """Has a store for each side. The batch that is being joined is already in its store."""
+class DeltaJoinRunner(NodeRunner):
+    """Joins on equal keys, with a store for each side. The batch that is being joined is already in its store."""
 
     # Those that `_store_batch` adds to the stored columns.
     _batch_columns: tuple[str, ...] = ()
+    _node: DeltaJoin
+    traits = RunnerTraits(consolidates=True)
 
     def __init__(self, node: DeltaJoin, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        self._node = node
-        self._partition = partition
+        super().__init__(node, types, workspace, partition)
         numbers = {f"{IDENTITY}{side}": f"__input{side}.{ID}" for side in (0, 1)}
         compared = columns_in(node.clauses)
         inputs = [replace(one, columns=tuple(name for name in one.columns if name in compared)) for one in node.inputs]
-        self.isolator = FailureIsolator(replace(node, inputs=tuple(inputs), select=numbers), types, workspace)
+        self._isolator = FailureIsolator(replace(node, inputs=tuple(inputs), select=numbers), types, workspace)
         self._compared = [[*KEY_COLUMNS, *one.columns] for one in inputs]
         self._only_compares_keys = compares_only_keys(node, types)
         # By changed side. Such partners need not be counted first, but the portions of earlier plans follow from the counts.
@@ -96,21 +98,21 @@ class Joiner(StatefulNode):
         self._waiting = [ChangeQueue(workspace, [ID, SIGN, *one.columns]) for one in node.inputs]
         self._started = [ChangeQueue(workspace, [*schema.names, *self._batch_columns]) for schema in schemas]
         self.queues = [*self._waiting, *self._started]
-        self._side = 0
-        self._progress = _Progress()
+        self._progress = JoinProgress()
 
-    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
         for queue, changes in zip(self._waiting, inputs, strict=True):
             queue.append(changes)
         outputs: list[pa.Table] = []
         while len(outputs) < STEPS_PER_REFRESH and 2 * sum(map(len, outputs)) <= self._portion_rows:
             if 2 * sum(map(measure_rows, outputs)) > MAX_JOINED_BYTES:
                 break
-            if self._started[self._side]:
-                outputs.append(self._continue_batch(failures))
+            if self._started[self._progress.side]:
+                outputs.append(self._continue_batch(context.failures))
                 continue
             # The sides take turns.
-            sides = [side for side in (1 - self._side, self._side) if self._is_due(side, is_backlog=is_backlog)]
+            last = self._progress.side
+            sides = [side for side in (1 - last, last) if self._is_due(side, is_backlog=context.is_backlog)]
             if not sides:
                 break
             self._start_batch(sides[0])
@@ -118,15 +120,21 @@ class Joiner(StatefulNode):
             queue.spill()
         return drop_unchanged(chain_changes([self._empty, *outputs]))
 
-    def is_behind(self) -> bool:
-        return any(self._started) or any(self._is_due(side, is_backlog=True) for side in (0, 1))
+    @property
+    def status(self) -> Status:
+        is_behind = any(self._started) or any(self._is_due(side, is_backlog=True) for side in (0, 1))
+        return Status(is_dirty=any(self.queues), is_behind=is_behind)
 
-    def read_output(self) -> Iterator[pa.Table]:
-        """Yield all rows of the output, in an order that follows from these alone. It must not be dirty."""
-        for rows in self.stores[0].scan():
-            progress = _Progress()
+    def read_output(self, inputs: Sequence[Rows]) -> Rows:
+        """The order of the rows follows from these alone."""
+        del inputs
+        return self._join_again(self.stores[0].scan())
+
+    def _join_again(self, left_rows: Rows) -> Rows:
+        for rows in left_rows:
+            progress = JoinProgress()
             while progress.row < len(rows):
-                joined, progress = self._join_portion(0, rows, progress, [])
+                joined, progress = self._join_portion(rows, progress, [])
                 yield joined
 
     @property
@@ -139,7 +147,7 @@ class Joiner(StatefulNode):
 
     def _start_batch(self, side: int) -> None:
         self._started[side].append(self._store_batch(side, self._waiting[side].take()))
-        self._side = side
+        self._progress = JoinProgress(side)
 
     def _store_batch(self, side: int, changes: pa.Table) -> pa.Table:
         """Apply changes to their store, and return the sorted ones that must be joined."""
@@ -151,18 +159,19 @@ class Joiner(StatefulNode):
         return drop_unchanged(self.stores[side].write(with_columns(changes, keys)))
 
     def _continue_batch(self, failures: list[Failure]) -> pa.Table:
-        batch = self._started[self._side].peek()
-        joined, self._progress = self._join_portion(self._side, batch, self._progress, failures)
+        batch = self._started[self._progress.side].peek()
+        joined, self._progress = self._join_portion(batch, self._progress, failures)
         if self._progress.row == len(batch):
-            self._started[self._side].take()
-            self._progress = _Progress()
+            self._started[self._progress.side].take()
+            self._progress = JoinProgress(self._progress.side)
         return joined
 
     def _join_portion(
-        self, side: int, batch: pa.Table, progress: _Progress, failures: list[Failure]
-    ) -> tuple[pa.Table, _Progress]:
+        self, batch: pa.Table, progress: JoinProgress, failures: list[Failure]
+    ) -> tuple[pa.Table, JoinProgress]:
         """Return the next matches of sorted changes, and where to continue."""
-        most_rows = self._portion_rows
+        side = progress.side
+        max_rows = self._portion_rows
         other = self.stores[1 - side]
         changes = batch[progress.row :]
         # The two changes of an update stay together, so that its rows are replaced and not deleted in between.
@@ -170,26 +179,26 @@ class Joiner(StatefulNode):
         regions, region_of_change = self._find_partners(side, changes)
         counts = np.ones(len(regions), np.int64) if self._has_one_partner[side] else other.count(regions)
         candidates = counts[region_of_change]
-        page_rows = min(most_rows, 1 + MAX_JOINED_BYTES // measure_rows(changes[: ends[0]]))
+        page_rows = min(max_rows, 1 + MAX_JOINED_BYTES // measure_rows(changes[: ends[0]]))
         if progress.partner or candidates[0] > page_rows:
             partners, next_partner = other.read_page(regions[:1], progress.partner, page_rows)
-            joined = self._join(side, changes[: ends[0]], partners, failures)
-            return joined, _Progress(progress.row + (0 if next_partner else int(ends[0])), next_partner)
+            joined = self._join(progress, changes[: ends[0]], partners, failures)
+            return joined, JoinProgress(side, progress.row + (0 if next_partner else int(ends[0])), next_partner)
         costs = np.cumsum(candidates)
-        if self._node.fallible_condition != "true" and costs[-1] > most_rows:
+        if self._node.fallible_condition != "true" and costs[-1] > max_rows:
             # Further conditions may leave few of the candidates, so expect one match for each change.
             rows_read = np.cumsum(other.count(regions.without_overlaps()))[region_of_change]
             costs = np.maximum(rows_read, np.cumsum(candidates > 0))
-        count = max(int(costs[ends - 1].searchsorted(most_rows, "right")), 1)
+        count = max(int(costs[ends - 1].searchsorted(max_rows, "right")), 1)
         while True:
             end = int(ends[count - 1])
             partners = other.read(regions[: region_of_change[end - 1] + 1].merged())
             try:
-                joined = self._join(side, changes[:end], partners, failures, most_rows if count > 1 else None)
+                joined = self._join(progress, changes[:end], partners, failures, max_rows if count > 1 else None)
             except LimitExceededError:
                 count //= 2
             else:
-                return joined, _Progress(progress.row + end)
+                return joined, JoinProgress(side, progress.row + end)
 
     def _find_partners(self, side: int, changes: pa.Table) -> tuple[Regions, I64]:
         """Return the distinct regions of the other side in which sorted changes can match, and the number of each one's."""
@@ -201,17 +210,23 @@ class Joiner(StatefulNode):
         return regions[is_first], np.cumsum(is_first) - 1
 
     def _join(
-        self, side: int, changes: pa.Table, partners: pa.Table, failures: list[Failure], most_rows: int | None = None
+        self,
+        progress: JoinProgress,
+        changes: pa.Table,
+        partners: pa.Table,
+        failures: list[Failure],
+        max_rows: int | None = None,
     ) -> pa.Table:
         if not len(partners):
             return self._empty
+        side = progress.side
         inputs = [partners, changes] if side else [changes, partners]
         pair_failures: list[Failure] = []
         if self._only_compares_keys:
-            pairs = self._match_keys(side, changes, partners, most_rows)
+            pairs = self._match_keys(side, changes, partners, max_rows)
         else:
-            pairs = self._match_in_sql(side, inputs, pair_failures, most_rows)
-        if most_rows is not None:
+            pairs = self._match_in_sql(side, inputs, pair_failures, max_rows)
+        if max_rows is not None:
             check_joined_bytes(inputs, pairs)
         failures += pair_failures
         # With the partition in it, an id is only ever changed by one writer, whose offsets order its versions.
@@ -223,13 +238,13 @@ class Joiner(StatefulNode):
             columns |= zip(names, take_rows(rows.select(names), numbers).columns, strict=True)
         return pa.table({ID: ids, **columns}).select(self._empty.schema.names)
 
-    def _match_keys(self, side: int, changes: pa.Table, partners: pa.Table, most_rows: int | None) -> list[I64]:
+    def _match_keys(self, side: int, changes: pa.Table, partners: pa.Table, max_rows: int | None) -> list[I64]:
         """Like `_match_in_sql`, if keys are the only condition. The partners are sorted, and have no null key."""
         scopes = numbers_of(changes, SCOPE)
         partner_scopes = numbers_of(partners, SCOPE)
         begins = partner_scopes.searchsorted(scopes)
         ends = partner_scopes.searchsorted(scopes, "right")
-        Limits(result_rows=most_rows).check_result_rows(int((ends - begins).sum()))
+        Limits(result_rows=max_rows).check_result_rows(int((ends - begins).sum()))
         own_rows = np.repeat(np.arange(len(changes)), ends - begins)
         partner_rows = expand_ranges(begins, ends)
         # Each key is compared once. A copy for each pair could exceed the memory.
@@ -242,28 +257,28 @@ class Joiner(StatefulNode):
         return pairs[::-1] if side else pairs
 
     def _match_in_sql(
-        self, side: int, inputs: Sequence[pa.Table], failures: list[Failure], most_rows: int | None
+        self, side: int, inputs: Sequence[pa.Table], failures: list[Failure], max_rows: int | None
     ) -> list[I64]:
         """Return the matching rows of each input. They follow the order of the changes, so a removal precedes its replacement."""
         numbered = [
             with_columns(rows.select(names), {ID: np.arange(len(rows))})
             for rows, names in zip(inputs, self._compared, strict=True)
         ]
-        unsorted = self._find_pairs(numbered, failures, most_rows)
+        unsorted = self._find_pairs(numbered, failures, max_rows)
         codes = np.sort(unsorted[side] << 32 | unsorted[1 - side])
         pairs = [codes >> 32, codes & 0xFFFFFFFF]
         return pairs[::-1] if side else pairs
 
-    def _find_pairs(self, inputs: Sequence[pa.Table], failures: list[Failure], most_rows: int | None) -> I64:
+    def _find_pairs(self, inputs: Sequence[pa.Table], failures: list[Failure], max_rows: int | None) -> I64:
         """Return the ids of matching rows as int64[2, pairs]. A failure costs only its own pair, whatever the batch is."""
         left, right = inputs
         try:
-            pairs = self.isolator.run(inputs, failures, Limits(result_rows=most_rows))
+            pairs = self._isolator.run(inputs, failures, Limits(result_rows=max_rows))
         except (ExpressionError, LimitExceededError) as error:  # TRY does not cover everything
-            if isinstance(error, LimitExceededError) and most_rows is not None:
+            if isinstance(error, LimitExceededError) and max_rows is not None:
                 raise  # the caller continues with fewer changes
             if len(left) == len(right) == 1:
-                failures.append(self.isolator.describe(Regions.of_sorted(keys_of(left)), inputs, error))
+                failures.append(self._isolator.describe(Regions.of_sorted(keys_of(left)), inputs, error))
                 return np.zeros((2, 0), np.int64)
         else:
             return np.stack([numbers_of(pairs, name) for name in pairs.schema.names])
@@ -271,16 +286,16 @@ class Joiner(StatefulNode):
             halves = [(left[: len(left) // 2], right), (left[len(left) // 2 :], right)]
         else:
             halves = [(left, right[: len(right) // 2]), (left, right[len(right) // 2 :])]
-        return np.hstack([self._find_pairs(half, failures, most_rows) for half in halves])
+        return np.hstack([self._find_pairs(half, failures, max_rows) for half in halves])
 
     def state(self) -> State:
-        progress = np.array([self._side, self._progress.row, *self._progress.partner], np.int64)
+        progress = np.array([self._progress.side, self._progress.row, *self._progress.partner], np.int64)
         return super().state() | {"progress": progress}
 
     def restore(self, arrays: Arrays) -> None:
         super().restore(arrays)
-        self._side, row, *partner = arrays["progress"].tolist()
-        self._progress = _Progress(row, tuple(partner))
+        side, row, *partner = arrays["progress"].tolist()
+        self._progress = JoinProgress(side, row, tuple(partner))
 
 
 def check_joined_bytes(inputs: Sequence[pa.Table], pairs: Sequence[I64]) -> None:

@@ -4,12 +4,15 @@ The ids of such rows are part of the state. So a removal is left out exactly if 
 limits has added the row.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import pyarrow as pa
 
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of
+from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.mapping import Mapper
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits, Status
 from fluvial.stream_apps.views.plan.memory_meter import (
     DEFAULT_LIMITS,
     MAX_RESULT_ROWS,
@@ -35,47 +38,55 @@ from fluvial.stream_apps.views.storage.workspace import Workspace
 OUTPUT_BYTES = 32 << 20
 
 
-class MapQueue:
-    """One `Map` in one partition.
+class MapRunner(NodeRunner):
+    """Maps changes in their order. Those beyond the rows of one refresh wait for the next."""
 
-    Attributes:
-        waiting: the changes that are left for the next refresh, the oldest first.
-        oversized_ids: the rows of the input that are left out because they exceed a limit.
-    """
+    _node: Map
+    traits = RunnerTraits(is_row_by_row=True, tracks_oversized=True)
 
-    def __init__(self, node: Map, mapper: Mapper, workspace: Workspace) -> None:
-        self._node = node
-        self._workspace = workspace
-        self._mapper = mapper
+    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        super().__init__(node, types, workspace, partition)
+        self._mapper = Mapper(node, types, workspace)
         self._columns = [ID, SIGN, *node.inputs[0].columns]
-        self.waiting: list[Segment] = []
-        self.oversized_ids: set[int] = set()
+        self._waiting: list[Segment] = []
+        self._oversized_ids: set[int] = set()
 
-    def refresh(self, changes: pa.Table | None, failures: list[Failure]) -> pa.Table | None:
-        """Take changes, and map the oldest ones until that has produced the rows of one refresh."""
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table | None:
+        [changes] = inputs
         outputs = []
-        if changes is not None and self.waiting:
-            self.waiting.append(self._store(changes))
+        if changes is not None and self._waiting:
+            self._waiting.append(self._spill(changes))
         elif changes is not None:
-            outputs += self._map_or_split(changes.select(self._columns), failures)
+            outputs += self._map_or_split(changes.select(self._columns), context.failures)
         for _ in range(STATEMENTS_PER_REFRESH):
-            if not self.waiting or sum(map(measure_rows, outputs)) > OUTPUT_BYTES:
+            if not self._waiting or sum(map(measure_rows, outputs)) > OUTPUT_BYTES:
                 break
-            rows = self.waiting[0].open(self._columns)
+            rows = self._waiting[0].open(self._columns)
             if 2 * sum(map(len, outputs)) > _count_portion_rows(rows):
                 break
-            del self.waiting[0]
-            outputs += self._map_or_split(rows, failures)
+            del self._waiting[0]
+            outputs += self._map_or_split(rows, context.failures)
         return consolidate(pa.concat_tables(outputs)) if len(outputs) > 1 else next(iter(outputs), None)
 
-    def map_again(self, parts: Iterable[pa.Table]) -> Iterator[pa.Table]:
-        """Yield the output for rows that it has mapped before. Their failures were reported then."""
-        for part in parts:
-            rows = take_rows(part, ~np.isin(numbers_of(part, ID), list(self.oversized_ids)))
+    @property
+    def status(self) -> Status:
+        is_splitting = bool(self._waiting)
+        return Status(is_dirty=is_splitting, is_splitting=is_splitting, oversized=len(self._oversized_ids))
+
+    def read_output(self, inputs: Sequence[Rows]) -> Rows:
+        for portion in inputs[0]:
+            rows = take_rows(portion, ~np.isin(numbers_of(portion, ID), list(self._oversized_ids)))
             try:
-                yield self._mapper.repeat(rows, DEFAULT_LIMITS if len(rows) > 1 else NO_LIMITS)
+                yield self._repeat(rows, DEFAULT_LIMITS if len(rows) > 1 else NO_LIMITS)
             except LimitExceededError:
-                yield from self.map_again(split_rows(rows))
+                yield from self.read_output([iter(split_rows(rows))])
+
+    def _apply(self, changes: pa.Table, failures: list[Failure], limits: Limits) -> pa.Table:
+        return self._mapper.apply(changes, failures, limits)
+
+    def _repeat(self, rows: pa.Table, limits: Limits) -> pa.Table:
+        """Like `_apply`, for rows that it has added before. Their failures were reported then."""
+        return self._apply(rows, [], limits)
 
     def _map_or_split(self, changes: pa.Table, failures: list[Failure]) -> list[pa.Table]:
         """Return the output, or none if the changes are left out, or now wait in parts at the front of the queue."""
@@ -86,29 +97,40 @@ class MapQueue:
         if self._node.multiplies:
             limits = Limits(result_rows=_count_portion_rows(changes) if len(changes) > 1 else MAX_RESULT_ROWS)
         try:
-            return [self._mapper.apply(changes, failures, limits)]
+            return [self._apply(changes, failures, limits)]
         except LimitExceededError as error:
             reason = str(error)
         if len(changes) > 1:
-            self.waiting[:0] = map(self._store, split_rows(changes))
+            self._waiting[:0] = map(self._spill, split_rows(changes))
             return []
         row_id = int(numbers_of(changes, ID)[0])
         if numbers_of(changes, SIGN)[0] == ADDED:
-            self.oversized_ids.add(row_id)
+            self._oversized_ids.add(row_id)
             failures += self._mapper.describe_oversized(changes, reason)
             return []
-        return [self._mapper.apply(changes, failures, NO_LIMITS)]
+        return [self._apply(changes, failures, NO_LIMITS)]
 
     def _drop_removals_of_oversized(self, changes: pa.Table) -> pa.Table:
-        if not self.oversized_ids:
+        if not self._oversized_ids:
             return changes
         row_ids = numbers_of(changes, ID)
-        is_dropped = np.isin(row_ids, list(self.oversized_ids)) & (numbers_of(changes, SIGN) != ADDED)
-        self.oversized_ids -= set(row_ids[is_dropped].tolist())
+        is_dropped = np.isin(row_ids, list(self._oversized_ids)) & (numbers_of(changes, SIGN) != ADDED)
+        self._oversized_ids -= set(row_ids[is_dropped].tolist())
         return take_rows(changes, ~is_dropped)
 
-    def _store(self, changes: pa.Table) -> Segment:
+    def _spill(self, changes: pa.Table) -> Segment:
         return Segment(self._workspace, serialize_rows(changes.select(self._columns)), is_brief=True)
+
+    def state(self) -> State:
+        state: State = {f"inbox.{number}": segment.state() for number, segment in enumerate(self._waiting)}
+        if self._oversized_ids:
+            state["oversized_rows"] = np.array(sorted(self._oversized_ids), np.int64)
+        return state
+
+    def restore(self, arrays: Arrays) -> None:
+        waiting = part_of("inbox", arrays)
+        self._waiting = [Segment.of_state(self._workspace, waiting[name]) for name in sorted(waiting, key=int)]
+        self._oversized_ids = set(map(int, arrays.get("oversized_rows", ())))
 
 
 def _count_portion_rows(changes: pa.Table) -> int:

@@ -1,4 +1,4 @@
-"""Runs a `Map`: DuckDB filters the changes and computes new columns, and the other columns pass it by."""
+"""Evaluates a `Map`: DuckDB filters the changes and computes new columns, and the other columns pass it by."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -26,11 +26,11 @@ from fluvial.stream_apps.views.storage.workspace import ExpressionError, Workspa
 from fluvial.stream_apps.views.tables.events import offset_of_event
 
 # An error message of its own costs a statement. Further rows that fail in one refresh share the first message.
-MOST_EXPLAINED_ROWS = 50
+MAX_EXPLAINED_ROWS = 50
 
 
 class Mapper:
-    """Has no state: the removal of a row yields the removal of what its addition has yielded."""
+    """Evaluates a `Map` without a state: the removal of a row yields the removal of what its addition has yielded."""
 
     def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace) -> None:
         self._node = node
@@ -68,10 +68,6 @@ class Mapper:
             failures += self._describe_failures(changes, errors)
             changes = output
         return changes.select([ID, SIGN, *node.columns])
-
-    def repeat(self, rows: pa.Table, limits: Limits) -> pa.Table:
-        """Like `apply`, for rows that it has added before. Their failures were reported then."""
-        return self.apply(rows, [], limits)
 
     def apply_in_parts(self, changes: pa.Table, failures: list[Failure]) -> pa.Table:
         """Like `apply`, but divide the changes as needed, and leave out each row that exceeds a limit alone."""
@@ -119,11 +115,11 @@ class Mapper:
         parts = [rows[: len(rows) // 2], rows[len(rows) // 2 :]]
         if len(failing):
             errors |= dict.fromkeys(
-                numbers[failing[MOST_EXPLAINED_ROWS:]].tolist(), f"an error like that of another row: {message}"
+                numbers[failing[MAX_EXPLAINED_ROWS:]].tolist(), f"an error like that of another row: {message}"
             )
             parts = [
                 take_rows(rows, ~is_failing),
-                *(rows.slice(row, 1) for row in failing[:MOST_EXPLAINED_ROWS].tolist()),
+                *(rows.slice(row, 1) for row in failing[:MAX_EXPLAINED_ROWS].tolist()),
             ]
         results = []
         result_bytes = 0

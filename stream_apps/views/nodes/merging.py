@@ -5,16 +5,9 @@ from collections.abc import Mapping, Sequence
 import pyarrow as pa
 
 from fluvial.stream_apps.views.nodes.partials import fold_partial
-from fluvial.stream_apps.views.nodes.stateful import StatefulNode
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Merge
-from fluvial.stream_apps.views.storage.changes import (
-    Failure,
-    consolidate,
-    find_difference,
-    numbers_of,
-    take_rows,
-    with_columns,
-)
+from fluvial.stream_apps.views.storage.changes import consolidate, find_difference, numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import fingerprint_rows, mix, positions_of, scopes_of
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -22,28 +15,39 @@ from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMN
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
 
-class Merger(StatefulNode):
-    """Folds rows in the order of their ids, so a removal repeats a sum of doubles bit by bit."""
+class MergeRunner(NodeRunner):
+    """Merges the partial results of partitions, in the order of their ids, so a removal repeats a sum of doubles bit by bit."""
+
+    _node: Merge
 
     def __init__(self, node: Merge, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        self._node = node
-        self._partition = partition
+        super().__init__(node, types, workspace, partition)
         [self._access] = node.accesses
         schema = workspace.schema_of([*KEY_COLUMNS, *node.columns], types)
         self.stores = [Store(workspace, schema, is_by_time=self._access.position is not None, policy=FREQUENT_LOOKUPS)]
 
-    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
-        del failures, is_backlog  # nothing can fail, and no work is worth postponing
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
+        del context  # nothing can fail, and no work is worth postponing
         [store] = self.stores
         [changes] = inputs
-        if changes is None or not len(changes):
-            return self._fold(store.empty)
         scopes = scopes_of(changes, self._access)
         positions = positions_of(changes, self._access)
         old = store.read(Regions.of_rows(scopes, positions))
         changes = store.write(with_columns(changes, {SCOPE: scopes, POSITION: positions}))
         new = consolidate(pa.concat_tables([old, changes])) if len(old) else changes
         return find_difference(self._fold(old), self._fold(new), self._node.columns)
+
+    def read_output(self, inputs: Sequence[Rows]) -> Rows:
+        del inputs
+        [store] = self.stores
+        last_scope = store.empty  # it may continue in the next portion
+        for portion in filter(len, store.scan()):
+            rows = pa.concat_tables([last_scope, portion])
+            scopes = numbers_of(rows, SCOPE)
+            end = int(scopes.searchsorted(scopes[-1]))
+            yield self._fold(rows[:end])
+            last_scope = rows[end:]
+        yield self._fold(last_scope)
 
     def _fold(self, rows: pa.Table) -> pa.Table:
         node = self._node
@@ -55,4 +59,4 @@ class Merger(StatefulNode):
             for column, partial in node.partials.items():
                 columns[column] = fold_partial(partial, pa.nulls(len(groups), rows[column].type), rows, index.numbers)
             rows = with_columns(groups, columns)
-        return rows.select([ID, SIGN, *node.columns])
+        return rows.select(self._output_columns)

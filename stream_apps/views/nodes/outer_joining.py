@@ -8,7 +8,7 @@ Both give their pairs the same ids, so the first like of a post updates the post
 A semi join yields only the pairs with first matches, and an anti join those with missing rows.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -16,8 +16,10 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.nodes.first_matches import FIRST, write_matches
-from fluvial.stream_apps.views.nodes.joining import Joiner, check_joined_bytes
+from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner, JoinProgress, check_joined_bytes
+from fluvial.stream_apps.views.nodes.runner import Rows
 from fluvial.stream_apps.views.plan.nodes import ID, OPTIONAL_SIDES, POSITION, SCOPE, SIGN, OuterJoin
+from fluvial.stream_apps.views.plan.readable import list_unstored_sides
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
     consolidate,
@@ -37,9 +39,10 @@ _IS_MISSING = "__is_missing"
 _MISSING = -1
 
 
-class OuterJoiner(Joiner):
-    """Stores the keys and the output columns of both sides. Rows with a null key match nothing, and only pass through."""
+class OuterJoinRunner(DeltaJoinRunner):
+    """Runs an outer, semi or anti join. Rows with a null key match nothing, and pass through without being stored."""
 
+    _node: OuterJoin
     _batch_columns = (_IS_MISSING,)
 
     def __init__(self, node: OuterJoin, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
@@ -48,16 +51,38 @@ class OuterJoiner(Joiner):
             for source, access in zip(node.inputs, node.accesses, strict=True)
         )
         super().__init__(replace(node, inputs=inputs), types, workspace, partition)
+        self._node = node  # the copy only leaves unused columns out of the stores
         self._optional_sides = OPTIONAL_SIDES[node.join_type]
         self._is_filter = node.is_filter
         self._has_one_partner[0] |= node.is_filter
 
+    def read_output(self, inputs: Sequence[Rows]) -> Rows:
+        yield from self._join_again(map(_as_present, self.stores[0].scan()))
+        if 0 in self._optional_sides:
+            for rows in filter(len, self.stores[1].scan()):
+                scopes = numbers_of(rows, SCOPE)
+                firsts = self.stores[0].read(Regions.of_rows(scopes, np.full(len(rows), FIRST)))
+                _, matched = self._match_keys(1, rows, firsts, None)
+                yield self._join_unmatched(1, take_rows(rows, ~np.isin(np.arange(len(rows)), matched)))
+        for side in list_unstored_sides(self._node):
+            for portion in inputs[side]:
+                rows, has_key = self._add_sort_keys(side, portion)
+                yield self._join_unmatched(side, take_rows(rows, ~has_key))
+
+    def _join_unmatched(self, side: int, rows: pa.Table) -> pa.Table:
+        return self._join(JoinProgress(side), _as_present(rows), self.stores[1 - side].empty, [])
+
+    def _add_sort_keys(self, side: int, changes: pa.Table) -> tuple[pa.Table, Mask]:
+        """Return changes with the columns of their store, and which of them have no null in their key."""
+        access = self._node.accesses[side]
+        keys = {SCOPE: scopes_of(changes, access), POSITION: np.zeros(len(changes), np.int64)}
+        has_key = np.logical_and.reduce([find_valid(as_array(changes[column])) for column in access.scope])
+        return with_columns(changes, keys).select(self.stores[side].schema.names), has_key
+
     def _store_batch(self, side: int, changes: pa.Table) -> pa.Table:
         access = self._node.accesses[side]
         store = self.stores[side]
-        keys = {SCOPE: scopes_of(changes, access), POSITION: np.zeros(len(changes), np.int64)}
-        changes = with_columns(changes, keys).select(store.schema.names)
-        has_key = np.logical_and.reduce([find_valid(as_array(changes[column])) for column in access.scope])
+        changes, has_key = self._add_sort_keys(side, changes)
         if side in self._optional_sides:
             batch = self._add_missing_rows(side, write_matches(store, access.scope, take_rows(changes, has_key)))
         else:
@@ -89,17 +114,23 @@ class OuterJoiner(Joiner):
         return regions, region_of_change
 
     def _join(
-        self, side: int, changes: pa.Table, partners: pa.Table, failures: list[Failure], most_rows: int | None = None
+        self,
+        progress: JoinProgress,
+        changes: pa.Table,
+        partners: pa.Table,
+        failures: list[Failure],
+        max_rows: int | None = None,
     ) -> pa.Table:
         del failures  # keys cannot fail
+        side = progress.side
         inputs = [partners, changes] if side else [changes, partners]
         pairs = [np.zeros(0, np.int64)] * 2
         if len(partners):
-            pairs = self._match_keys(side, changes, partners, most_rows)
-            if most_rows is not None:
+            pairs = self._match_keys(side, changes, partners, max_rows)
+            if max_rows is not None:
                 check_joined_bytes(inputs, pairs)
         is_missing = numbers_of(changes, _IS_MISSING) == 1
-        own_rows, partner_rows = self._add_unmatched(side, pairs[side], pairs[1 - side], is_missing)
+        own_rows, partner_rows = self._add_unmatched(progress, pairs[side], pairs[1 - side], is_missing)
         if self._is_filter:
             has_match = ~is_missing[own_rows] & (partner_rows != _MISSING)
             is_passing = has_match == (self._node.join_type == "SEMI")
@@ -118,9 +149,11 @@ class OuterJoiner(Joiner):
             columns |= zip(names, _take_or_null(rows.select(names), numbers).columns, strict=True)
         return pa.table({ID: ids, **columns}).select(self._empty.schema.names)
 
-    def _add_unmatched(self, side: int, own_rows: I64, partner_rows: I64, is_missing: Mask) -> tuple[I64, I64]:
+    def _add_unmatched(
+        self, progress: JoinProgress, own_rows: I64, partner_rows: I64, is_missing: Mask
+    ) -> tuple[I64, I64]:
         """Pair each change that has no match with a missing row. First matches are on the first page of partners."""
-        if 1 - side not in self._optional_sides or self._progress.partner:
+        if 1 - progress.side not in self._optional_sides or progress.partner:
             return own_rows, partner_rows
         is_unmatched = ~is_missing
         is_unmatched[own_rows] = False

@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import Mask
-from fluvial.stream_apps.views.nodes.summaries import Summary
+from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
 from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
@@ -24,7 +24,7 @@ from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.portions import BYTES_PER_REFRESH, INITIAL_MEMORY_MB, count_portion_rows
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, Store
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS
 from fluvial.stream_apps.views.storage.workspace import MEMORY_HINT, Workspace, format_rows, select_list
 
 # The id that a row has in the input. It decides ties, and stands for the row's values, which never change.
@@ -32,18 +32,16 @@ SOURCE_ID = "__source"
 _NUMBER = "__number"
 
 
-class Ranker(Summary):
-    """Output rows are identified by their ranks. DuckDB only gets the columns that decide these."""
+class AppendOnlyTopNRunner(SummaryRunner):
+    """Maintains a top N of events. Output rows are identified by their ranks. DuckDB only gets the columns that decide these."""
 
     def __init__(self, node: Leaders, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        super().__init__(node, types, workspace, partition)
         values = node.inputs[0].columns
         self._ranks = {column: node.select[column] for column in node.columns if column not in values}
         self._types = {**types, SOURCE_ID: "BIGINT", _NUMBER: "BIGINT"}
-        schema = workspace.schema_of([*KEY_COLUMNS, SOURCE_ID, *values, *self._ranks], self._types)
-        output = Store(workspace, schema, is_by_time=False, policy=WIDE_ROWS.adapt_to(node.accesses[0]))
-        super().__init__(node, output, [SOURCE_ID, *self._ranks])
-        self._workspace = workspace
-        self._partition = partition
+        self._compared = [SOURCE_ID, *self._ranks]
+        self._open_output([SOURCE_ID, *values, *self._ranks], WIDE_ROWS, is_by_time=False)
         select = {_NUMBER: _NUMBER, IDENTITY: node.select[IDENTITY], **self._ranks}
         self._query = f"SELECT {select_list(select, self._types)} {node.clauses}"
         self._deciding = [ID, *(column for column in values if column in columns_in(self._query))]
@@ -56,11 +54,7 @@ class Ranker(Summary):
         self.set_memory(INITIAL_MEMORY_MB)
 
     def set_memory(self, memory_mb: int) -> None:
-        """Apply a memory limit that the log has set."""
         self._scope_bytes = max((memory_mb << 20) // 8, 2 * BYTES_PER_REFRESH)
-
-    def is_behind(self) -> bool:
-        return bool(self._waiting)
 
     def _take_portion(self, changes: pa.Table | None) -> pa.Table | None:
         """Return the changes of the scopes that have waited longest, and whose stored rows make about a portion."""
@@ -70,13 +64,13 @@ class Ranker(Summary):
         changes = self._waiting.take()
         scopes = numbers_of(changes, SCOPE)
         index = PairIndex(scopes, np.zeros_like(scopes))
-        most_rows = count_portion_rows(self._output.row_bytes)
-        if len(index.first_rows) * self._max_scope_rows <= most_rows:
+        max_rows = count_portion_rows(self._output.row_bytes)
+        if len(index.first_rows) * self._max_scope_rows <= max_rows:
             self._waiting.spill()
             return changes
         regions = Regions.of_rows(scopes[index.first_rows], numbers_of(changes, POSITION)[index.first_rows])
         costs = self._output.count(regions)[regions.scopes.searchsorted(scopes[index.first_rows])]
-        is_due = (np.cumsum(costs) - costs < most_rows)[index.numbers]
+        is_due = (np.cumsum(costs) - costs < max_rows)[index.numbers]
         if not is_due.all():
             self._waiting.put_back(take_rows(changes, ~is_due))
         self._waiting.spill()

@@ -5,6 +5,7 @@ A late event, an update and a deletion are all just changes. The stored output s
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple, Self
 
 import numpy as np
 import pyarrow as pa
@@ -14,8 +15,8 @@ from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time, list_changed
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerTraits, Status
 from fluvial.stream_apps.views.nodes.shared_scopes import SharedScopes
-from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.memory_meter import (
     MAX_ITERATIONS,
     MAX_RESULT_BYTES,
@@ -24,19 +25,7 @@ from fluvial.stream_apps.views.plan.memory_meter import (
     LimitExceededError,
     Limits,
 )
-from fluvial.stream_apps.views.plan.nodes import (
-    ID,
-    IDENTITY,
-    IS_STALE,
-    POSITION,
-    SCOPE,
-    SIGN,
-    UNLIMITED,
-    Access,
-    Join,
-    Recompute,
-    Total,
-)
+from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, UNLIMITED, Access, Recompute
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     Failure,
@@ -44,7 +33,6 @@ from fluvial.stream_apps.views.storage.changes import (
     concat_rows,
     find_difference,
     is_among,
-    keys_of,
     measure_rows,
     number_repetitions,
     numbers_of,
@@ -52,7 +40,7 @@ from fluvial.stream_apps.views.storage.changes import (
     with_columns,
     with_sign,
 )
-from fluvial.stream_apps.views.storage.hashing import as_array, hash_contents, hash_rows, mix, positions_of
+from fluvial.stream_apps.views.storage.hashing import hash_contents, hash_rows, mix, positions_of
 from fluvial.stream_apps.views.storage.portions import (
     INITIAL_MEMORY_MB,
     MOST_DIRTY_REGIONS,
@@ -70,8 +58,15 @@ from fluvial.stream_apps.views.storage.workspace import MEMORY_HINT, ExpressionE
 READS_PER_CHANGE = 4
 
 
-class Recomputer(StatefulNode):
-    """One node in one partition.
+class _Progress(NamedTuple):
+    """The int64 array ``progress``."""
+
+    credit: int  # how many rows the changes of a backlog have paid for
+    last_scope: int  # where the last refresh has stopped, so that busy scopes do not keep the others waiting
+
+
+class RecomputeRunner(NodeRunner):
+    """Runs any statement again over the regions that have changed. Subclasses know ways to read less.
 
     Attributes:
         stores: one for each input, and the last one for the output.
@@ -80,15 +75,17 @@ class Recomputer(StatefulNode):
         rows_read: how many stored rows the last refresh has read.
     """
 
+    _node: Recompute
+    traits = RunnerTraits(tracks_oversized=True)
+    # Whether its output can have many times the rows of its inputs.
+    _multiplies = False
+
     def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        self._node = node
-        self._types = types
-        self._workspace = workspace
-        self._partition = partition
+        super().__init__(node, types, workspace, partition)
         self._identity = [column for column in node.select if column.startswith(IDENTITY)]
         self._values = [column for column in node.select if column in types and column not in KEY_COLUMNS]
         self._query = f"SELECT {select_list(node.select, types)} {node.clauses}"
-        self.isolator = FailureIsolator(node, types, workspace)
+        self._isolator = FailureIsolator(node, types, workspace)
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
         policy = replace(WIDE_ROWS, spares_newest=node.batches_backlogs) if node.merges_rarely else MergePolicy()
         self._awaits_complete_groups = node.batches_backlogs and node.kind == "aggregate"
@@ -103,7 +100,7 @@ class Recomputer(StatefulNode):
             for store, access in zip(self.stores, node.accesses, strict=False)
             if access.position is not None and UNLIMITED not in (access.before.distance, access.after.distance)
         ]
-        if self._divisible and isinstance(node, Join):
+        if self._divisible and self._multiplies:
             self._divisible.append(self._output)
         self.dirty = (
             Regions(*np.zeros((3, 1), np.int64)) if node.has_rows_without_input and partition == 0 else NO_REGIONS
@@ -115,12 +112,10 @@ class Recomputer(StatefulNode):
         self._counts_rows = any(access.head or access.before.rows or access.after.rows for access in node.accesses)
         self._memory_mb = INITIAL_MEMORY_MB
         self._credit = 0
-        # Where the last refresh has stopped, so that busy scopes do not keep the others waiting.
         self._last_scope = 0
         self.rows_read = 0
 
-    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
-        """Apply the changes of each input, and return those of the output."""
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
         outputs = [self._output.empty]
         changed_rows = 0
         changed_bytes = 0
@@ -132,26 +127,26 @@ class Recomputer(StatefulNode):
             changes = self._write_input(store, access, changes)
             changed_bytes += len(changes) * store.row_bytes
             self._retry_failed(numbers_of(changes, SCOPE))
-            if isinstance(self._node, Total):
-                outputs.append(self._update_totals(changes))
+            if (updates := self._update_directly(changes)) is not None:
+                outputs.append(updates)
             else:
                 self._observe_keys(changes, access)
                 affected = self._shared.widen(find_affected(store, access, list_changed(store, access, changes)))
                 self.dirty |= affected
         self._credit += READS_PER_CHANGE * changed_rows
         self.rows_read = 0
-        growing = self._take_growing(affected) if is_backlog else NO_REGIONS
+        growing = self._take_growing(affected) if context.is_backlog else NO_REGIONS
         if len(self.dirty):
             # At least twice the changes, in order to keep up with them.
-            most_rows = max(count_portion_rows(self._row_bytes), 2 * changed_bytes // self._row_bytes)
-            most_rows = min(most_rows, self._fitting_rows // 2)
-            outputs.append(self._recompute_dirty(most_rows, failures, is_backlog=is_backlog))
+            max_rows = max(count_portion_rows(self._row_bytes), 2 * changed_bytes // self._row_bytes)
+            max_rows = min(max_rows, self._fitting_rows // 2)
+            outputs.append(self._recompute_dirty(max_rows, context))
             self.dirty = limit_regions(self.dirty)
         if len(growing):
             self.dirty |= growing
         self._shared.forget_clean(self.dirty)
         self._credit = max(self._credit - self.rows_read, 0) if len(self.dirty) else 0
-        return concat_rows(outputs).select([ID, SIGN, *self._node.columns])
+        return concat_rows(outputs).select(self._output_columns)
 
     def _write_input(self, store: Store, access: Access, changes: pa.Table) -> pa.Table:
         keys = {SCOPE: hash_rows(changes, access.scope), POSITION: positions_of(changes, access)}
@@ -173,8 +168,7 @@ class Recomputer(StatefulNode):
             self.oversized = NO_REGIONS
         self._memory_mb = memory_mb
 
-    def adopt_failures(self, other: "Recomputer", scopes: I64) -> None:
-        """Note what the same node of another partition has left out of some scopes, whose rows have moved here."""
+    def adopt_failures(self, other: Self, scopes: I64) -> None:
         self._failed |= other._failed[np.isin(other._failed.scopes, scopes)]
         self.oversized |= other.oversized[np.isin(other.oversized.scopes, scopes)]
 
@@ -202,23 +196,9 @@ class Recomputer(StatefulNode):
             self.dirty |= self.oversized[has_changed]
             self.oversized = self.oversized[~has_changed]
 
-    def _update_totals(self, changes: pa.Table) -> pa.Table:
-        if len(self.dirty):
-            changes = take_rows(changes, ~is_among(numbers_of(changes, SCOPE), self.dirty.scopes))
-        if not len(changes):
-            return self._output.empty
-        regions = Regions.of_sorted(keys_of(changes))
-        old = self._output.read(regions)
-        try:
-            new = self._workspace.run(self._query, [changes, old], self._types)
-        except ExpressionError:  # recomputing finds the group
-            self.dirty |= regions
-            return self._output.empty
-        if as_array(new[IS_STALE]).true_count:
-            stale = numbers_of(new.filter(new[IS_STALE]), SCOPE)
-            self.dirty |= regions[is_among(regions.scopes, stale)]
-            old, new = (take_rows(rows, ~is_among(numbers_of(rows, SCOPE), stale)) for rows in (old, new))
-        return self._replace(old, [new])
+    def _update_directly(self, _changes: pa.Table) -> pa.Table | None:
+        """Return the changes of the output, if they follow from stored changes without reading other input."""
+        return None
 
     def _plan_reads(self) -> tuple[list[Regions], I64]:
         """Return what the dirty regions need of each input, and how many stored changes each of them reads."""
@@ -228,24 +208,27 @@ class Recomputer(StatefulNode):
             costs += store.count(regions.without_overlaps())
         return needed, costs
 
-    def _recompute_dirty(self, most_rows: int, failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+    def _recompute_dirty(self, max_rows: int, context: RefreshContext) -> pa.Table:
         needed, costs = self._plan_reads()
-        if is_backlog and costs.sum() > self._credit and len(self.dirty) <= MOST_DIRTY_REGIONS:
+        if context.is_backlog and costs.sum() > self._credit and len(self.dirty) <= MOST_DIRTY_REGIONS:
             return self._output.empty
-        if isinstance(self._node, Join):  # the rows to replace may be many times those that it reads
+        if self._multiplies:  # the rows to replace may be many times those that it reads
             costs = np.maximum(costs, self._output.count(self.dirty))
         turn = (np.arange(len(costs)) + self.dirty.scopes.searchsorted(self._last_scope, "right")) % len(costs)
         self.rows_read = int(costs.sum())
-        if self.rows_read <= most_rows:
-            return self._compute(self._take_dirty(turn), needed, most_rows, failures)
+        if self.rows_read <= max_rows:
+            return self._compute(self._take_dirty(turn), needed, max_rows, context)
         # The first region also pays for the rows that it shares with the following ones.
-        turn = turn[np.cumsum(costs[turn]) - costs[turn] <= most_rows + costs[turn[0]]]
-        if isinstance(self._node, Total) and costs[turn[0]] > most_rows:
-            self.rows_read = int(costs[turn[0]])
-            return self._fold_total(self._take_dirty(turn[:1]), most_rows, failures)
-        is_large = costs[turn] > most_rows
-        if is_large[0] and count_changes(self._divisible, self.dirty[turn[:1]])[0] > most_rows:
-            chosen, rest = split_region(self._divisible, self._take_dirty(turn[:1]), most_rows)
+        turn = turn[np.cumsum(costs[turn]) - costs[turn] <= max_rows + costs[turn[0]]]
+        return self._compute_portion(turn, needed, costs, max_rows, context)
+
+    def _compute_portion(
+        self, turn: I64, needed: list[Regions], costs: I64, max_rows: int, context: RefreshContext
+    ) -> pa.Table:
+        """Compute the first dirty regions of ``turn``, or the start of a large one."""
+        is_large = costs[turn] > max_rows
+        if is_large[0] and count_changes(self._divisible, self.dirty[turn[:1]])[0] > max_rows:
+            chosen, rest = split_region(self._divisible, self._take_dirty(turn[:1]), max_rows)
             self.dirty |= rest
             needed = self._find_needed(chosen)
             costs = np.sum([store.count(some) for store, some in zip(self.stores, needed, strict=False)], axis=0)
@@ -259,10 +242,10 @@ class Recomputer(StatefulNode):
         if costs.max() > self._fitting_rows:
             is_largest = np.arange(len(costs)) == costs.argmax()
             self.dirty |= chosen[~is_largest]
-            return self._compute_if_fitting(chosen[is_largest], most_rows, failures)
-        return self._compute(chosen, needed, most_rows, failures)
+            return self._compute_if_fitting(chosen[is_largest], max_rows, context)
+        return self._compute(chosen, needed, max_rows, context)
 
-    def _compute_if_fitting(self, region: Regions, most_rows: int, failures: list[Failure]) -> pa.Table:
+    def _compute_if_fitting(self, region: Regions, max_rows: int, context: RefreshContext) -> pa.Table:
         """Leave out a region with too many stored changes, unless enough of them cancel each other."""
         needed = self._find_needed(region)
         rows = sum(
@@ -273,10 +256,10 @@ class Recomputer(StatefulNode):
         if rows <= self._fitting_rows:
             for store in self.stores:
                 store.purge()
-            return self._compute(region, needed, most_rows, failures)
+            return self._compute(region, needed, max_rows, context)
         error = LimitExceededError(f"its step '{self._node.description}' reads {rows:,} rows at once ({MEMORY_HINT})")
         examples = [store.read_page(region, (), 1)[0] for store in self.stores[:-1]]
-        failures.append(self.isolator.describe(region, examples, error))
+        context.failures.append(self._isolator.describe(region, examples, error))
         return self._leave_out(region)
 
     def _leave_out(self, region: Regions) -> pa.Table:
@@ -295,39 +278,20 @@ class Recomputer(StatefulNode):
     def _fitting_rows(self) -> int:
         return max(2 * count_portion_rows(self._row_bytes), self._scope_bytes // self._row_bytes)
 
-    def _fold_total(self, group: Regions, part_rows: int, failures: list[Failure]) -> pa.Table:
-        """Compute a large group anew, by adding one part of its rows after the other."""
-        previous = self._output.empty
-        results: list[pa.Table] = []
-        for rows in self.stores[0].read_in_parts(group, part_rows):
-            try:
-                total = self._workspace.run(self._query, [rows, previous], self._types)
-            except ExpressionError as error:
-                failures.append(self.isolator.describe(group, [rows], error))
-                self._failed |= group
-                results = []
-                break
-            results = [total]
-            previous = with_sign(with_columns(total, {ID: total[SCOPE]}), ADDED).select(self._output.schema.names)
-        return self._replace(self._output.read(group), results)
-
     def _find_needed(self, regions: Regions) -> list[Regions]:
         return [
             self._shared.widen(find_needed(store, access, regions))
             for store, access in zip(self.stores, self._node.accesses, strict=False)
         ]
 
-    def _compute(
-        self, regions: Regions, needed: Sequence[Regions], most_rows: int, failures: list[Failure]
-    ) -> pa.Table:
+    def _compute(self, regions: Regions, needed: Sequence[Regions], max_rows: int, context: RefreshContext) -> pa.Table:
         """Replace the output in some regions. If the statement fails, or yields too many rows, halve them."""
-        previous = [self._output.empty] if isinstance(self._node, Total) else []
         pending = [(regions, needed)]
         old = [self._output.empty]
         results: list[pa.Table] = []
         statements = 0
         result_bytes = 0
-        while pending and statements < STATEMENTS_PER_REFRESH and 2 * sum(map(len, results)) <= most_rows:
+        while pending and statements < STATEMENTS_PER_REFRESH and 2 * sum(map(len, results)) <= max_rows:
             if 2 * result_bytes > MAX_RESULT_BYTES:
                 break
             statements += 1
@@ -335,47 +299,51 @@ class Recomputer(StatefulNode):
             inputs = [store.read(some.merged()) for store, some in zip(self.stores, needed, strict=False)]
             for rows, access in zip(inputs, self._node.accesses, strict=True):
                 self._observe_keys(rows, access)
-            limits = self._choose_limits(regions, inputs, most_rows)
-            earlier_failures = len(failures)
+            limits = self._choose_limits(regions, inputs, max_rows)
+            earlier_failures = len(context.failures)
             try:
-                rows = self.isolator.run([*inputs, *previous], failures, limits)
+                rows = self._run_statement(inputs, limits, context)
                 result_bytes += measure_rows(rows) if pending else 0
                 # Rows at the edges were only read for their neighbours, and lack their own.
                 results.append(take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))))
             except (ExpressionError, LimitExceededError) as error:
-                halves_are_smaller = len(regions) > 1 or bool(self._divisible) or isinstance(self._node, Join)
+                halves_are_smaller = len(regions) > 1 or bool(self._divisible) or self._multiplies
                 can_halving_help = halves_are_smaller or isinstance(error, ExpressionError)
-                if can_halving_help and (halves := self.isolator.halve(regions, inputs)):
+                if can_halving_help and (halves := self._isolator.halve(regions, inputs)):
                     pending += [(half, self._find_needed(half)) for half in halves]
                     continue
-                failures.append(self.isolator.describe(regions, inputs, error))
-                if isinstance(self._node, Total):
-                    self._failed |= regions
-            if any(failure.is_oversized for failure in failures[earlier_failures:]):
+                context.failures.append(self._note_failure(regions, inputs, error))
+            if any(failure.is_oversized for failure in context.failures[earlier_failures:]):
                 self.oversized |= regions
             old.append(self._output.read(regions))
         for postponed, _ in pending:
             self.dirty |= postponed
         return self._replace(concat_rows(old), results)
 
-    def _choose_limits(self, regions: Regions, inputs: Sequence[pa.Table], most_rows: int) -> Limits:
+    def _run_statement(self, inputs: Sequence[pa.Table], limits: Limits, context: RefreshContext) -> pa.Table:
+        return self._isolator.run(inputs, context.failures, limits, halves_subqueries=context.halves_subqueries)
+
+    def _note_failure(self, region: Regions, inputs: Sequence[pa.Table], error: Exception) -> Failure:
+        return self._isolator.describe(region, inputs, error)
+
+    def _choose_limits(self, regions: Regions, inputs: Sequence[pa.Table], max_rows: int) -> Limits:
         return Limits(
             value_bytes=max(self._scope_bytes, MAX_VALUE_BYTES),
             result_bytes=max(self._scope_bytes, MAX_RESULT_BYTES),
-            result_rows=self._limit_result_rows(regions, inputs, most_rows),
+            result_rows=self._limit_result_rows(regions, inputs, max_rows),
             database_bytes=3 * self._scope_bytes,
             iterations=MAX_ITERATIONS + sum(map(len, inputs)) if inputs else MAX_RESULT_ROWS,
             is_per_vector=True,
         )
 
-    def _limit_result_rows(self, regions: Regions, inputs: Sequence[pa.Table], most_rows: int) -> int | None:
+    def _limit_result_rows(self, regions: Regions, inputs: Sequence[pa.Table], max_rows: int) -> int | None:
         """Return how many rows a statement may yield, if these can be more than it reads."""
         if self._node.fallback or not self._node.inputs:
             return max(MAX_RESULT_ROWS, self._scope_bytes // (8 * len(self._output.schema)))
-        if not isinstance(self._node, Join):
+        if not self._multiplies:
             return None
-        if self.isolator.halve(regions, inputs):
-            return max(most_rows, sum(map(len, inputs)))
+        if self._isolator.halve(regions, inputs):
+            return max(max_rows, sum(map(len, inputs)))
         return self._fitting_rows
 
     def _replace(self, old: pa.Table, results: Sequence[pa.Table]) -> pa.Table:
@@ -391,11 +359,12 @@ class Recomputer(StatefulNode):
         return self._output.write(find_difference(old, new, self._values))
 
     @property
-    def is_dirty(self) -> bool:
-        return bool(len(self.dirty))
-
-    def state_bytes(self) -> int:
-        return 3 * self.dirty.scopes.nbytes
+    def status(self) -> Status:
+        oversized = len(self.oversized)
+        dirty_bytes = 3 * self.dirty.scopes.nbytes
+        return Status(
+            is_dirty=dirty_bytes > 0, needs_memory=oversized > 0, oversized=oversized, dirty_bytes=dirty_bytes
+        )
 
     def state(self) -> State:
         return super().state() | {
@@ -403,7 +372,7 @@ class Recomputer(StatefulNode):
             "failed": self._failed.as_array().T.copy(),
             **({"oversized": self.oversized.as_array().T.copy()} if len(self.oversized) else {}),
             **({"scope_keys": self._shared.keys} if len(self._shared.keys) else {}),
-            "progress": np.array([self._credit, self._last_scope], np.int64),
+            "progress": np.array(_Progress(self._credit, self._last_scope), np.int64),
         }
 
     def restore(self, arrays: Arrays) -> None:
@@ -413,4 +382,12 @@ class Recomputer(StatefulNode):
         if "oversized" in arrays:
             self.oversized = Regions(*arrays["oversized"].T.copy())
         self._shared = SharedScopes(arrays["scope_keys"].copy() if "scope_keys" in arrays else None)
-        self._credit, self._last_scope = arrays["progress"].tolist()
+        progress = _Progress(*arrays["progress"].tolist())
+        self._credit = progress.credit
+        self._last_scope = progress.last_scope
+
+
+class JoinRunner(RecomputeRunner):
+    """Runs the joins that are no `DeltaJoin`, such as ``ASOF``."""
+
+    _multiplies = True

@@ -13,8 +13,8 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes.mapping import Mapper
-from fluvial.stream_apps.views.plan.expiry.bounds import Bounds
+from fluvial.stream_apps.views.nodes.map_queue import MapRunner
+from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
 from fluvial.stream_apps.views.plan.memory_meter import Limits
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Map, is_time
 from fluvial.stream_apps.views.storage.age_layers import Expiry
@@ -34,41 +34,42 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
 
-class RememberingMapper(Mapper):
-    """``store`` has the computed columns of each output row, at the position of the id of its input row.
+class FunctionMapRunner(MapRunner):
+    """A map that stores the computed columns of each output row, at the position of the id of its input row.
 
-    It also has the times of that row, by which answers expire. An input row that is filtered out or fails has no stored row.
+    It also stores the times of that row, by which answers expire. An input row that is filtered out or fails has no stored row.
     """
 
-    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace) -> None:
+    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         [source] = node.inputs
         self._times = [column for column in source.columns if is_time(types[column])]
-        self._output_columns = [ID, SIGN, *node.columns]
         sources = {column: node.computed.get(column, column) for column in node.columns}
         self._copied = {column: text for column, text in sources.items() if text in source.columns}
         self._answers = [column for column in node.columns if column not in self._copied]
         columns = tuple(dict.fromkeys((*node.columns, *self._times, POSITION)))
-        super().__init__(replace(node, columns=columns), types, workspace)
+        super().__init__(replace(node, columns=columns), types, workspace, partition)
+        self._output_columns = [ID, SIGN, *node.columns]
         schema = workspace.schema_of([*KEY_COLUMNS, *self._answers, *self._times], types)
         # The ids of events ascend, like times.
-        self.store = Store(workspace, schema, is_by_time=not source.traits.is_changing)
+        self._store = Store(workspace, schema, is_by_time=not source.traits.is_changing)
+        self.stores = [self._store]
         # For each of the times: the answers of earlier rows have expired.
         self._cutoffs = np.full(len(self._times), -LAST)
 
-    def apply(self, changes: pa.Table, failures: list[Failure], limits: Limits) -> pa.Table:
+    def _apply(self, changes: pa.Table, failures: list[Failure], limits: Limits) -> pa.Table:
         is_removal = numbers_of(changes, SIGN) == REMOVED
         removed, expired = self._recall(take_rows(changes, is_removal), limits)
         added = self._call(take_rows(changes, ~is_removal), failures, limits)
         # Only now, because exceeding a limit must leave the state as it was.
-        stored = concat_rows([rows.select(self.store.schema.names) for rows in (removed, added)])
-        self.store.write(stored)
+        stored = concat_rows([rows.select(self._store.schema.names) for rows in (removed, added)])
+        self._store.write(stored)
         return concat_rows([rows.select(self._output_columns) for rows in (removed, expired, added)])
 
-    def repeat(self, rows: pa.Table, limits: Limits) -> pa.Table:
+    def _repeat(self, rows: pa.Table, limits: Limits) -> pa.Table:
         return concat_rows([part.select(self._output_columns) for part in self._recall(rows, limits)])
 
     def _call(self, rows: pa.Table, failures: list[Failure], limits: Limits) -> pa.Table:
-        output = super().apply(with_columns(rows, {POSITION: rows[ID]}), failures, limits)
+        output = self._mapper.apply(with_columns(rows, {POSITION: rows[ID]}), failures, limits)
         return with_columns(output, {SCOPE: np.zeros(len(output), np.int64)})
 
     def _recall(self, rows: pa.Table, limits: Limits) -> tuple[pa.Table, pa.Table]:
@@ -78,7 +79,7 @@ class RememberingMapper(Mapper):
         rows = take_rows(rows, ~has_expired)
         order = np.argsort(numbers_of(rows, ID))
         ids = numbers_of(rows, ID)[order]
-        stored = self.store.read(Regions(np.zeros_like(ids), ids, ids))
+        stored = self._store.read(Regions(np.zeros_like(ids), ids, ids))
         limits.check_result_rows(len(stored))
         numbers = order[ids.searchsorted(numbers_of(stored, POSITION))]
         copies = pa.table({SIGN: rows[SIGN], **{column: rows[source] for column, source in self._copied.items()}})
@@ -95,20 +96,20 @@ class RememberingMapper(Mapper):
                 has_expired |= positions_of(rows, Access(position=column)) < cutoff
         return has_expired
 
-    def expire(self, bounds: Bounds) -> None:
+    def expire(self, frontiers: Frontiers) -> None:
         """Drop the answers for the rows outside of the bounds that all future changes of the input meet."""
+        bounds = frontiers.bounds[self._node.inputs[0]]
         cutoffs = np.maximum(self._cutoffs, np.array([bounds.get(column, -LAST) for column in self._times], np.int64))
         if (cutoffs > self._cutoffs).any():
             self._cutoffs = cutoffs
             for column, cutoff in zip(self._times, cutoffs.tolist(), strict=True):
                 if cutoff > -LAST:
-                    self.store.drop_expired(Expiry.before(column, cutoff))
+                    self._store.drop_expired(Expiry.before(column, cutoff))
 
     def state(self) -> State:
-        """Return the state, for a checkpoint."""
-        return {"cutoffs": self._cutoffs, **with_prefix("store", self.store.state())}
+        return super().state() | {"answers.cutoffs": self._cutoffs} | with_prefix("answers.store", self._store.state())
 
     def restore(self, arrays: Arrays) -> None:
-        """Take over what `state` has returned."""
-        self._cutoffs = arrays["cutoffs"].copy()
-        self.store.restore(part_of("store", arrays))
+        super().restore(arrays)
+        self._cutoffs = arrays["answers.cutoffs"].copy()
+        self._store.restore(part_of("answers.store", arrays))

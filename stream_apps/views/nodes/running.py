@@ -7,9 +7,10 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.views.nodes.reach import find_needed
-from fluvial.stream_apps.views.nodes.recomputing import Recomputer
+from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
+from fluvial.stream_apps.views.nodes.runner import RefreshContext
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access, Reach, RunningWindow
-from fluvial.stream_apps.views.storage.changes import Failure, numbers_of, take_rows
+from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -17,8 +18,11 @@ from fluvial.stream_apps.views.storage.workspace import Workspace
 _PRECEDING_ROW = Access(before=Reach(rows=1))
 
 
-class RunningRecomputer(Recomputer):
-    """A change makes the rest of its scope dirty, and portions begin at its start. So all earlier output is up to date."""
+class RunningWindowRunner(RecomputeRunner):
+    """Maintains running totals and ranks.
+
+    A change makes the rest of its scope dirty, and portions begin at its start. So all earlier output is up to date.
+    """
 
     def __init__(self, node: RunningWindow, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         super().__init__(node, types, workspace, partition)
@@ -29,10 +33,8 @@ class RunningRecomputer(Recomputer):
     def _find_needed(self, regions: Regions) -> list[Regions]:
         return [self._shared.widen(regions)]
 
-    def _compute(
-        self, regions: Regions, needed: Sequence[Regions], most_rows: int, failures: list[Failure]
-    ) -> pa.Table:
-        del needed, most_rows, failures  # the statement cannot fail, and only adds numbers to each row
+    def _compute(self, regions: Regions, needed: Sequence[Regions], max_rows: int, context: RefreshContext) -> pa.Table:
+        del needed, max_rows, context  # the statement cannot fail, and only adds numbers to each row
         [access] = self._node.accesses
         computed = self._shared.widen(regions).merged()
         before = Regions(

@@ -5,7 +5,7 @@ and that can be read again from an earlier store in the same partition. A remova
 """
 
 from abc import abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -13,8 +13,8 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.nodes.stateful import StatefulNode
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Accumulate, Leaders, Reduce
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, Status
+from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, SIGN, Access, Recompute
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     Failure,
@@ -27,20 +27,26 @@ from fluvial.stream_apps.views.storage.changes import (
 )
 from fluvial.stream_apps.views.storage.hashing import LAST, positions_of, scopes_of
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.store import Store
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
+from fluvial.stream_apps.views.storage.workspace import Workspace
 
 
-class Summary(StatefulNode):
-    """A row of ``output`` has changed if one of its columns ``compared`` has."""
+class SummaryRunner(NodeRunner):
+    """Combines changes with its stored output. Subclasses open that store, and say how."""
 
-    def __init__(self, node: Accumulate | Leaders | Reduce, output: Store, compared: list[str]) -> None:
+    # The columns of which one differs if an output row has changed.
+    _compared: list[str]
+    _can_subtract = False
+
+    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        super().__init__(node, types, workspace, partition)
         [self._access] = node.accesses
-        self._columns = [ID, SIGN, *node.columns]
-        self._can_subtract = isinstance(node, Accumulate) and node.can_subtract
-        self._output = output
-        self._compared = compared
         self._stale_scopes: I64 = np.zeros(0, np.int64)
-        self.stores = [output]
+
+    def _open_output(self, columns: Sequence[str], policy: MergePolicy, *, is_by_time: bool) -> None:
+        schema = self._workspace.schema_of([*KEY_COLUMNS, *columns], self._types)
+        self._output = Store(self._workspace, schema, is_by_time=is_by_time, policy=policy.adapt_to(self._access))
+        self.stores = [self._output]
 
     @abstractmethod
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
@@ -56,14 +62,22 @@ class Summary(StatefulNode):
         return changes
 
     @property
-    def is_dirty(self) -> bool:
-        return super().is_dirty or bool(len(self._stale_scopes))
+    def status(self) -> Status:
+        if any(self.queues):
+            return Status(is_dirty=True, is_behind=True)
+        is_stale = len(self._stale_scopes) > 0
+        return Status(is_dirty=is_stale, needs_table=is_stale)
 
-    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
-        del is_backlog  # no work is worth postponing
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
+        output = self._apply(inputs, context.failures)
+        if self.status.needs_table and (rows := context.read_input(self._node)) is not None:
+            return pa.concat_tables([output, self._recompute_stale(rows, context.failures)])
+        return output
+
+    def _apply(self, inputs: Inputs, failures: list[Failure]) -> pa.Table:
         changes = self._take_portion(None if inputs[0] is None else self._with_scopes(inputs[0]))
         if changes is None or not len(changes := self._drop_stale(changes)):
-            return self._output.empty.select(self._columns)
+            return self._output.empty.select(self._output_columns)
         old = self._output.read(Regions.of_rows(numbers_of(changes, SCOPE), numbers_of(changes, POSITION)))
         return self._replace(old, self._limit_scopes(self._combine(old, changes), failures))
 
@@ -80,30 +94,25 @@ class Summary(StatefulNode):
         self._stale_scopes = np.union1d(self._stale_scopes, scopes[numbers_of(changes, SIGN) == REMOVED])
         return take_rows(changes, ~is_among(scopes, self._stale_scopes))
 
-    @property
-    def needs_input(self) -> bool:
-        """Whether `recompute_stale` is due."""
-        return bool(len(self._stale_scopes)) and not any(self.queues)
-
-    def recompute_stale(self, parts: Iterator[pa.Table], failures: list[Failure]) -> pa.Table:
+    def _recompute_stale(self, portions: Rows, failures: list[Failure]) -> pa.Table:
         """Compute the stale scopes from all rows of the input, and return the changes of the output."""
         new = self._output.empty
-        for rows in self._select_stale(parts):
+        for rows in self._select_stale(portions):
             new = self._limit_scopes(self._combine(new, rows), failures)
         lasts = np.full(len(self._stale_scopes), LAST)
         old = self._output.read(Regions(self._stale_scopes, -lasts, lasts))
         self._stale_scopes = np.zeros(0, np.int64)
         return self._replace(old, new)
 
-    def _select_stale(self, parts: Iterator[pa.Table]) -> Iterator[pa.Table]:
+    def _select_stale(self, portions: Rows) -> Rows:
         """Yield the rows of stale scopes. Where these are cut differs between workers, and must not change the output."""
-        for rows in map(self._with_scopes, parts):
+        for rows in map(self._with_scopes, portions):
             if (is_stale := is_among(numbers_of(rows, SCOPE), self._stale_scopes)).any():
                 yield take_rows(rows, is_stale)
 
     def _replace(self, old: pa.Table, new: pa.Table) -> pa.Table:
         changes = find_difference(old, new, self._compared)
-        return self._output.write(changes).select(self._columns)
+        return self._output.write(changes).select(self._output_columns)
 
     def state(self) -> State:
         return super().state() | {"stale": self._stale_scopes}

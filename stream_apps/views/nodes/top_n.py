@@ -15,7 +15,7 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.reach import find_needed
-from fluvial.stream_apps.views.nodes.recomputing import Recomputer
+from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, TopN, columns_in
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
@@ -44,8 +44,8 @@ _NUMBER = "__number"
 _RANK = "__rank"
 
 
-class TopRecomputer(Recomputer):
-    """Each shortlist has all rows of its scope up to its last one, which ranks after the top N."""
+class TopNRunner(RecomputeRunner):
+    """Maintains a top N of changing rows. A shortlist has all rows of its scope up to its last, which ranks after the top N."""
 
     def __init__(self, node: TopN, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         super().__init__(node, types, workspace, partition)

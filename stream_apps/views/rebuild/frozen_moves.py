@@ -13,7 +13,6 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.frozen_states import rank_completeness
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
-from fluvial.stream_apps.views.nodes.recomputing import Recomputer
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
 from fluvial.stream_apps.views.plan.nodes import ID, SCOPE
 from fluvial.stream_apps.views.rebuild.rewriting import ChoosePartitions
@@ -64,8 +63,7 @@ class FrozenMove:
             self._scopes[target] = np.union1d(scopes, self._scopes[target])
             state.complete_from = max(state.complete_from, source.complete_from, key=rank_completeness)
             state.began_late |= source.began_late
-            if isinstance(state.runner, Recomputer) and isinstance(source.runner, Recomputer):
-                state.runner.adopt_failures(source.runner, scopes)
+            state.runner.adopt_failures(source.runner, scopes)
 
     def _renumber(self, rows: pa.Table, column: str) -> pa.Table:
         """Replace the ids of events, if the rows have any. Their order stays, because it decides ties."""

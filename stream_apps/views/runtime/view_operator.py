@@ -156,7 +156,7 @@ class ViewOperator(Operator):
         source.rescued_states = {}
         self.fork = None
         for part in self.parts:
-            part.dataflow.table = source.table
+            part.epochs.table = source.table
 
     def detach(self) -> None:
         if self._table_operator is not None:
@@ -367,9 +367,7 @@ class ViewOperator(Operator):
             is_bystander=all(part.epochs is not own and part.epochs.is_in_epoch for part in dirty),
             needs_mark=bool(self._parts_with_work),
             rest_seconds=max(part.rest_seconds for part in self.parts),
-            clock_due_ms=min(
-                (runner.due_ms for part in self.parts for runner in part.dataflow.clock_filters), default=np.inf
-            ),
+            clock_due_ms=min(part.dataflow.clock_due_ms for part in self.parts),
             newest_change_ms=max(self._newest_event_ms, *(part.epochs.newest_change_ms for part in self.parts)),
             awaited_ms=max(part.epochs.awaited_ms for part in self.parts),
             newest_scanned_epoch=max((epochs.newest_epoch for epochs in scanned), default=0),
@@ -407,20 +405,19 @@ class ViewOperator(Operator):
         meter = self._meter
         meter.total.cpu_seconds += self._unrecorded_seconds
         self._unrecorded_seconds = 0.0
-        for number, usage in self.parts[-1].dataflow.unrecorded_usage.items():
+        for number, usage in self.parts[-1].dataflow.take_usage().items():
             meter.steps[number].cpu_seconds += usage.cpu_seconds
             meter.steps[number].changed_rows += usage.changed_rows
         for part in filter(self._pays_for, self.parts):
             meter.total.cpu_seconds += part.unrecorded_seconds
             part.unrecorded_seconds = 0.0
-            part.dataflow.unrecorded_usage.clear()
+            part.dataflow.take_usage()
 
     def _record_sizes(self) -> None:
         self._meter.total.state_bytes = self._measure_stores()
         dataflow = self.parts[-1].dataflow
-        for number, stores in dataflow.stores.items():
-            frozen_stores = dataflow.frozen[number].runner.stores if number in dataflow.frozen else ()
-            self._meter.steps[number].state_bytes = sum(store.size_bytes for store in (*stores, *frozen_stores))
+        for number, stores in dataflow.list_stores().items():
+            self._meter.steps[number].state_bytes = sum(store.size_bytes for store in stores)
 
     def _measure_stores(self) -> int:
         return sum(store.size_bytes for store in self._list_stores(list(filter(self._pays_for, self.parts))))
@@ -431,14 +428,13 @@ class ViewOperator(Operator):
 
     def state_bytes(self) -> int:
         """Return the size of what every checkpoint reads. Large segments are uploaded once, and never copied."""
-        dirty_bytes = sum(one.state_bytes() for part in self.parts for one in part.dataflow.stateful.values())
-        inline_bytes = sum(store.inline_bytes for store in self._list_stores(self.parts))
+        dirty_bytes = sum(part.dataflow.state_bytes() for part in self.parts)
+        inline_bytes = sum(store.inline_bytes for store in self._list_stores([]))
         alert_bytes = sum(part.alerts.state_bytes() for part in self.parts if part.alerts)
         return dirty_bytes + alert_bytes + inline_bytes
 
     def _list_stores(self, parts: Sequence[ViewPart]) -> list[Store]:
-        stores = [store for part in parts for own in part.dataflow.stores.values() for store in own]
-        stores += [store for part in parts for one in [*part.dataflow.frozen.values()] for store in one.runner.stores]
+        stores = [store for part in parts for own in part.dataflow.list_stores().values() for store in own]
         fork = self.fork
         return stores if fork is None else [*stores, *fork.stores.values()]
 
@@ -456,8 +452,7 @@ class ViewOperator(Operator):
         summary: dict[str, Any] = {} if self.fork is None else {SOURCE_HISTORY: self.fork.history.to_json()}
         table = self.fork if self._table_operator is None else self._table_operator.table
         if table is not None and table.history.horizon_ms:
-            states = [frozen for part in self.parts for frozen in part.dataflow.frozen.values()]
-            by_digest = {frozen.step.digest: frozen.describe_completeness() for frozen in states}
+            by_digest = {step: one for part in self.parts for step, one in part.dataflow.describe_frozen().items()}
             summary |= summarize_frozen(table.history.horizon_ms, by_digest)
         if self.progress.has_barriers or self.view.sorts_backlogs:  # 0.4 does not know plans of version 6
             summary[FORMAT_FIELD] = BARRIER_CHECKPOINT_FORMAT

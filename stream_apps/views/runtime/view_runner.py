@@ -13,8 +13,7 @@ from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, OperatorContext
-from fluvial.stream_apps.views.dataflow.dataflow import serialize_for_scan
-from fluvial.stream_apps.views.dataflow.expiry import ExpiringDataflow
+from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, serialize_for_scan
 from fluvial.stream_apps.views.epochs.flow import EpochFlow, EpochStep
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import (
@@ -31,7 +30,7 @@ from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
 from fluvial.stream_apps.views.runtime.schedule import RefreshCause, RefreshSchedule, list_refreshes, sum_offsets
 from fluvial.stream_apps.views.runtime.shuffle_checksums import ShuffleChecksums
-from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
+from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, open_table
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
@@ -96,8 +95,10 @@ class ViewPart:
         self._place = place
         self._context = context
         self._workspace = workspace
-        self.dataflow = ExpiringDataflow(view, place, context.partition, workspace, table)
+        empty_table = None if table is None else open_table(table.declared, workspace, context.partition)
+        self.dataflow = Dataflow(view, place, context.partition, workspace, empty_table)
         self.epochs = EpochFlow(view, place, self.dataflow, workspace, context.partitions)
+        self.epochs.table = table
         self._receiver = Receiver()
         self._checksums = None
         if view.stored_function_names and SHUFFLE in view.topics:
@@ -122,7 +123,7 @@ class ViewPart:
 
     def copy(self) -> "ViewPart":
         """Return a part with the same state and files, which has no holder yet."""
-        part = ViewPart(self.view, self._place, self._context, self._workspace, self.dataflow.table)
+        part = ViewPart(self.view, self._place, self._context, self._workspace, self.epochs.table)
         part.restore(arrays_of(self.state()))
         part.published_before = self.published_before
         part.dirty_since_ms = self.dirty_since_ms
@@ -137,7 +138,7 @@ class ViewPart:
         if horizon_ms := table.history.horizon_ms:
             self.epochs.horizons.add_mark(-1, horizon_ms)
             self.dataflow.inherit(horizon_ms, frozen)
-            digest.update(repr([one.step.digest in frozen for one in self.dataflow.frozen.values()]).encode())
+            digest.update(repr([step in frozen for step in self.dataflow.describe_frozen()]).encode())
         for page in (page for run in table.store.runs for page in run.pages):
             digest.update(page.statistics)
         for number, scan in self.epochs.view_scans.items():
@@ -155,12 +156,12 @@ class ViewPart:
         """Process a batch of a table. ``scanned`` has what the views that it scans have made of the same batch."""
         outcome = PartOutcome(has_new_progress=self.dirty_since_ms is None)
         for update in updates:
-            self.dataflow.table = update.table
+            self.epochs.table = update.table
             if update.changes is not None:
                 self._extend_lineage(update.part.checksum)
                 self.epochs.receive_rows(update.changes, update.store_changes)
             if update.erased is not None and update.part.erasure is not None:
-                self.dataflow.erase_frozen(update.part.erasure, update.erased)
+                self.dataflow.erase_frozen(update.part.erasure, update.erased, update.table)
                 self.epochs.receive_erasure(update.erased)
             record_row = update.part.last_record
             if update.before_expiry is not None:

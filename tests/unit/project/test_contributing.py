@@ -15,6 +15,7 @@ from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.results.rows import fields_to_cells
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.partitioner import partition_for
+from support.dataflows import find_stateful_runners
 from support.view_recordings import PARTITIONS, SCHEMA_ID_BYTES, ViewWorker, as_published
 
 ROOT = Path(__file__).parents[3]
@@ -65,7 +66,7 @@ class Tour:
         self.deployment = self.worker.deployment
         self.lines = []
         for stage in self.worker.stages.values():
-            for number, runner in stage.branches[-1].head.parts[-1].dataflow.stateful.items():
+            for number, runner in find_stateful_runners(stage.branches[-1].head.parts[-1].dataflow).items():
                 runner.refresh = self._trace_node(number, runner.refresh)
 
     def describe_plan(self):
@@ -109,8 +110,8 @@ class Tour:
     def _trace_node(self, number, refresh):
         columns = self.view.nodes[number].columns
 
-        def traced_refresh(inputs, failures, *, is_backlog):
-            output = refresh(inputs, failures, is_backlog=is_backlog)
+        def traced_refresh(inputs, context):
+            output = refresh(inputs, context)
             if changes := [format_change(row[SIGN], map(row.get, columns)) for row in output.to_pylist()]:
                 self.lines.append(f"    node {number}: {' '.join(changes)}")
             return output

@@ -44,7 +44,7 @@ def test_updates_erasures_and_restarts_during_a_backfill(name, monkeypatch):
     for table, rows in records.items():
         partitions.send(table, rows[120:])
     partitions.refresh(is_backlog=False)
-    assert any(flow.backfill for flow in partitions.flows.values())
+    assert any(flow.is_backfilling for flow in partitions.flows.values())
     for column, value in (("site", "north"), ("n", "3")):
         partitions.erase(column, value)
         partitions.refresh(is_backlog=False)

@@ -67,7 +67,7 @@ def test_group_is_computed_when_the_backlog_has_passed_it(monkeypatch):
     monkeypatch.setattr(
         FailureIsolator,
         "run",
-        lambda self, inputs, *rest: reads.update(rows=len(inputs[0])) or run(self, inputs, *rest),
+        lambda self, inputs, *rest, **options: reads.update(rows=len(inputs[0])) or run(self, inputs, *rest, **options),
     )
     partitions = Partitions(view)
     for first in range(0, len(READINGS), 10):

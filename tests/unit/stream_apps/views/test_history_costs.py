@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from fluvial.stream_apps.views.nodes.running import RunningRecomputer
+from fluvial.stream_apps.views.nodes.running import RunningWindowRunner
 from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.plan.rereads import describe_rereads
 from fluvial.stream_apps.views.storage.store import Store
@@ -105,7 +105,7 @@ def test_ties_go_to_the_same_rows_as_in_the_first_plan():
 
 @pytest.mark.slow
 def test_running_total_has_no_rows_after_an_oversized_position(monkeypatch):
-    monkeypatch.setattr(RunningRecomputer, "_fitting_rows", 8)
+    monkeypatch.setattr(RunningWindowRunner, "_fitting_rows", 8)
     partitions = Partitions(plan("SELECT count(*) OVER (ORDER BY power) FROM readings"))
     for first, powers in enumerate(([1, 3], [2] * 20, [4])):
         partitions.send("readings", make_readings(powers, 100 * first))

@@ -11,6 +11,7 @@ from support.dataflows import (
     START,
     Partitions,
     assert_same_rows,
+    find_stateful_runners,
     plan,
     random_records,
     rows_by_sql,
@@ -23,7 +24,7 @@ SELECTS = [line.split("; --")[0] for path in CASE_FILES for line in path.read_te
 
 
 def count_stored_rows(partitions):
-    nodes = [node for flow in partitions.flows.values() for node in flow.stateful.values()]
+    nodes = [node for flow in partitions.flows.values() for node in find_stateful_runners(flow).values()]
     return sum(len(rows) for node in nodes for store in node.stores for rows in store.scan())
 
 

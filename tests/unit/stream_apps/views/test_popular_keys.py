@@ -8,7 +8,15 @@ import pytest
 from fluvial.stream_apps.views.nodes import top_n
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN
 from fluvial.stream_apps.views.storage.store import Store
-from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql, use_tiny_thresholds
+from support.dataflows import (
+    START,
+    Partitions,
+    assert_same_rows,
+    find_stateful_runners,
+    plan,
+    rows_by_sql,
+    use_tiny_thresholds,
+)
 from support.seeds import split_seeds
 
 pytestmark = pytest.mark.slow
@@ -67,7 +75,7 @@ def send(partitions, table, records):
 
 
 def list_stores(flows):
-    return [store for flow in flows for node in flow.stateful.values() for store in node.stores]
+    return [store for flow in flows for node in find_stateful_runners(flow).values() for store in node.stores]
 
 
 def count_changes_read(view, size, monkeypatch):
@@ -165,7 +173,11 @@ def test_limit_over_events_reads_a_shortlist(monkeypatch):
     send(partitions, "readings", readings[:-1])
     partitions.send("readings", readings[-1:])
     partitions.refresh(is_backlog=False)
-    assert 0 < max(node.rows_read for flow in partitions.flows.values() for node in flow.stateful.values()) < 30
+    assert (
+        0
+        < max(node.rows_read for flow in partitions.flows.values() for node in find_stateful_runners(flow).values())
+        < 30
+    )
     partitions.settle()
     assert_same_rows(partitions.rows.values(), rows_by_sql(view, {"readings": readings}))
     partitions.erase("meter", "a")

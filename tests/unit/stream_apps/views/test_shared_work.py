@@ -101,7 +101,7 @@ def test_new_reader_continues_the_state_of_a_running_view(cluster):
         branch.head.detach()
         branch.head = stage._new_operator(branch.step, None)
         branch.head.begin_with(stage.operators_of(TableOperator)[0].table, running)
-        assert not any(part.dataflow.backfill for part in branch.head.parts)
+        assert not any(part.dataflow.is_backfilling for part in branch.head.parts)
     finish_and_check(cluster)
     assert count_copies(cluster, "hours", "readings") == 1
 

@@ -153,7 +153,7 @@ def test_removed_doubles_leave_no_trace():
 @pytest.mark.parametrize("kind", ["INNER", "LEFT"])
 def test_rows_of_one_date_are_joined_in_portions(kind, monkeypatch):
     monkeypatch.setattr(portions, "ROWS_PER_REFRESH", 300)
-    monkeypatch.setattr(recomputing.Recomputer, "_fitting_rows", 600)
+    monkeypatch.setattr(recomputing.RecomputeRunner, "_fitting_rows", 600)
     select = (
         f"SELECT count(*) AS pairs FROM visits a {kind} JOIN visits b ON a.day BETWEEN b.day AND b.day + INTERVAL 1 DAY"
     )

@@ -175,7 +175,9 @@ def test_each_stored_row_is_written_once(name, monkeypatch):
     send_rounds(partitions, lambda second, key: {"meter": f"m{key}"})
     partitions.open_channels = set()
     partitions.settle()
-    stores = [one for flow in partitions.flows.values() for own in flow.stores.values() for one in own if one.runs]
+    stores = [
+        one for flow in partitions.flows.values() for own in flow.list_stores().values() for one in own if one.runs
+    ]
     assert stores
     assert [(len(one.runs), written_rows[one]) for one in stores] == [(1, one.count_rows()) for one in stores]
 

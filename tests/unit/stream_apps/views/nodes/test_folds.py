@@ -12,12 +12,12 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.dataflow.dataflow import TABLE, Dataflow, name_results
+from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest, name_results
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.costs import name_strategy
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.runtime.table_updates import erase_rows, open_table
-from support.dataflows import assert_same_rows, plan, rows_by_sql, shared_workspace, use_tiny_thresholds
+from fluvial.stream_apps.views.runtime.table_updates import open_table
+from support.dataflows import assert_same_rows, erase, plan, rows_by_sql, shared_workspace, use_tiny_thresholds
 from support.view_runs import check_views, plan_catalog
 
 COLUMNS = """meter VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, phase SMALLINT, person VARCHAR, power DOUBLE, ratio FLOAT,
@@ -84,15 +84,14 @@ def run_log(view, events, cuts, erased_at=None):
         changes = table.apply(pa.Table.from_pylist(events[begin:end], table.schema), np.arange(begin, end))
         flow.receive_rows(changes)
         for person in ("ann", "nobody") if end == erased_at else ():
-            for stream in flow.serialize_erasure(erase_rows(table, ErasureMark.of("person", [person]))):
-                flow.receive(TABLE, stream)
+            erase(flow, table, ErasureMark.of("person", [person]))
         if end % 100 == 0:
-            outcomes.append(flow.refresh(is_backlog=end not in (100, erased_at)))
+            outcomes.append(flow.refresh(RefreshRequest(is_backlog=end not in (100, erased_at))))
         table.restore(table.state())
         state = flow.state()
         flow = Dataflow(view, "r", 0, shared_workspace(), table)
         flow.restore(state)
-    return [*outcomes, flow.refresh(is_backlog=False)]
+    return [*outcomes, flow.refresh(RefreshRequest(is_backlog=False))]
 
 
 def list_changes(view, outcomes):

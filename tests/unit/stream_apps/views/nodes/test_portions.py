@@ -4,8 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from fluvial.stream_apps.views.nodes.joining import Joiner
-from fluvial.stream_apps.views.nodes.outer_joining import OuterJoiner
+from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner
+from fluvial.stream_apps.views.nodes.outer_joining import OuterJoinRunner
 from fluvial.stream_apps.views.storage import portions
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql
@@ -22,15 +22,15 @@ def measure_change(monkeypatch, select, history, change):
     """Return the most rows that a statement or a join reads or yields after the change."""
     sizes = []
     run = Workspace.run
-    joins = {kind: kind._join for kind in (Joiner, OuterJoiner)}
+    joins = {kind: kind._join for kind in (DeltaJoinRunner, OuterJoinRunner)}
 
     def run_and_measure(workspace, query, inputs, *arguments):
         result = run(workspace, query, inputs, *arguments)
         sizes.extend(map(len, [result, *inputs]))
         return result
 
-    def join_and_measure(joiner, side, changes, partners, *arguments):
-        result = joins[type(joiner)](joiner, side, changes, partners, *arguments)
+    def join_and_measure(joiner, progress, changes, partners, *arguments):
+        result = joins[type(joiner)](joiner, progress, changes, partners, *arguments)
         sizes.extend(map(len, [result, changes, partners]))
         return result
 

@@ -1,0 +1,37 @@
+"""The names under which a checkpoint has the arrays of each node."""
+
+from typing import NamedTuple
+
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of
+from fluvial.stream_apps.operators.protocol import Arrays
+
+# By the first word of a runner's name for an array: what replaces that word. Other names get the prefix "node{}".
+_SECTIONS = {"answers": "answers{}", "inbox": "inbox.{}", "oversized_rows": "oversized.{}", "sorter": "sorter{}"}
+
+
+class StoredLimits(NamedTuple):
+    """The int64 array ``limits``."""
+
+    memory_mb: int
+    untracked_oversized: int  # see `RunnerTraits.tracks_oversized`
+
+
+def encode_node(number: int, state: State) -> State:
+    """Return the state of a runner under its stored names."""
+    stored: State = {}
+    for name, array in state.items():
+        word, dot, rest = name.partition(".")
+        section = _SECTIONS[word].format(number) if word in _SECTIONS else f"node{number}.{word}"
+        stored[section + dot + rest] = array
+    return stored
+
+
+def decode_node(number: int, stored: Arrays) -> Arrays:
+    """Return the arrays of one runner under its own names."""
+    arrays = dict(part_of(f"node{number}", stored))
+    for word, template in _SECTIONS.items():
+        section = template.format(number)
+        arrays |= {f"{word}.{name}": array for name, array in part_of(section, stored).items()}
+        if section in stored:
+            arrays[word] = stored[section]
+    return arrays

@@ -1,0 +1,132 @@
+"""The input that the nodes of a view have not got yet."""
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.dataflow.graph import NodeGraph
+from fluvial.stream_apps.views.nodes.factory import TABLE
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Node
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.storage.changes import consolidate, has_removals, measure_rows
+from fluvial.stream_apps.views.storage.portions import can_grow
+from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.views.tables.packing import can_wait, open_projection
+from fluvial.stream_apps.views.tables.projection import Projection
+from fluvial.stream_apps.views.tables.stored import StoredTable
+
+
+class Inbox:
+    """Holds the changes since the last refresh by channel, and a *backfill*: the rows that the table had when the view began.
+
+    Changes wait for the end of the backfill, because they may remove rows that the nodes have not seen yet. All workers
+    restore the same fork of the table, from the view's first checkpoint. So its files may decide where a portion ends.
+    """
+
+    def __init__(
+        self, view: PlannedView, place: str, graph: NodeGraph, workspace: Workspace, table: StoredTable | None
+    ) -> None:
+        self._view = view
+        self._graph = graph
+        self._workspace = workspace
+        self._empty_table = table
+        self._fold = view.fold_of(place)
+        self.projection = Projection(()) if table is None else open_projection(view, place)
+        self.changes: dict[int, list[Segment]] = {}
+        self.backfill: StoredTable | None = None
+        self._next_chunk = 0
+        # Each of these decides where portions end, so earlier plans must do without.
+        self.reads_ahead = self._collects_events = self._reads_in_file_order = False
+        if view.batches_backlogs and table is not None:
+            traits = [runner.traits for runner in graph.runners.values() if runner.stores]
+            self.reads_ahead = bool(traits) and all(one.is_aggregate for one in traits)
+            self._collects_events = not view.tables[place].primary_key and not all(one.is_row_by_row for one in traits)
+            self._reads_in_file_order = not any(one.needs_event_order for one in traits)
+
+    @property
+    def has_table_rows(self) -> bool:
+        """Whether any rows or changes of the table wait."""
+        return self.backfill is not None or TABLE in self.changes
+
+    def take_backfill_portion(self) -> dict[int, pa.Table]:
+        """Return the next rows of the backfill under their channel. It ends with its last portion."""
+        table = self.backfill
+        assert table is not None
+        read_chunk = table.read_stored_part if self._reads_in_file_order else table.read_part
+        inputs = []
+        row_count = 0
+        size = 0
+        while self._next_chunk < table.count_parts() and can_grow(row_count, size):
+            rows = read_chunk(self._next_chunk, self.projection.fields)
+            self._next_chunk += 1
+            if len(rows):
+                inputs.append(self.projection.project(rows))
+                row_count += len(rows)
+                size += measure_rows(inputs[-1])
+        if self._next_chunk == table.count_parts():
+            self.backfill = None
+        if not inputs:
+            return {}
+        rows = pa.concat_tables(inputs)
+        return {TABLE: rows.combine_chunks() if self._reads_in_file_order else self.projection.consolidate(rows)}
+
+    def can_collect_more(self) -> bool:
+        """Return whether a backlog should add changes of the table first. A view often reads only a few of their columns."""
+        if TABLE not in self.changes:
+            return False
+        if self._fold:
+            return can_wait(self._open_table_changes())
+        if not self._collects_events or self._graph.status.is_splitting or self._graph.status.is_behind:
+            return False
+        changes = self._open_table_changes()
+        return can_grow(len(changes), measure_rows(changes))
+
+    def find_blocking_fold(self) -> Node | None:
+        """Return the node that must apply its sorted packs before it can take the removals that wait here, if any."""
+        is_sorting = self._fold is not None and self._graph.statuses[self._view.nodes.index(self._fold)].is_sorting
+        return self._fold if is_sorting and TABLE in self.changes and has_removals(self._open_table_changes()) else None
+
+    def take_changes(self) -> dict[int, pa.Table]:
+        """Remove and return the changes of each channel."""
+        arrived = {channel: self._read_channel(channel) for channel in self.changes}
+        self.changes = {}
+        return arrived
+
+    def _open_table_changes(self) -> pa.Table:
+        return pa.concat_tables(segment.open().select(self.projection.names) for segment in self.changes[TABLE])
+
+    def _read_channel(self, channel: int) -> pa.Table:
+        if channel == TABLE:
+            return self.projection.consolidate(self._open_table_changes())
+        names = [ID, SIGN, *self._view.nodes[channel].columns]
+        changes = pa.concat_tables(segment.open(names) for segment in self.changes[channel])
+        _, readers, exchanges = self._graph.edges[channel]
+        if readers and not exchanges and all(self._graph.runners[reader].traits.consolidates for reader in readers):
+            return changes  # unlike that of a table's changes, their order follows from the log
+        return consolidate(changes)
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        state: State = {
+            f"inbox.{channel}.{number}": segment.state()
+            for channel, segments in self.changes.items()
+            for number, segment in enumerate(segments)
+        }
+        if self.backfill is not None:
+            state["backfill.next_part"] = np.array([self._next_chunk], np.int64)
+            state |= with_prefix("backfill.fork", self.backfill.state())
+        return state
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        if "backfill.next_part" in arrays:
+            assert self._empty_table is not None
+            self._next_chunk = arrays["backfill.next_part"].item()
+            self.backfill = self._empty_table.fork()
+            self.backfill.restore(part_of("backfill.fork", arrays))
+        for channel, number in sorted(tuple(map(int, name.split("."))) for name in part_of("inbox", arrays)):
+            if channel == TABLE or channel in self._graph.edges[channel].sources:  # the others are queues of maps
+                segment = Segment.of_state(self._workspace, arrays[f"inbox.{channel}.{number}"])
+                self.changes.setdefault(channel, []).append(segment)

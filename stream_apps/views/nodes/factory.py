@@ -1,0 +1,72 @@
+"""Chooses the runner of each node, and where its input comes from."""
+
+from collections.abc import Callable, Mapping
+
+from fluvial.stream_apps.views.nodes.accumulating import AccumulateRunner
+from fluvial.stream_apps.views.nodes.backlog_sorting import BacklogSorter, PackSorter, can_sort
+from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
+from fluvial.stream_apps.views.nodes.folding import WindowAggregateRunner
+from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner
+from fluvial.stream_apps.views.nodes.map_queue import MapRunner
+from fluvial.stream_apps.views.nodes.merging import MergeRunner
+from fluvial.stream_apps.views.nodes.outer_joining import OuterJoinRunner
+from fluvial.stream_apps.views.nodes.ranking import AppendOnlyTopNRunner
+from fluvial.stream_apps.views.nodes.recomputing import JoinRunner, RecomputeRunner
+from fluvial.stream_apps.views.nodes.reducing import ReduceRunner
+from fluvial.stream_apps.views.nodes.remembering import FunctionMapRunner
+from fluvial.stream_apps.views.nodes.runner import NodeRunner
+from fluvial.stream_apps.views.nodes.running import RunningWindowRunner
+from fluvial.stream_apps.views.nodes.stateless import ForwardRunner, ScanRunner, UnionRunner
+from fluvial.stream_apps.views.nodes.top_n import TopNRunner
+from fluvial.stream_apps.views.nodes.totals import TotalRunner
+from fluvial.stream_apps.views.plan import nodes
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.views.tables.packing import Packer
+
+# The channel on which the changes of the table arrive. That of an exchange or another view is the number of its node.
+TABLE = -1
+_RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
+    nodes.Accumulate: AccumulateRunner,
+    nodes.ClockFilter: ClockFilterRunner,
+    nodes.DeltaJoin: DeltaJoinRunner,
+    nodes.Distinct: AccumulateRunner,
+    nodes.Exchange: ForwardRunner,
+    nodes.Fold: WindowAggregateRunner,
+    nodes.Join: JoinRunner,
+    nodes.Leaders: AppendOnlyTopNRunner,
+    nodes.Map: MapRunner,
+    nodes.Merge: MergeRunner,
+    nodes.OuterJoin: OuterJoinRunner,
+    nodes.Recompute: RecomputeRunner,
+    nodes.Reduce: ReduceRunner,
+    nodes.RunningWindow: RunningWindowRunner,
+    nodes.Scan: ScanRunner,
+    nodes.TopN: TopNRunner,
+    nodes.Total: TotalRunner,
+    nodes.Union: UnionRunner,
+    nodes.ViewScan: ForwardRunner,
+}
+
+
+def open_runner(
+    view: PlannedView, node: nodes.Node, workspace: Workspace, partition: int, *, is_append_only: bool
+) -> NodeRunner:
+    """Return the runner of a node. If it never gets a removal, it need not store the answers of functions."""
+    runner_class = _RUNNERS[type(node)]
+    if isinstance(node, nodes.Scan) and view.fold_of(node.table):
+        runner_class = ForwardRunner
+    if isinstance(node, nodes.Map) and nodes.find_functions(node) and not is_append_only:
+        runner_class = FunctionMapRunner
+    runner = runner_class(node, view.types, workspace, partition)
+    if not isinstance(node, nodes.Recompute) or isinstance(node, nodes.ClockFilter) or not can_sort(node, view.types):
+        return runner
+    return PackSorter(runner, Packer(view, node)) if isinstance(node, nodes.Fold) else BacklogSorter(runner)
+
+
+def list_sources(view: PlannedView, node: nodes.Node) -> tuple[int, ...]:
+    """Return the channel that a node reads, or else the numbers of its inputs."""
+    if isinstance(node, nodes.Scan):
+        return (TABLE,)
+    is_receiver = isinstance(node, nodes.Exchange | nodes.ViewScan)
+    return tuple(map(view.nodes.index, [node] if is_receiver else node.inputs))

@@ -1,0 +1,170 @@
+"""The protocol by which a dataflow runs every kind of node."""
+
+import math
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, Self
+
+import pyarrow as pa
+
+from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.expiring import expire_rows
+from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Node
+from fluvial.stream_apps.views.storage.changes import Failure
+from fluvial.stream_apps.views.storage.queues import ChangeQueue
+from fluvial.stream_apps.views.storage.store import Store
+from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.views.tables.stored import StoredTable
+
+# The changes of each input of a node, if it has any.
+Inputs = Sequence[pa.Table | None]
+# Rows as additions, in portions that are read on demand.
+Rows = Iterator[pa.Table]
+
+
+class Status(NamedTuple):
+    """What a node has left to do, or has left out. The defaults are those of an idle node."""
+
+    is_dirty: bool = False  # it needs a refresh even without changes
+    is_behind: bool = False  # waiting would not reduce that work
+    is_sorting: bool = False  # its input waits on disk for the end of a backlog
+    is_splitting: bool = False  # its input waits because it was too large for one statement
+    needs_table: bool = False  # it waits until it can read its input again
+    needs_memory: bool = False  # a higher limit may bring back what it has left out
+    oversized: int = 0  # the rows and groups that are left out because they exceed a limit
+    dirty_bytes: int = 0  # the size of its state apart from segments
+    clock_due_ms: float = math.inf  # when it wants the next epoch
+
+
+class RunnerTraits(NamedTuple):
+    """What a dataflow must know of a kind of runner in order to feed it."""
+
+    is_row_by_row: bool = False  # larger batches would save it no work
+    is_aggregate: bool = False  # its output is usually much smaller than its input, and its time is predictable
+    needs_event_order: bool = False  # others sort their input themselves, or only their rounding depends on its order
+    consolidates: bool = False  # it finds the net effect of its input itself
+    tracks_oversized: bool = False  # it notices when an oversized row is removed, and counts these in its status
+
+
+@dataclass(frozen=True, slots=True)
+class RefreshContext:
+    """What the nodes share during one pass. See `RefreshRequest` for the first three fields."""
+
+    is_backlog: bool
+    halves_subqueries: bool
+    table: StoredTable | None
+    failures: list[Failure]  # nodes add the rows and groups that they leave out
+    can_wait: Callable[[Node], bool]  # whether a node may get more input in this epoch, and no erasure waits for it
+    read_input: Callable[[Node], Rows | None]  # all rows of a node's only input; None while changes are on their way
+
+
+class NodeRunner:
+    """Runs one node of a plan in one partition. Its output and its state must follow from the calls alone.
+
+    Checkpoints cover its ``stores`` and ``queues``, and erasures and expiry its stores. Those of its inputs come first.
+    """
+
+    traits = RunnerTraits()
+    stores: Sequence[Store] = ()
+    queues: Sequence[ChangeQueue] = ()
+
+    def __init__(self, node: Node, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        self._node = node
+        self._types = types
+        self._workspace = workspace
+        self._partition = partition
+        self._output_columns = [ID, SIGN, *node.columns]
+
+    @abstractmethod
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table | None:
+        """Do a portion of the work, and return the changes of the output. It is only called with changes, or if dirty."""
+
+    def read_output(self, inputs: Sequence[Rows]) -> Rows:
+        """Return all rows that it has passed on; by default from its last store. It must not be dirty."""
+        del inputs
+        return (rows.select(self._output_columns) for rows in self.stores[-1].scan())
+
+    @property
+    def status(self) -> Status:
+        """Its present status."""
+        return Status(is_dirty=any(self.queues))
+
+    def list_stores(self) -> Sequence[Store]:
+        """Return its stores, with those that wrappers add. Safe to call during a refresh."""
+        return self.stores
+
+    def unwrap(self) -> "NodeRunner":
+        """Return the runner inside all wrappers."""
+        return self
+
+    def set_clock(self, time_ms: int) -> None:
+        """Set the value of ``now()``."""
+
+    def set_memory(self, memory_mb: int) -> None:
+        """Apply a memory limit that the log has set."""
+
+    def forget_keys(self) -> None:
+        """Forget any keys that it has noted outside of its stores, because an erasure is under way."""
+
+    def adopt_failures(self, other: Self, scopes: I64) -> None:
+        """Note what the same node of another partition has left out of some scopes, whose rows have moved here."""
+
+    def expire(self, frontiers: Frontiers) -> None:
+        """Drop the stored rows that no later change can reach. It must not be dirty."""
+        if self.stores and (cutoffs := frontiers.cutoffs.get(self._node)) is not None:
+            expire_rows(self._node, self.stores, cutoffs)
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        state: State = {}
+        for number, store in enumerate(self.stores):
+            state |= with_prefix(f"store{number}", store.state())
+        for number, queue in enumerate(self.queues):
+            state |= with_prefix(f"queue{number}", queue.state())
+        return state
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        for number, store in enumerate(self.stores):
+            store.restore(part_of(f"store{number}", arrays))
+        for number, queue in enumerate(self.queues):
+            queue.restore(part_of(f"queue{number}", arrays))
+
+
+class RunnerWrapper(NodeRunner):
+    """Stands in for a runner, in order to hold back its input or to add to its output."""
+
+    def __init__(self, inner: NodeRunner) -> None:
+        super().__init__(inner._node, inner._types, inner._workspace, inner._partition)
+        self._inner = inner
+        self.traits = inner.traits
+        self.stores = inner.stores
+
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table | None:
+        has_work = any(changes is not None for changes in inputs) or self._inner.status.is_dirty
+        return self._inner.refresh(inputs, context) if has_work else None
+
+    def read_output(self, inputs: Sequence[Rows]) -> Rows:
+        return self._inner.read_output(inputs)
+
+    def unwrap(self) -> NodeRunner:
+        return self._inner.unwrap()
+
+    def set_clock(self, time_ms: int) -> None:
+        self._inner.set_clock(time_ms)
+
+    def set_memory(self, memory_mb: int) -> None:
+        self._inner.set_memory(memory_mb)
+
+    def forget_keys(self) -> None:
+        self._inner.forget_keys()
+
+    def state(self) -> State:
+        return self._inner.state()
+
+    def restore(self, arrays: Arrays) -> None:
+        self._inner.restore(arrays)

@@ -1,0 +1,44 @@
+"""Runs the nodes that neither compute nor store anything: scans, the receiving ends of exchanges, and unions."""
+
+from collections.abc import Sequence
+
+import pyarrow as pa
+
+from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Scan
+from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
+from fluvial.stream_apps.views.storage.hashing import mix
+
+
+class ForwardRunner(NodeRunner):
+    """Passes on its input: the changes of an exchange or of another view, or the packs for a `Fold`."""
+
+    traits = RunnerTraits(is_row_by_row=True)
+
+    def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
+        del context
+        outputs = [self._convert(side, rows) for side, rows in enumerate(inputs) if rows is not None]
+        return outputs[0] if len(outputs) == 1 else pa.concat_tables(outputs)
+
+    def read_output(self, inputs: Sequence[Rows]) -> Rows:
+        return (self._convert(side, rows) for side, portions in enumerate(inputs) for rows in portions)
+
+    def _convert(self, _side: int, rows: pa.Table) -> pa.Table:
+        return rows
+
+
+class ScanRunner(ForwardRunner):
+    """Gives the fields of a table the names that they have in the plan."""
+
+    _node: Scan
+
+    def _convert(self, _side: int, rows: pa.Table) -> pa.Table:
+        fields = self._node.fields
+        return rows.select([ID, SIGN, *fields.values()]).rename_columns([ID, SIGN, *fields])
+
+
+class UnionRunner(ForwardRunner):
+    """Passes on the rows of all inputs with new ids, because two inputs may read the same rows."""
+
+    def _convert(self, side: int, rows: pa.Table) -> pa.Table:
+        return with_columns(rows, {ID: mix(numbers_of(rows, ID), side)})
