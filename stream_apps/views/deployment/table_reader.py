@@ -73,30 +73,21 @@ class TablePartition:
     next_offset: int
     checkpoint: Mapping[str, Any] = field(default_factory=dict)
 
-    @property
-    def component(self) -> Mapping[str, Any]:
-        """The table's part of ``checkpoint``, with values such as ``fingerprint`` and ``skipped``."""
-        return next(iter(self.checkpoint.get("components", {}).values()), {})
-
     def fork(self) -> Self:
         """Return a partition whose table changes independently."""
         return replace(self, table=self.table.fork())
 
 
 class TableReader:
-    """Blocking, and not thread-safe. A further read only costs what has happened since, and leaves earlier results as they are.
+    """Reads one table. Blocking, and not thread-safe. A further read only costs what has happened since, and leaves earlier results as they are.
 
     Methods raise a `FluvialError` if a server does not answer, or the checkpoints are damaged.
 
     Attributes:
-        deployment: the record that the last read has followed.
         check: is called often during a read, which it can end with an exception.
     """
 
-    def __init__(
-        self, settings: Settings, catalog: Catalog, name: str, deployment: DeploymentRecord | None = None
-    ) -> None:
-        """``deployment`` replaces the recorded one, which says which generation of the table counts."""
+    def __init__(self, settings: Settings, catalog: Catalog, name: str) -> None:
         worker = settings.worker
         self._settings = settings
         self._step = TableStep(catalog.tables[name])
@@ -111,8 +102,7 @@ class TableReader:
         self._registry = self._resources.enter_context(Registry(settings.registry))
         self._avro_schema = catalog.schema_of(self._topic)
         self._decoder = Decoder(self._avro_schema, self._registry)
-        self._given_deployment = deployment
-        self.deployment = deployment or DeploymentRecord(worker.generation)
+        self._deployment = DeploymentRecord(worker.generation)
         self.check: Callable[[], None] = ignore_progress
         self._shapes: Mapping[str, TopicShape] = {}
         self._control_ends: Mapping[tuple[str, int], int] = {}
@@ -146,7 +136,7 @@ class TableReader:
         ends = self._admin.last_stable_offsets((self._topic, number) for number in partitions)
         for number, partition in partitions.items():
             self._require_unchanged(self._current.setdefault(number, partition), ends[self._topic, number])
-        self._advance(self._current, {number: end for (_, number), end in ends.items()})
+        self._advance({number: end for (_, number), end in ends.items()})
         return {number: self._current[number].fork() for number in partitions}
 
     def read_checkpoints(self) -> dict[int, TablePartition]:
@@ -156,7 +146,7 @@ class TableReader:
         """
         checkpoint_ends = self._follow_deployment()
         stored = self._follower.poll(checkpoint_ends, self.check)
-        generation = self.deployment.generation(self._step.name)
+        generation = self._deployment.generation(self._step.name)
         numbers = range(self._shapes[self._topic].partitions)
         for number in numbers:
             candidates = [one for one in stored.get(number, ()) if one.values["generation"] == generation]
@@ -166,18 +156,6 @@ class TableReader:
                 self._checkpointed[number] = newest_offset, self._restore(number, candidates)
                 self._current.pop(number, None)
         return {number: self._checkpointed[number][1].fork() for number in numbers}
-
-    def advance(
-        self, partitions: Mapping[int, TablePartition], end_offsets: Mapping[int, int]
-    ) -> dict[int, TablePartition]:
-        """Return partitions that it has read, after the records before some offsets. Those that are further stay there.
-
-        Raises:
-            DeletedRecordsError: the log no longer has these records.
-        """
-        advanced = dict(partitions)
-        self._advance(advanced, end_offsets)
-        return advanced
 
     def find_lacks(self, tables: Sequence[StoredTable]) -> TableLacks:
         """Return what the partitions that it has read lack."""
@@ -211,18 +189,19 @@ class TableReader:
         store.segments.keep = partial(cache_segment, settings.worker)
         self._store = store
         read = partial(read_topic, settings.kafka, self._checkpoint_topic)
-        topics = [self._topic, *list_needed_seeds(self.deployment, self._topic)]
+        topics = [self._topic, *list_needed_seeds(self._deployment, self._topic)]
         return ComponentFollower(read, store.segments, self._step.name, topics, settings.worker.generation)
 
     def _read_deployment(self, partitions: int) -> None:
         kafka = self._settings.kafka
         name = self._step.name
-        self.deployment = self._given_deployment or read_deployment(self._settings)
+        self._deployment = read_deployment(self._settings)
         if generation := self._settings.worker.generation:
             self._erased = read_erased(kafka, [self._topic], below_generation=generation)
-        skipped = read_skipped_by_views(kafka, [self._topic], {name: self.deployment.generation(name)})
+        skipped = read_skipped_by_views(kafka, [self._topic], {name: self._deployment.generation(name)})
         self._rebuilds = [
-            StageRebuilds(self._plan, number, self.deployment, skipped_by_views=skipped) for number in range(partitions)
+            StageRebuilds(self._plan, number, self._deployment, skipped_by_views=skipped)
+            for number in range(partitions)
         ]
 
     def _restore(self, number: int, candidates: Sequence[StoredComponent]) -> TablePartition:
@@ -246,14 +225,14 @@ class TableReader:
         if not log_start or rebuilds.list_missing_seeds(None):
             return {}
         if self._first_offsets is None:
-            self._first_offsets, _ = read_table_offsets(self._settings, {self._topic: self._plan}, self.deployment)
+            self._first_offsets, _ = read_table_offsets(self._settings, {self._topic: self._plan}, self._deployment)
         place = StateId(self._topic, number, self._settings.worker.generation)
         checkpoint = self._store.load([place]).get(place) or {}
         sources = TableSources(
             step,
             number,
             self._workspace,
-            StageRebuilds(self._plan, number, self.deployment, first_offsets=self._first_offsets),
+            StageRebuilds(self._plan, number, self._deployment, first_offsets=self._first_offsets),
             log_start,
             load_checkpoint=lambda: checkpoint,
             list_schema_ids=partial(self._registry.list_schema_ids, self._topic),
@@ -270,7 +249,7 @@ class TableReader:
         now = self._shapes[self._topic]
         before = TopicShape(checkpoint.get("topic_id", ""), checkpoint.get("partitions", now.partitions))
         require_same_shape(self._topic, before, now, since=f"the checkpoint of table {name}")
-        if checkpoint and partition.component["fingerprint"] != self._step.digest:
+        if checkpoint and checkpoint["components"][self._step.name]["fingerprint"] != self._step.digest:
             raise CheckpointError(f"table {name} is stored with another time, identity or primary key", hint=APPLY_HINT)
         if not checkpoint and self._rebuilds[number].list_missing_seeds(None):
             raise CheckpointError(f"table {name} has no checkpoint of its rebuild", hint=APPLY_HINT)
@@ -279,32 +258,31 @@ class TableReader:
                 f"{self._topic}[{number}] has lost records that table {name} has stored", hint=APPLY_HINT
             )
 
-    def _advance(self, partitions: dict[int, TablePartition], end_offsets: Mapping[int, int]) -> None:
+    def _advance(self, end_offsets: Mapping[int, int]) -> None:
         """Replace partitions after each batch, so that an interrupted read is not in vain."""
         ranges = {
             number: (partition.next_offset, end_offsets[number])
-            for number, partition in partitions.items()
-            if partition.next_offset < end_offsets.get(number, 0)
+            for number, partition in self._current.items()
+            if partition.next_offset < end_offsets[number]
         }
         if not ranges:
             return
         for (_, number), first in self._admin.first_offsets((self._topic, number) for number in ranges).items():
-            if first > (needed := partitions[number].next_offset):
+            if first > (needed := self._current[number].next_offset):
                 raise DeletedRecordsError(
                     f"Kafka has deleted offsets {needed:,} to {first - 1:,} of {self._topic}[{number}], "
                     f"which table {self._step.table.name} has not stored",
                     hint="start the workers, and wait for a checkpoint; `fluvial plan` shows what can be restored",
                 )
-        _run_to_end(self._read_log(partitions, ranges))
+        _run_to_end(self._read_log(ranges))
 
-    async def _read_log(self, partitions: dict[int, TablePartition], ranges: Mapping[int, tuple[int, int]]) -> None:
+    async def _read_log(self, ranges: Mapping[int, tuple[int, int]]) -> None:
         async with LogReader(self._settings.kafka, {self._topic}, wait_ms=FETCH_WAIT_MS) as log:
             async for batch in read_batches(log, self._topic, ranges):
                 self.check()
                 _, end = ranges[batch.partition]
-                partitions[batch.partition] = self._apply(
-                    partitions[batch.partition], before_offset(batch.columns(), end)
-                )
+                records = before_offset(batch.columns(), end)
+                self._current[batch.partition] = self._apply(self._current[batch.partition], records)
 
     def _apply(self, partition: TablePartition, records: RecordColumns) -> TablePartition:
         """Do with a batch what the stage of a worker does."""

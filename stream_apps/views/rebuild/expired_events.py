@@ -42,6 +42,7 @@ EXPIRED_EVENTS = (
 class FrozenSource:
     """A view whose checkpoint has a frozen state, or a table whose list has one."""
 
+    partition: int
     name: str
     horizon_ms: int
     next_offset: int
@@ -107,7 +108,7 @@ class ExpiredEvents:
             ChangeError: it cannot be read.
         """
         source = self._find_sources(self._find_digest(step))[number]
-        if (component := self._load_intact(source, number)) is None:
+        if (component := self._load_intact(source)) is None:
             raise ChangeError(
                 f"cannot read what {source.name} keeps of the expired events of {self.table_name}",
                 hint="repeat the command. If a file is lost, run `fluvial storage restore BACKUP`; "
@@ -125,10 +126,10 @@ class ExpiredEvents:
         if not self._horizons or not self._keeps_groups():
             return {}
         sources: dict[str, dict[int, FrozenSource]] = {}
-        for number, source in sorted(self._list_candidates(), key=lambda one: self._rank(one[-1])):
+        for source in sorted(self._list_candidates(), key=self._rank):
             own = sources.setdefault(source.stored_digest, {})
-            if number not in own and (not self._recipe.accepts_losses or self._load_intact(source, number)):
-                own[number] = source
+            if source.partition not in own and (not self._recipe.accepts_losses or self._load_intact(source)):
+                own[source.partition] = source
         return sources
 
     def _keeps_groups(self) -> bool:
@@ -146,7 +147,7 @@ class ExpiredEvents:
             return ""
         return f"the former {count} partitions of topic {self._recipe.step.table.topic}. Add them with Kafka's tools"
 
-    def _list_candidates(self) -> Iterator[tuple[int, FrozenSource]]:
+    def _list_candidates(self) -> Iterator[FrozenSource]:
         table = self._recipe.step.name
         of_table = ((one.number, table, one.component) for one in self._former.partitions)
         of_views = (one for one in self._former.list_components() if one[1] != table)
@@ -154,11 +155,8 @@ class ExpiredEvents:
             if FROZEN_AT in component and self._can_reach_horizon(component, number):
                 for digest, complete_from in component[FROZEN_STEPS].items():
                     began_late = digest in component.get(LATE_STEPS, ())
-                    yield (
-                        number,
-                        FrozenSource(
-                            name, component[FROZEN_AT], component["next_offset"], complete_from, began_late, digest
-                        ),
+                    yield FrozenSource(
+                        number, name, component[FROZEN_AT], component["next_offset"], complete_from, began_late, digest
                     )
 
     def _can_reach_horizon(self, component: Component, number: int) -> bool:
@@ -174,12 +172,12 @@ class ExpiredEvents:
         is_of_view = source.name != self._recipe.step.name
         return source.began_late, is_of_view, rank_completeness(source.complete_from), -source.next_offset
 
-    def _load_intact(self, source: FrozenSource, number: int) -> Component | None:
+    def _load_intact(self, source: FrozenSource) -> Component | None:
         """Return None if its checkpoint or one of the state's files is lost."""
         if source.name == self._recipe.step.name:
-            component = self._former.partitions[number].component
+            component = self._former.partitions[source.partition].component
         else:
-            component = self._load_components(source.name).get(number, {})
+            component = self._load_components(source.name).get(source.partition, {})
         if component.get(FROZEN_AT) != source.horizon_ms:
             return None
         try:

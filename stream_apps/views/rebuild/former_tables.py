@@ -230,20 +230,17 @@ class FormerTable:
         )
         return max((component["next_offset"] for component in next(states, {}).values()), default=0)
 
-    def open(self, partition: FormerPartition) -> StoredTable:
-        """Return the rows of a partition that need no conversion, under the present declaration."""
-        return self._open(partition, self.step.table)
+    def open(self, partition: FormerPartition, declared: SqlTable | None = None) -> StoredTable:
+        """Return the rows of a partition without converting them, by default under the present declaration."""
+        table = open_table(declared or self.step.table, self.workspace, partition.number)
+        table.restore(partition.component["arrays"])
+        return table
 
     def open_unedited(self, partition: FormerPartition) -> StoredTable:
         """Return the rows of a partition, under the former declaration."""
         # The copies of 0.3 have been merged under the present one.
         is_merged = partition.number not in self.snapshots and partition.history.periods
-        return self._open(partition, self.step.table if is_merged else self.edit.former)
-
-    def _open(self, partition: FormerPartition, declared: SqlTable) -> StoredTable:
-        table = open_table(declared, self.workspace, partition.number)
-        table.restore(partition.component["arrays"])
-        return table
+        return self.open(partition, self.step.table if is_merged else self.edit.former)
 
     def _add_listed_partitions(self) -> None:
         deployment = self._checkpoints.deployment

@@ -43,7 +43,9 @@ async def delete_old_view_rows(
             if frozen is not None:
                 times = restore_rows(layout, rows.select([frozen.column, EXACT]))
                 is_kept = is_old & find_frozen(times, frozen) & ~find_expired(layout, rows, now_ms())
-                await _publish_again(publisher, encoder, view, rows.filter(is_kept), generation)
+                await publish_frozen_rows(
+                    publisher, encoder, view, rows.filter(is_kept).drop_columns(VERSION), generation
+                )
                 is_old &= ~is_kept
             if count := int(is_old.sum()):
                 # The last version before the generation: a row that the workers write meanwhile stays.
@@ -54,10 +56,10 @@ async def delete_old_view_rows(
     return deleted
 
 
-async def _publish_again(
+async def publish_frozen_rows(
     publisher: Publisher, encoder: Encoder, view: PlannedView, cells: pa.Table, generation: int
 ) -> None:
     """Give frozen rows the first version of a generation. Only a write applies a changed retention of the view to them."""
     if len(cells):
-        records = cells_to_records(view, cells.drop_columns(VERSION), generation, 0)
+        records = cells_to_records(view, cells, generation, 0)
         await (await publisher.publish(records.topic, records.keys, encoder.encode(records.columns)))

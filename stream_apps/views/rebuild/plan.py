@@ -65,6 +65,7 @@ class ViewPlanner:
         self._deployed = sources.deployed
         self._rebuilds = rebuilds
         self._options = options
+        self._last = sources.deployed.deployment.rebuilds.get(view.name, Rebuild("", 0, "done"))
         self._generation = sources.deployed.deployment.generation(view.name)
         spec = sources.catalog.results[view.name].spec
         self._table = compare_table(sources.rows.session, sources.settings.cassandra.keyspace, spec, self._generation)
@@ -91,11 +92,10 @@ class ViewPlanner:
             reasons.append("its table differs")
         if name in self._options.rebuild:
             reasons.append("--rebuild names it")
-        last = self._deployed.deployment.rebuilds.get(name)
-        if last is not None and last.archive and last.status in ("paused", "archive"):  # version 0.3 has begun it
+        if self._last.archive and self._last.status in ("paused", "archive"):  # version 0.3 has begun it
             reasons.append("its last rebuild was interrupted")
         if self._has_state:
-            is_being_replaced = last is not None and last.is_held and self._may_have_unwritten_frozen_rows()
+            is_being_replaced = self._last.is_held and self._may_have_unwritten_frozen_rows()
             if self._table.is_missing and not is_being_replaced:
                 reasons.append("its table is missing")
             if self._deployed.is_generation_raised:
@@ -203,16 +203,14 @@ class ViewPlanner:
 
     def _may_have_unwritten_frozen_rows(self) -> bool:
         """Return whether only its result topic may have them, with new names. Sinks would skip them after another rebuild."""
-        last = self._deployed.deployment.rebuilds.get(self.view.name)
-        if last is None or not (last.is_unfinished and last.frozen_rows and self.view.declared.renames):
+        if not (self._last.is_unfinished and self._last.frozen_rows and self.view.declared.renames):
             return False
-        return self._edit is None or not (last.is_held and self._edit.new_names)
+        return self._edit is None or not (self._last.is_held and self._edit.new_names)
 
     def _has_stopped(self) -> bool:
         """Return whether it is paused, left out or removed."""
-        last = self._deployed.deployment.rebuilds.get(self.view.name)
         components = list_components(self.view.name, self._deployed)
-        is_removed = last is not None and last.status == "removed" and not self._is_new
+        is_removed = self._last.status == "removed" and not self._is_new
         return is_removed or any(PAUSED in component or component.get(IS_LEFT_OUT) for component in components)
 
     def _choose_generation(self, damage: Damage) -> int:
@@ -243,11 +241,10 @@ class ViewPlanner:
 
     def _find_earlier_losses(self) -> Iterator[AcceptedLoss]:
         """Yield the losses of its tables that only the record of rebuilds still shows."""
-        rebuilds = self._deployed.deployment.rebuilds
-        own = rebuilds.get(self.view.name)
+        rebuilds = list(self._deployed.deployment.rebuilds.values())
         for name, topic in self.view.table_topics.items():
             # A table that is new to this view has the losses that other views have accepted.
-            readers = [own] if own and any(table.topic == topic for table in own.tables) else list(rebuilds.values())
+            readers = [self._last] if any(table.topic == topic for table in self._last.tables) else rebuilds
             kinds = ("lost", "split") if self.view.needs_keys_together(name) else ("lost",)
             losses = dict.fromkeys(loss for reader in readers for loss in reader.losses)
             yield from (loss for loss in losses if loss.topic == topic and loss.kind in kinds)

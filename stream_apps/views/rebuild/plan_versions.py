@@ -41,20 +41,21 @@ def settle_versions(settings: Settings, catalog: Catalog, deployment: Deployment
 def advise_rebuild(view: PlannedView, deployed_digest: str) -> None:
     """Log what a view would gain from the newest plan, if it has an earlier one."""
     name = view.name
-    if warning := _describe_faults(view, deployed_digest):
+    deployed = view.as_deployed([deployed_digest])
+    if warning := _describe_faults(view, deployed):
         log.warning("%s", warning)
-    elif view.as_deployed([deployed_digest]) is not view and (view.has_improved_plan or view.sorts_backlogs):
+    elif deployed is not view and (view.has_improved_plan or view.sorts_backlogs):
         log.info("view %s keeps its earlier plan; `fluvial apply --rebuild %s` gives it a better one", name, name)
 
 
 def list_fault_notes(views: Iterable[PlannedView], deployed: Deployed) -> list[str]:
     """Return a note for each view whose checkpoints have a plan that can give wrong rows."""
-    return [note for view in views if (note := _describe_faults(view, _find_version(view, deployed).digest))]
+    return [note for view in views if (note := _describe_faults(view, _find_version(view, deployed)))]
 
 
-def _describe_faults(view: PlannedView, deployed_digest: str) -> str | None:
+def _describe_faults(view: PlannedView, deployed: PlannedView) -> str | None:
     problems = ", and ".join(sorted(fault.value for fault in view.faults - MINOR_FAULTS))
-    if not problems or view.as_deployed([deployed_digest]).version >= view.in_version(4).version:
+    if not problems or deployed.version >= view.in_version(4).version:
         return None
     return f"View {view.name} may have wrong rows: its plan {problems}; run `fluvial apply --rebuild {view.name}`."
 

@@ -14,9 +14,9 @@ from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.stored_rows import StoredRows
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.declare.renames import resolve_renames
-from fluvial.stream_apps.views.messages.result_records import cells_to_records
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild.edits.casts import cast_values
+from fluvial.stream_apps.views.rebuild.old_rows import publish_frozen_rows
 from fluvial.stream_apps.views.results.layout import PLACE, ROW_ID, ViewLayout, carrier_type
 from fluvial.stream_apps.views.results.rows import find_expired, restore_rows, run_query, store_rows
 from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
@@ -142,6 +142,5 @@ async def publish_converted_rows(
             if is_frozen is None or not is_frozen.any():
                 continue
             cells = edit.convert_cells(former_cells.filter(is_frozen))
-            if len(cells := cells.filter(~find_expired(view.layout, cells, now_ms()))):
-                records = cells_to_records(view, cells, deployment.generation(view.name), 0)
-                await (await publisher.publish(records.topic, records.keys, encoder.encode(records.columns)))
+            cells = cells.filter(~find_expired(view.layout, cells, now_ms()))
+            await publish_frozen_rows(publisher, encoder, view, cells, deployment.generation(view.name))
