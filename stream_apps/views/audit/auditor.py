@@ -107,8 +107,11 @@ class ViewAuditor:
         return bool(row_key and self._read_erased_fields(TABLE_PREFIX + name, table.topic) - set(row_key))
 
     def _has_horizon(self, name: str) -> bool:
-        states = (one.values["components"].get(TABLE_PREFIX + name) for one in self._checkpoints.poll().values())
+        states = self._read_states(TABLE_PREFIX + name)
         return any(TableHistory.from_json(state["history"]).horizon_ms for state in states if state)
+
+    def _read_states(self, step: str) -> list[Mapping[str, Any]]:
+        return [manifest.values["components"].get(step, {}) for manifest in self._checkpoints.poll().values()]
 
     def _read_erased_fields(self, step: str, topic: str) -> set[str]:
         return read_marked_fields(self._settings.kafka, topic, step, self._deployment.generation(step))
@@ -136,10 +139,9 @@ class ViewAuditor:
             return AuditedView(view.name, doubts=(doubt,))
 
     def _is_deployed(self) -> bool:
-        states = [manifest.values["components"].get(self._view.name) for manifest in self._checkpoints.poll().values()]
         if self._rebuild is not None:
             return self._rebuild.status == "done" and self._rebuild.digest in self._view.digests
-        return all(state["fingerprint"] in self._view.digests for state in states if state)
+        return all(state["fingerprint"] in self._view.digests for state in self._read_states(self._view.name) if state)
 
     def _open_logs(self, registry: Registry) -> dict[str, TableInput]:
         view = self._view
@@ -207,10 +209,7 @@ class ViewAuditor:
 
     def _read_clocks(self) -> list[int]:
         """Return the value of ``now()`` in each partition, as of its checkpoint."""
-        states = (
-            manifest.values["components"].get(self._view.name, {}) for manifest in self._checkpoints.poll().values()
-        )
-        return [state.get(CLOCK_MS, 0) for state in states] or [0]
+        return [state.get(CLOCK_MS, 0) for state in self._read_states(self._view.name)] or [0]
 
     def _summarize(
         self, equal: int, differences: Sequence[ViewDifference], excuses: Mapping[str, str], doubts: Sequence[str]

@@ -18,7 +18,7 @@ from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.declare.column_types import NamedTypes, expand_named_types
 from fluvial.stream_apps.views.declare.definitions import ColumnDefault, Location, SqlColumn
 from fluvial.stream_apps.views.declare.options import suggest_name
-from fluvial.stream_apps.views.declare.outside_state import DEFINITIONS, find_cause
+from fluvial.stream_apps.views.declare.outside_state import find_cause
 from fluvial.stream_apps.views.declare.tokens import Token
 
 # Stands for a text while the rest of an expression is rewritten. SQL has no null characters.
@@ -162,13 +162,7 @@ def _is_enclosed(tokens: Sequence[Token]) -> bool:
 
 
 def _has_outside_state(function: str) -> bool:
-    return bool(re.fullmatch(_STATE_FUNCTIONS, function) or find_cause(function, _list_definitions()))
-
-
-@cache
-def _list_definitions() -> dict[str, str | None]:
-    with _database().cursor() as cursor:
-        return dict(cursor.execute(f"SELECT {DEFINITIONS}").fetchall()[0][0])
+    return bool(re.fullmatch(_STATE_FUNCTIONS, function) or find_cause(function))
 
 
 def _refuse_expression(subject: str, error: Exception, location: Location, columns: Sequence[str]) -> NoReturn:

@@ -1,8 +1,9 @@
-"""Asks DuckDB about types, texts and the syntax of queries."""
+"""Asks DuckDB about its functions, types, texts and the syntax of queries."""
 
 import json
 import re
 from functools import cache, lru_cache
+from typing import NamedTuple
 
 import duckdb
 
@@ -17,6 +18,27 @@ _DEEP_LIST = re.compile(r"(\[[\s\d]*\]\s*){100}")
 
 
 _database = cache(connect_duckdb)
+
+
+class BuiltIn(NamedTuple):
+    """One overload of a function of DuckDB. Only the ``kind`` "macro" has ``parameters`` and a ``definition``."""
+
+    name: str
+    kind: str
+    is_volatile: bool
+    parameters: list[str]
+    definition: str
+
+
+@cache
+def list_built_ins() -> list[BuiltIn]:
+    """Return DuckDB's catalogue of functions. Each query of it builds all of it again."""
+    with _database().cursor() as cursor:
+        cursor.execute(
+            "SELECT function_name, function_type, (stability = 'VOLATILE') IS true, "
+            "if(function_type = 'macro', parameters, []), coalesce(macro_definition, '') FROM duckdb_functions()"
+        )
+        return [BuiltIn(*row) for row in cursor.fetchall()]
 
 
 def read_text(token: Token) -> str:

@@ -79,8 +79,9 @@ class TablePartition:
 
 
 class TableReader:
-    """Reads one table. Blocking, and not thread-safe. A further read only costs what has happened since, and leaves earlier results as they are.
+    """Reads one table. Blocking, and not thread-safe.
 
+    A further read only costs what has happened since, and leaves earlier results as they are.
     Methods raise a `FluvialError` if a server does not answer, or the checkpoints are damaged.
 
     Attributes:

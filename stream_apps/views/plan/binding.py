@@ -39,7 +39,7 @@ MAX_VALID_QUERIES = 1024
 
 class _BoundQuery(NamedTuple):
     select: str
-    columns: list[str]
+    columns: tuple[SqlColumn, ...]
 
 
 # By all that the binder sees. Services plan all views again at each edit. Errors are not kept, because they have locations.
@@ -70,42 +70,23 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
         view.functions,
     )
     if (bound := _valid_queries.get(inputs)) is None:
-        bound = _bind_query(view, tables, upstream, missing_hints)
+        with install_functions(_database()).cursor() as cursor:
+            define_functions(cursor, view.functions)
+            for table in tables:
+                create_stand_in(cursor, table.name, table.columns)
+            for other in upstream:
+                cursor.execute(f"CREATE TEMP VIEW {quote_name(other.name)} AS {other.select}")
+            bound = bind_query(view, cursor, missing_hints)
         if len(_valid_queries) >= MAX_VALID_QUERIES:
             _valid_queries.clear()
         _valid_queries[inputs] = bound
-    key = None if view.key is None else tuple(find_column(name, bound.columns, view.key_location) for name in view.key)
+    names = [column.name for column in bound.columns]
+    key = None if view.key is None else tuple(find_column(name, names, view.key_location) for name in view.key)
     return replace(view, select=bound.select, key=key)
 
 
-def _bind_query(
-    view: View, tables: Sequence[SqlTable], upstream: Sequence[View], missing_hints: dict[str, str]
-) -> _BoundQuery:
-    with install_functions(_database()).cursor() as cursor:
-        define_functions(cursor, view.functions)
-        for table in tables:
-            create_stand_in(cursor, table.name, table.columns)
-        for other in upstream:
-            cursor.execute(f"CREATE TEMP VIEW {quote_name(other.name)} AS {other.select}")
-        check_constant_sizes(view, cursor)
-        try:
-            columns = cursor.sql(f"FROM ({view.select}\n)").columns
-        except duckdb.Error as error:
-            if is_depth_error(str(error)):
-                refuse_nesting(view.select, view.location, f"view {view.name}")
-            if (select := _spell_out_clock(view, str(error))) != view.select:
-                view = replace(view, select=select)
-                check_clock_places(view)
-                return _bind_query(view, tables, upstream, missing_hints)
-            # Only this function tells the position of the error.
-            _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), missing_hints)
-        check_constants(view)
-        check_literals(view, _serialize_plan(cursor, view))
-    return _BoundQuery(view.select, columns)
-
-
-def bind_saved_view(view: View, cursor: Any) -> tuple[SqlColumn, ...]:
-    """Return the columns of a saved query. The cursor has all that it reads.
+def bind_query(view: View, cursor: Any, missing_hints: dict[str, str]) -> _BoundQuery:
+    """Check the query of a view or saved query with a cursor that has all that it reads.
 
     Raises:
         PipelineError: the query is invalid.
@@ -116,10 +97,15 @@ def bind_saved_view(view: View, cursor: Any) -> tuple[SqlColumn, ...]:
     except duckdb.Error as error:
         if is_depth_error(str(error)):
             refuse_nesting(view.select, view.location, f"view {view.name}")
-        _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), {})
+        if (select := _spell_out_clock(view, str(error))) != view.select:
+            view = replace(view, select=select)
+            check_clock_places(view)
+            return bind_query(view, cursor, missing_hints)
+        # Only this function tells the position of the error.
+        _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), missing_hints)
     check_constants(view)
     check_literals(view, _serialize_plan(cursor, view))
-    return tuple(SqlColumn(name, str(kind)) for name, kind in zip(relation.columns, relation.types, strict=True))
+    return _BoundQuery(view.select, tuple(map(SqlColumn, relation.columns, map(str, relation.types))))
 
 
 def create_stand_in(cursor: Any, name: str, columns: Sequence[SqlColumn]) -> None:

@@ -108,6 +108,12 @@ class Builder:
             return tuple((name, sql_type.replace(NULL_TYPE, "INTEGER")) for name, sql_type in described)
         return described
 
+    def list_types(self, inputs: Sequence[Node], expressions: Iterable[Tree]) -> list[str]:
+        """Return the types of expressions over the columns of some nodes."""
+        tables = ", ".join(f"__input{number}" for number in range(len(inputs)))
+        query = f"SELECT {', '.join(map(print_expression, expressions))} FROM {tables}"
+        return [sql_type for _, sql_type in self.describe(inputs, query)]
+
     def new_columns(self, inputs: Sequence[Node], expressions: Sequence[str], clauses: str) -> dict[str, str]:
         """Return a new column for each expression, with that expression."""
         described = self.describe(inputs, f"SELECT {', '.join(['1', *expressions])} {clauses}")[1:]

@@ -10,7 +10,7 @@ from dataclasses import replace
 from enum import IntEnum
 from functools import cache
 
-from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Exchange, Node, Recompute, ViewScan, find_functions
+from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Exchange, Node, Recompute, find_functions
 from fluvial.stream_apps.views.plan.traversal import list_nodes
 
 
@@ -29,9 +29,8 @@ def check_totals(last: Node) -> Node:
     def classify(node: Node) -> _Unchecked:
         if isinstance(node, Exchange):
             return _Unchecked.NOTHING
-        inputs = node.view.nodes[-1:] if isinstance(node, ViewScan) else node.inputs
         own = _Unchecked.ANSWERS if find_functions(node) else _Unchecked.NOTHING
-        unchecked = max([own, *map(classify, inputs)])
+        unchecked = max([own, *map(classify, node.sources)])
         return _Unchecked.TOTALS if unchecked and isinstance(node, Recompute) else unchecked
 
     for node in list_nodes(last):  # inputs first, so that a long plan needs no deep recursion

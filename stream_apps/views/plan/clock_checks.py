@@ -7,7 +7,7 @@ from typing import NoReturn
 from fluvial.stream_apps.views.declare.definitions import View
 from fluvial.stream_apps.views.declare.tokens import tokenize
 from fluvial.stream_apps.views.plan.clock import CLOCK_FUNCTIONS, CLOCK_HINT, is_clock
-from fluvial.stream_apps.views.plan.nodes import Map, Node, Recompute, Scan, ViewScan
+from fluvial.stream_apps.views.plan.nodes import Node, Recompute, Scan, ViewScan, list_sql
 from fluvial.stream_apps.views.plan.references import locate
 from fluvial.stream_apps.views.plan.syntax import Tree, find, parse_query, walk
 
@@ -30,7 +30,7 @@ def check_clock_is_planned(view: View, upstream: Sequence[View], nodes: Sequence
     if calls and not any(isinstance(node, Scan | ViewScan) for node in nodes):
         _refuse(*calls[0], "needs a table, whose epochs advance it")
     for node in nodes if calls else ():
-        if any(_has_call(view, text) for text in _list_texts(node)):
+        if any(_has_call(view, text) for text in list_sql(node)):
             is_whole = isinstance(node, Recompute) and node.fallback
             culprit, call = calls[0]
             _refuse(
@@ -38,12 +38,6 @@ def check_clock_is_planned(view: View, upstream: Sequence[View], nodes: Sequence
                 call,
                 "cannot be in a query that is computed as a whole" if is_whole else "cannot be compared in this way",
             )
-
-
-def _list_texts(node: Node) -> list[str]:
-    if isinstance(node, Map):
-        return [node.where, node.source, *node.computed.values()]
-    return [node.clauses, *node.select.values()] if isinstance(node, Recompute) else []
 
 
 def _has_call(view: View, sql: str) -> bool:

@@ -73,8 +73,7 @@ def _plan_comparisons(builder: Builder, node: Node, condition: Tree) -> Node | N
         return None
     if any(calls_function(operand) for operand in operands if not columns_of(operand)):
         return None  # the filter evaluates these again, in order to tell which rows it has passed on
-    texts = list(map(print_expression, (*values.values(), *bounds.values())))
-    types = [sql_type for _, sql_type in builder.describe([node], f"SELECT {', '.join(texts)} FROM __input0")]
+    types = builder.list_types([node], [*values.values(), *bounds.values()])
     # A comparison with a FLOAT rounds the other side, so their positions would not tell when it changes.
     if "FLOAT" in types or not (all(map(is_time, types)) or all(map(is_number, types))):
         return None
@@ -83,8 +82,8 @@ def _plan_comparisons(builder: Builder, node: Node, condition: Tree) -> Node | N
     node, columns = builder.compute(node, computed)
     replacements = dict(zip(map(signature, computed), columns, strict=True))
     replacements |= {
-        key: builder.new_column(sql_type, text)
-        for key, text, sql_type in zip(bounds, texts[1:], types[1:], strict=True)
+        key: builder.new_column(sql_type, print_expression(bound))
+        for (key, bound), sql_type in zip(bounds.items(), types[1:], strict=True)
     }
     clock = builder.new_column(_INSTANT, "now()")
     return ClockFilter(

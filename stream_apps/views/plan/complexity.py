@@ -15,6 +15,7 @@ import duckdb
 
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
+from fluvial.stream_apps.views.declare.grammar import list_built_ins
 from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
 from fluvial.stream_apps.views.plan.references import locate, path_of
@@ -25,7 +26,6 @@ from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
     column_of,
-    fetch_value,
     function_of,
     parse_query,
     walk,
@@ -168,12 +168,10 @@ def _count_expanded_terms(tree: Tree, aliases: Mapping[str, int]) -> int:
 @cache
 def _count_macro_mentions() -> dict[str, list[int]]:
     """Return how often each of DuckDB's macros mentions each of its parameters."""
-    macros = fetch_value(
-        "list((function_name, parameters, macro_definition)) FROM duckdb_functions() WHERE function_type = 'macro'"
-    )
     return {
-        name: [re.findall(r"\w+", definition).count(parameter) for parameter in parameters]
-        for name, parameters, definition in macros
+        macro.name: [re.findall(r"\w+", macro.definition).count(parameter) for parameter in macro.parameters]
+        for macro in list_built_ins()
+        if macro.kind == "macro"
     }
 
 

@@ -83,8 +83,7 @@ class LayoutChooser:
         # An order holds only within a partition.
         if time is None or self._view.order or self._is_top_within(key):
             return None
-        traits = self._nodes[-1].traits
-        has_one_row_per_time = traits.is_unique and set(traits.key) <= {self._outputs[name] for name in (*key, time)}
+        has_one_row_per_time = self._nodes[-1].traits.is_unique_by(self._outputs[name] for name in (*key, time))
         if has_one_row_per_time and self._truncations.is_whole_day(self._outputs[time]):
             return None
         return "month" if has_one_row_per_time and is_coarse(self._nodes, self._types, self._outputs[time]) else "day"

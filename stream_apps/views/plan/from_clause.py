@@ -157,9 +157,7 @@ def _plan_macro(environment: Environment, call: Tree) -> Relation:
         bounds = builder.new_columns([events.node], ["window_start", "window_end"], f"FROM {source}")
         node = multiply_rows(events.node, source, bounds)
         node = replace(node, traits=replace(node.traits, not_null=node.traits.not_null | set(bounds)))
-    return Relation(
-        node, (*events.fields, Field("window_start", node.columns[-2]), Field("window_end", node.columns[-1]))
-    )
+    return Relation(node, (*events.fields, *map(Field, WINDOW_BOUNDS, node.columns[-2:])))
 
 
 def take_conditions(builder: Builder, fields: Sequence[Field], conditions: list[Tree]) -> list[Tree]:
@@ -190,7 +188,8 @@ def _plan_product(builder: Builder, factors: Sequence[Relation], where: list[Tre
     conditions = take_conditions(builder, fields, where)
     node, *remaining = (factor.node for factor in factors)
     while remaining:
-        partner = next((other for other in remaining if _are_linked(node, other, conditions)), remaining[0])
+        linked = (other for other in remaining for condition in conditions if _links(condition, node, other))
+        partner = next(linked, remaining[0])
         remaining.remove(partner)
         applicable = [one for one in conditions if columns_of(one) <= {*node.columns, *partner.columns}]
         conditions = [one for one in conditions if one not in applicable]
@@ -198,9 +197,13 @@ def _plan_product(builder: Builder, factors: Sequence[Relation], where: list[Tre
     return Relation(node, fields)
 
 
-def _are_linked(left: Node, right: Node, conditions: Sequence[Tree]) -> bool:
-    equalities = [columns_of(condition) for condition in conditions if condition["type"] == "COMPARE_EQUAL"]
-    return any(set() < columns - set(left.columns) == columns & set(right.columns) < columns for columns in equalities)
+def _links(condition: Tree, left: Node, right: Node) -> bool:
+    """Return whether a condition is an equality that reads both nodes, and no other."""
+    columns = columns_of(condition)
+    from_left = columns & set(left.columns)
+    from_right = columns & set(right.columns)
+    links_both = bool(from_left and from_right)
+    return condition["type"] == "COMPARE_EQUAL" and links_both and columns == from_left | from_right
 
 
 def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relation:

@@ -1,7 +1,6 @@
 """Checks the Python functions of a deployment, and lets queries call them by their stored names."""
 
 from collections.abc import Iterable
-from functools import cache
 from typing import Any
 
 import duckdb
@@ -9,13 +8,14 @@ import duckdb
 from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.declare.definitions import View
 from fluvial.stream_apps.views.declare.functions import Function
+from fluvial.stream_apps.views.declare.grammar import list_built_ins
 from fluvial.stream_apps.views.declare.signatures import ValueType
+from fluvial.stream_apps.views.plan.database import MACRO_PARAMETERS
 from fluvial.stream_apps.views.plan.function_registry import register_function
 from fluvial.stream_apps.views.plan.function_values import find_class
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     export_type,
-    fetch_value,
     find,
     function_of,
     parse_expression,
@@ -42,12 +42,8 @@ def accept_function(function: Function[..., Any]) -> None:
 
 def is_built_in(name: str) -> bool:
     """Return whether a name in lower case is a function or keyword of views or of their readers."""
-    return name in _list_built_in_names() or name == "fill_gaps" or not _is_callable(name)
-
-
-@cache
-def _list_built_in_names() -> frozenset[str]:
-    return frozenset(fetch_value("list(DISTINCT lower(function_name)) FROM duckdb_functions()"))
+    is_of_duckdb = any(one.name.lower() == name for one in list_built_ins())
+    return is_of_duckdb or name in (*MACRO_PARAMETERS, "fill_gaps") or not _is_callable(name)
 
 
 def _is_callable(name: str) -> bool:

@@ -12,8 +12,7 @@ def id_columns_of_view(view: PlannedView, field: str) -> list[str]:
             copies |= {column for column, name in node.fields.items() if name == field}
         elif isinstance(node, Map):
             copies |= {column for column, expression in node.computed.items() if expression in copies}
-    outputs = zip(view.columns, view.outputs, strict=True)
-    return [column.name for column, output in outputs if column.name == field or output in copies]
+    return [name for name, output in view.output_by_name.items() if name == field or output in copies]
 
 
 def list_computed_keys(view: PlannedView, field: str) -> list[str]:
@@ -30,6 +29,5 @@ def list_computed_keys(view: PlannedView, field: str) -> list[str]:
             sources = columns_in(expressions.get(column, "")) & inputs or inputs
             if sources & derived:
                 derived.add(column)
-    outputs = {column.name: output for column, output in zip(view.columns, view.outputs, strict=True)}
     copies = id_columns_of_view(view, field)
-    return [name for name in view.key if outputs[name] in derived and name not in copies]
+    return [name for name in view.key if view.output_by_name[name] in derived and name not in copies]

@@ -37,8 +37,7 @@ def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
     operands = find(list(expression.values()), lambda part: part["class"] != "TYPE")
     if not all(cannot_fail(builder, node, operand) for operand in operands):
         return False
-    query = f"SELECT {', '.join(map(print_expression, (expression, *operands)))} FROM __input0"
-    result_type, *types = (sql_type for _, sql_type in builder.describe([node], query))
+    result_type, *types = builder.list_types([node], [expression, *operands])
     is_floating = "DOUBLE" in types and all(map(is_number, types))
     if expression["class"] in ("COMPARISON", "BETWEEN"):
         return len(set(types)) == 1 or is_floating or set(types) <= {"TINYINT", "SMALLINT", "INTEGER", "BIGINT"}
@@ -51,7 +50,7 @@ def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
 
 def is_safe_condition(builder: Builder, node: Node, condition: Tree) -> bool:
     """Like `cannot_fail`, which released plans depend on, but it also knows ``IN``, ``LIKE`` and narrow decimals."""
-    return _list_types(builder, node, [condition]) == {"BOOLEAN"} and _is_safe(builder, node, condition)
+    return builder.list_types([node], [condition]) == ["BOOLEAN"] and _is_safe(builder, node, condition)
 
 
 def _is_safe(builder: Builder, node: Node, expression: Tree) -> bool:
@@ -64,12 +63,7 @@ def _is_safe(builder: Builder, node: Node, expression: Tree) -> bool:
     operands = find(list(expression.values()), lambda part: part["class"] != "TYPE")
     if not all(_is_safe(builder, node, operand) for operand in operands):
         return False
-    types = _list_types(builder, node, operands)
+    types = set(builder.list_types([node], operands))
     if unifies_types:
         return len(types) == 1 or all(map(_NARROW_NUMBER.fullmatch, types))
     return types == {"VARCHAR" if reads_texts else "BOOLEAN"}
-
-
-def _list_types(builder: Builder, node: Node, expressions: list[Tree]) -> set[str]:
-    query = f"SELECT {', '.join(map(print_expression, expressions))} FROM __input0"
-    return {sql_type for _, sql_type in builder.describe([node], query)}

@@ -71,7 +71,7 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
         return filter_here(builder, plan_join(builder, left, right, kind, plain), calling)
     sides = _gather_sides(builder, left, right, conditions)
     traits = [node.traits for node in sides.nodes]
-    is_unique = [one.is_unique and set(one.key) <= set(key) for one, key in zip(traits, sides.keys, strict=True)]
+    is_unique = [one.is_unique_by(key) for one, key in zip(traits, sides.keys, strict=True)]
     anchor = int(kind == "RIGHT" or (kind == "INNER" and is_unique[0] and not is_unique[1]))
     is_filter = kind.endswith(("SEMI", "ANTI"))
     has_one_match = is_filter or kind.startswith("ASOF") or is_unique[1 - anchor]
@@ -201,21 +201,18 @@ def _split_equality(builder: Builder, left: Node, right: Node, condition: Tree) 
     if condition["type"] not in ("COMPARE_EQUAL", "COMPARE_NOT_DISTINCT_FROM"):
         return None
     for pair in ([condition["left"], condition["right"]], [condition["right"], condition["left"]]):
-        if not all(
-            set() < columns_of(part) <= set(node.columns) for part, node in zip(pair, (left, right), strict=True)
-        ):
+        left_columns, right_columns = map(columns_of, pair)
+        reads_own_sides = left_columns <= set(left.columns) and right_columns <= set(right.columns)
+        if not (left_columns and right_columns and reads_own_sides):
             continue
-        texts = [print_expression(part) for part in pair]
-        types = [
-            kind for _, kind in builder.describe([left, right], f"SELECT {', '.join(texts)} FROM __input0, __input1")
-        ]
+        types = builder.list_types([left, right], pair)
         if types[0] == types[1]:
             return pair if can_be_scope(types[0]) else None
         if all(map(is_number, types)) or all(map(is_time, types)):
             common = builder.describe([], f"SELECT coalesce(NULL::{types[0]}, NULL::{types[1]})")[0][1]
             return [
                 parse_expression(text if kind == common else f"CAST({text} AS {common})")
-                for text, kind in zip(texts, types, strict=True)
+                for text, kind in zip(map(print_expression, pair), types, strict=True)
             ]
     return None
 

@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any, NoReturn
 
-from fluvial.formats.quoting import quote_name, quote_text
+from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.declare.definitions import Macro, MacroForm, MacroParameter, View
+from fluvial.stream_apps.views.declare.grammar import list_built_ins
 from fluvial.stream_apps.views.plan.hidden_columns import find_hidden_column, has_own_names, qualify_columns
 from fluvial.stream_apps.views.plan.origins import Origins, copy_tree, without_origins
 from fluvial.stream_apps.views.plan.references import split_table_name
@@ -22,11 +23,11 @@ from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
     column_of,
-    fetch_value,
     find,
     function_of,
     integer_of,
     is_aggregate,
+    move_receiver,
     parse_expression,
     parse_query,
     rewrite,
@@ -36,7 +37,6 @@ from fluvial.stream_apps.views.plan.syntax import (
 MAX_EXPANDED_TERMS = 20_000
 # DuckDB's own macros over an aggregate that needs an order. They accept no ORDER BY.
 _UNORDERED_MACROS = ("json_group_array", "json_group_object", "json_group_structure", "variant_group_array")
-_SCHEMAS = ("main", "system", "pg_catalog")
 
 
 def calls_macro(tree: Tree, macros: Mapping[str, Macro]) -> bool:
@@ -54,9 +54,7 @@ def _is_unordered_macro(part: Tree) -> bool:
 
 @cache
 def _describe_built_in(name: str) -> Macro:
-    parameters, body = fetch_value(
-        f"(parameters, macro_definition) FROM duckdb_functions() WHERE function_name = {quote_text(name)}"
-    )
+    parameters, body = next((one.parameters, one.definition) for one in list_built_ins() if one.name == name)
     return Macro(name, (MacroForm(tuple(map(MacroParameter, parameters)), f"SELECT {body}", is_table=False),))
 
 
@@ -154,7 +152,7 @@ class MacroExpander(ScopedRewriter):
 
     def _bind_arguments(self, macro: Macro, call: Tree, culprit: Tree) -> tuple[MacroForm, dict[str, Tree]]:
         """Return the form that a call means, and the value of each of its parameters by their names in lower case."""
-        given = _move_receiver(call)["arguments"]
+        given = move_receiver(call)["arguments"]
         positional = [argument["expression"] for argument in given if not argument["name"]]
         named = {argument["name"].lower(): argument["expression"] for argument in given if argument["name"]}
         form = next((form for form in macro.forms if len(given) in form.argument_counts), macro.forms[0])
@@ -184,16 +182,6 @@ def _keep_value(written: Tree, expanded: Tree) -> Tree:
     return _fill("coalesce(value)", expanded) if is_new_number else expanded
 
 
-def _move_receiver(call: Tree) -> Tree:
-    """Return ``f(a, b)`` for ``a.f(b)``, in which the parser takes ``a`` for a schema."""
-    *receiver, function = call["qualified_name"]["path"]
-    if not receiver or receiver[-1].lower() in _SCHEMAS:
-        return call
-    column = without_origins(parse_expression("a")) | {"column_names": receiver}
-    arguments = [{"name": "", "expression": column | {"query_location": call["query_location"]}}, *call["arguments"]]
-    return call | {"schema": "", "catalog": "", "qualified_name": {"path": [function]}, "arguments": arguments}
-
-
 def _substitute(tree: Any, arguments: Mapping[str, Tree]) -> Any:
     """Return a part of a body with arguments instead of parameters."""
     if isinstance(tree, list):
@@ -204,7 +192,7 @@ def _substitute(tree: Any, arguments: Mapping[str, Tree]) -> Any:
     if name.lower() in arguments:
         return _select_members(arguments[name.lower()], members) | {"alias": tree["alias"]}
     if function_of(tree) and tree["qualified_name"]["path"][0].lower() in arguments:
-        tree = _move_receiver(tree)
+        tree = move_receiver(tree)
     if hidden := list_lambda_parameters(tree):
         arguments = {name: value for name, value in arguments.items() if name not in hidden}
     tree = {key: _substitute(child, arguments) for key, child in tree.items()}

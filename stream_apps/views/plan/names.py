@@ -14,6 +14,7 @@ from fluvial.stream_apps.views.plan.syntax import (
     function_of,
     is_aggregate,
     is_subquery,
+    move_receiver,
     parse_expression,
     parse_query,
     print_expression,
@@ -204,15 +205,8 @@ class Namespace:
 def _spell_out(call: Tree) -> Tree:
     """Return a call that keeps its meaning when columns are renamed: ``lower(a)`` for ``a.lower()``, and named members."""
     arguments = call.get("arguments", [])
-    *receiver, function = call["qualified_name"]["path"]
-    if receiver and receiver[-1].lower() not in ("main", "system", "pg_catalog"):
-        first = {"name": "", "expression": reference("") | {"column_names": receiver}}
-        return call | {
-            "schema": "",
-            "catalog": "",
-            "qualified_name": {"path": [function]},
-            "arguments": [first, *arguments],
-        }
+    if (moved := move_receiver(call)) is not call:
+        return moved
     if function_of(call) == "alias":
         raise NotDivisibleError(Obstacle.ARGUMENT_NAME)
     if function_of(call) not in _NAMING_FUNCTIONS:

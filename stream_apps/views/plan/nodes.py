@@ -6,7 +6,7 @@ its inputs as ``__input0``, ``__input1`` and so on. Fields are part of the store
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
@@ -101,6 +101,10 @@ class Traits:
     not_null: frozenset[str] = frozenset()
     is_changing: bool = True
 
+    def is_unique_by(self, columns: Iterable[str]) -> bool:
+        """Return whether no two rows agree in some columns."""
+        return self.is_unique and set(self.key) <= set(columns)
+
 
 @dataclass(frozen=True, slots=True)
 class Reach:
@@ -158,6 +162,11 @@ class Node:
     columns: tuple[str, ...]
     traits: Traits = field(repr=False)
 
+    @property
+    def sources(self) -> tuple["Node", ...]:
+        """Its inputs; for the scan of a view, the last node of that view."""
+        return self.view.nodes[-1:] if isinstance(self, ViewScan) else self.inputs
+
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Scan(Node):
@@ -201,7 +210,9 @@ class Union(Node):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Recompute(Node):
-    """Stores its inputs, runs a statement over the parts that have changed, and passes on the difference from before.
+    """Any node with a state. The subclasses inherit fields, not behaviour: each says what it stores, and how it computes.
+
+    A plain one stores its inputs and output, runs its statement over the changed scopes, and passes on the difference.
 
     Attributes:
         kind: what it does.
@@ -277,7 +288,7 @@ class Partial:
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Total(Recompute):
-    """Counts, sums and extremes, which are updated from the changes alone.
+    """An incremental aggregate: counts, sums and extremes by group. Only a plain one also stores its input.
 
     Its statement reads changes, with their `SIGN`, and as ``__input1`` its own previous rows. Where that is not enough, because
     the maximum of a group was removed, it sets `IS_STALE`, and is run again over the group's rows without a previous one.
@@ -316,7 +327,7 @@ class Fold(Total):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Accumulate(Total):
-    """A total that stores only its output. It has no statement: compiled loops compute it.
+    """An aggregate that compiled loops update. It stores only its output, and has no statement.
 
     Attributes:
         can_subtract: whether it has only counts and exact sums. If not, an erasure makes it read its input again.
@@ -327,7 +338,7 @@ class Accumulate(Total):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Distinct(Accumulate):
-    """Counts the rows of each group, and passes on a change only when a group appears or disappears."""
+    """The distinct values of ``groups``. It stores a count of each, and passes on only that one appears or disappears."""
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -392,8 +403,13 @@ def is_unique_in(node: Node, access: Access) -> bool:
 
 def find_functions(node: Node) -> set[str]:
     """Return the stored names of the Python functions that a node calls."""
-    if isinstance(node, Map):
-        return find_stored_names(node.where, node.source, *node.computed.values())
     if isinstance(node, Fold) and node.mapping is not None:
         return find_functions(node.mapping)
-    return find_stored_names(node.clauses, *node.select.values()) if isinstance(node, Recompute) else set()
+    return find_stored_names(*list_sql(node))
+
+
+def list_sql(node: Node) -> list[str]:
+    """Return the expressions and clauses of a node's statement."""
+    if isinstance(node, Map):
+        return [node.where, node.source, *node.computed.values()]
+    return [node.clauses, *node.select.values()] if isinstance(node, Recompute) else []

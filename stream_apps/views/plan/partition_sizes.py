@@ -45,14 +45,14 @@ class _Partitions:
     def __init__(self, view: PlannedView) -> None:
         self._view = view
         self._layout = view.layout
-        self._outputs = {column.name: output for column, output in zip(view.columns, view.outputs, strict=True)}
+        self._outputs = view.output_by_name
         self._key = {self._outputs[name] for name in self._layout.partition_key if name in self._outputs}
         self._traits = view.nodes[-1].traits
         self._top = find_top(view.nodes[-1])
 
     def has_single_rows(self) -> bool:
         """Return whether the partition key identifies a row."""
-        return bool(self._key) and self._traits.is_unique and set(self._traits.key) <= self._key
+        return bool(self._key) and self._traits.is_unique_by(self._key)
 
     def is_unbounded(self) -> bool:
         """Return whether a partition keeps growing. The devices of a site, and other things that exist for long, don't count."""

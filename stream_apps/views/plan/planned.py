@@ -157,6 +157,11 @@ class PlannedView:
         return stored_digest in list_stored_forms(self.digest)
 
     @cached_property
+    def output_by_name(self) -> dict[str, str]:
+        """The column of the last node for each of ``columns``."""
+        return {column.name: output for column, output in zip(self.columns, self.outputs, strict=True)}
+
+    @cached_property
     def layout(self) -> ViewLayout:
         """How its table and result topic store its rows."""
         return derive_layout(self.original)
@@ -230,8 +235,7 @@ class PlannedView:
         """The topics in the order in which changes pass them. The shuffle topic recurs for each exchange of the longest way."""
         exchanges: dict[Node, int] = {}
         for node in (node for version in self.versions for part in version.parts for node in part.nodes):
-            inputs = node.view.nodes[-1:] if isinstance(node, ViewScan) else node.inputs
-            exchanges[node] = isinstance(node, Exchange) + max((exchanges[one] for one in inputs), default=0)
+            exchanges[node] = isinstance(node, Exchange) + max((exchanges[one] for one in node.sources), default=0)
         return [*self.table_topics.values(), *[self.shuffle_topic] * max(exchanges.values())]
 
     def needs_keys_together(self, table_name: str) -> bool:
@@ -317,9 +321,8 @@ def derive_layout(view: PlannedView) -> ViewLayout:
     key = view.key[:MAX_KEY_COLUMNS]
     if view.time is None:
         return ViewLayout(view.name, columns, key, None, None, 0 if key else SHARDS_PER_TABLE)
-    outputs = dict(zip(dict(columns), view.outputs, strict=True))
-    traits = view.nodes[-1].traits
-    has_one_row_per_time = traits.is_unique and set(traits.key) <= {outputs[name] for name in (*key, view.time)}
+    outputs = view.output_by_name
+    has_one_row_per_time = view.nodes[-1].traits.is_unique_by(outputs[name] for name in (*key, view.time))
     is_monthly = has_one_row_per_time and is_coarse(view.nodes, view.types, outputs[view.time])
     bucket: Literal["day", "month"] = "month" if is_monthly else "day"
     shards = 0 if key or has_one_row_per_time else SHARDS_PER_BUCKET

@@ -30,7 +30,7 @@ from fluvial.stream_apps.views.plan.syntax import (
     print_query,
     walk,
 )
-from fluvial.stream_apps.views.plan.time_column import choose_time, list_time_candidates
+from fluvial.stream_apps.views.plan.time_column import choose_time
 from fluvial.stream_apps.views.plan.top_rows import add_places
 from fluvial.stream_apps.views.plan.traversal import as_tree, count_tree_nodes, list_nodes, rewrite_nodes
 from fluvial.stream_apps.views.plan.versions import add_versions_5_and_6, plan_version_1, plan_version_2, plan_version_3
@@ -142,7 +142,8 @@ def _plan_first_versions(
     if key is None:
         key = tuple(names[column] for column in visible_key if names[column] not in (*times, *dict(order)))
     by_name = {table.name: table for table in tables}
-    time = choose_time(view, types, key, list_time_candidates(order, types, times))
+    order_times = [name for name, _ in order if is_time(types[name])]
+    time = choose_time(view, types, key, [*order_times, *times])
     columns = _list_columns(builder, result)
     layout = None
     if view.has_layout_options:

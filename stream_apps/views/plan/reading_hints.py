@@ -42,7 +42,6 @@ def _keeps_only_first_rank(view: PlannedView) -> bool:
 def _find_time(view: PlannedView, order: Sequence[SortKey]) -> str | None:
     """Return the only time of a view. Of several: that of its order, the start of its windows, or the time of its events."""
     times = list_times(view.layout)
-    outputs = dict(zip((column.name for column in view.columns), view.outputs, strict=True))
     event_columns = {
         column
         for node in view.nodes
@@ -54,6 +53,6 @@ def _find_time(view: PlannedView, order: Sequence[SortKey]) -> str | None:
         times,
         [key.column for key in order if key.column in times][:1],
         [name for name in times if name == "window_start"],
-        [name for name in times if outputs[name] in event_columns],
+        [name for name in times if view.output_by_name[name] in event_columns],
     )
     return next((names[0] for names in choices if len(names) == 1), None)

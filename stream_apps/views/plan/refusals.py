@@ -1,19 +1,18 @@
 """Refuses queries whose result is not decided by the rows of their tables. Workers would disagree about it."""
 
 from collections.abc import Collection, Iterator
-from functools import cache
 
 from fluvial.stream_apps.views.declare.definitions import View, check_name
 from fluvial.stream_apps.views.declare.habits import QUERY_HABITS, find_habit
-from fluvial.stream_apps.views.declare.outside_state import DEFINITIONS, find_cause
+from fluvial.stream_apps.views.declare.outside_state import find_cause
 from fluvial.stream_apps.views.declare.tokens import tokenize
 from fluvial.stream_apps.views.plan.clock import CLOCK_HINT, is_clock
 from fluvial.stream_apps.views.plan.clock_checks import check_clock_places
 from fluvial.stream_apps.views.plan.database import MACRO_PARAMETERS
 from fluvial.stream_apps.views.plan.from_clause import macro_arguments
-from fluvial.stream_apps.views.plan.references import locate
+from fluvial.stream_apps.views.plan.references import locate, split_table_name
 from fluvial.stream_apps.views.plan.single_rows import find_single_row_queries
-from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, fetch_value, function_of, parse_query, walk
+from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, function_of, parse_query, walk
 
 # The part of a query, what is wrong with it, and the way out.
 _Refusal = tuple[Tree, str, str]
@@ -71,10 +70,9 @@ def find_irrelevant_orders(query: Tree) -> set[int]:
     return set(map(id, (*parts, *find_single_row_queries(query))))
 
 
-@cache
 def explain_outside_state(function: str) -> tuple[str, str] | None:
     """Return what a function depends on besides its arguments, and the way out; None if there is nothing."""
-    match find_cause(function, _volatile_functions_and_macros()):
+    match find_cause(function):
         case "clock":
             return "the clock", f"write it with now(), and {CLOCK_HINT}"
         case "database":
@@ -82,11 +80,6 @@ def explain_outside_state(function: str) -> tuple[str, str] | None:
         case "chance":
             return "chance or other outside state", "use quantile_disc()" if "quantile" in function else _HASH_HINT
     return None
-
-
-@cache
-def _volatile_functions_and_macros() -> dict[str, str | None]:
-    return dict(fetch_value(DEFINITIONS))
 
 
 def _check_sample(part: Tree) -> Iterator[_Refusal]:
@@ -111,8 +104,7 @@ def _check_source(part: Tree) -> Iterator[_Refusal]:
         yield part, f"{function}() cannot be read by a view", hint
     elif parameters := MACRO_PARAMETERS.get(function):
         arguments = macro_arguments(part["function"])
-        events = arguments.get("events", {})
-        is_name = "column_names" in events or events.get("literal", {}).get("kind") == "STRING"
+        is_name = bool(split_table_name(arguments.get("events", {})))
         if not is_name or set(arguments) != set(parameters) or len(arguments_of(part["function"])) > len(parameters):
             hint = f"write {function}({', '.join(parameters)}), with the name of a table, view or WITH query"
             yield part, f"{function}() has the wrong arguments", hint

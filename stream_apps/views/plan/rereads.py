@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from fluvial.stream_apps.views.plan.costs import describe_node, estimate_costs
-from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Distinct, Join, Node, Recompute, Scan, ViewScan, is_time
+from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Distinct, Join, Node, Recompute, Scan, is_time
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
@@ -36,11 +36,10 @@ def classify_nodes(view: PlannedView) -> tuple[set[Node], set[Node]]:
     busy: set[Node] = set()
     for part in view.parts:
         for node in part.nodes:
-            inputs = node.view.nodes[-1:] if isinstance(node, ViewScan) else node.inputs
             has_events = isinstance(node, Scan) and not node.traits.is_changing
-            if has_events or (not growing.isdisjoint(inputs) and not _has_timeless_groups(part, node)):
+            if has_events or (not growing.isdisjoint(node.sources) and not _has_timeless_groups(part, node)):
                 growing.add(node)
-            if has_events or (not busy.isdisjoint(inputs) and not isinstance(node, Distinct)):
+            if has_events or (not busy.isdisjoint(node.sources) and not isinstance(node, Distinct)):
                 busy.add(node)
     return growing, busy
 

@@ -6,7 +6,6 @@ query that reads such a table is bound when it is read.
 
 import re
 from collections.abc import Mapping, Sequence
-from functools import cache
 from typing import Any, NoReturn
 
 import duckdb
@@ -16,24 +15,17 @@ from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.views.declare.definitions import Location, Macro, SavedView, SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.declare.functions import restore_names
 from fluvial.stream_apps.views.declare.tokens import tokenize
-from fluvial.stream_apps.views.plan.binding import bind_saved_view, create_stand_in
+from fluvial.stream_apps.views.plan.binding import bind_query, create_stand_in
 from fluvial.stream_apps.views.plan.complexity import refusing_oversized
-from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.expansion import find_called_names
 from fluvial.stream_apps.views.plan.function_calls import define_functions
-from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.references import Reference, find_references
 from fluvial.stream_apps.views.plan.refusals import check_readable
 from fluvial.stream_apps.views.plan.refused_views import RefusedViews
 from fluvial.stream_apps.views.plan.resolving import ViewResolver, refuse_cycle
-from fluvial.stream_apps.views.plan.syntax import PLANNING_BYTES
+from fluvial.stream_apps.views.plan.syntax import open_cursor
 
 _READERS_TABLE = re.compile(r"alerts|series|(archived_|events_|raw:).+")
-
-
-@cache
-def _database() -> Any:
-    return open_database(PLANNING_BYTES)
 
 
 def check_saved(
@@ -48,7 +40,7 @@ def check_saved(
     if not saved and not graph.macros:
         refused.problems.raise_all()
         return {}
-    with install_functions(_database()).cursor() as cursor:
+    with open_cursor() as cursor:
         define_functions(cursor, graph.functions.values())
         checker = _SavedChecker(cursor, graph, views, resolver)
         checked = refused.run(saved, lambda: checker.check_view)
@@ -81,7 +73,7 @@ class _SavedChecker:
                 references = find_references(view)
                 is_created = [self._create_source(reference, (*readers, view.name)) for reference in references]
                 can_bind = all(is_created) and self._unbound_functions.isdisjoint(find_called_names([view.select]))
-                columns = bind_saved_view(view, self._cursor) if can_bind else ()
+                columns = bind_query(view, self._cursor, {}).columns if can_bind else ()
             sources = dict.fromkeys(reference.name.lower() for reference in references)
             self._saved[view.name] = SavedView(view, tuple(sources), columns)
         return self._saved[view.name]

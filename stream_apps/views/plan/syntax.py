@@ -9,6 +9,7 @@ from typing import Any
 import duckdb
 
 from fluvial.formats.quoting import quote_text
+from fluvial.stream_apps.views.declare.grammar import list_built_ins
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.function_registry import install_functions
 
@@ -36,34 +37,35 @@ def _open_planning_database() -> Any:
     return open_database(PLANNING_BYTES)
 
 
-def _planning_database() -> Any:
-    return install_functions(_open_planning_database())
+def open_cursor() -> Any:
+    """Return a connection to the planner's database, with temporary objects of its own."""
+    return install_functions(_open_planning_database()).cursor()
 
 
 def fetch_value(expression: str) -> Any:
     """Return the value of a constant expression."""
-    with _planning_database().cursor() as cursor:
+    with open_cursor() as cursor:
         return cursor.execute(f"SELECT {expression}").fetchall()[0][0]
 
 
 @lru_cache(4096)
 def describe(query: str) -> tuple[tuple[str, str], ...]:
     """Return the name and type of each column of a query, without running it. Raises DuckDB's error if it is invalid."""
-    with _planning_database().cursor() as cursor:
+    with open_cursor() as cursor:
         relation = cursor.sql(query)
         return tuple(zip(relation.columns, map(str, relation.types), strict=True))
 
 
 def describe_exported(query: str) -> list[str]:
     """Return the types that the columns of a query have after a round trip through Arrow."""
-    with _planning_database().cursor() as cursor:
+    with open_cursor() as cursor:
         return list(map(str, cursor.from_arrow(cursor.sql(query).limit(0).to_arrow_table()).types))
 
 
 @lru_cache(1024)
 def export_type(sql_type: str) -> tuple[str, Any]:
     """Return how DuckDB prints a type, and its type in Arrow. Raises DuckDB's error if the text is no type."""
-    with _planning_database().cursor() as cursor:
+    with open_cursor() as cursor:
         printed = str(cursor.sqltype(sql_type))
         return printed, cursor.sql(f"SELECT NULL::{printed}").to_arrow_table().schema.types[0]
 
@@ -71,7 +73,7 @@ def export_type(sql_type: str) -> tuple[str, Any]:
 @lru_cache(1024)
 def parse_type(sql_type: str) -> Any:
     """Return DuckDB's object for a type, which has an ``id`` and may have ``children``."""
-    with _planning_database().cursor() as cursor:
+    with open_cursor() as cursor:
         return cursor.sql(f"SELECT NULL::{sql_type}").types[0]
 
 
@@ -246,14 +248,15 @@ def rewrite_children(tree: Tree, replace: Callable[[Tree], Tree | None]) -> Tree
 def find(tree: Any, is_match: Callable[[Tree], bool]) -> list[Tree]:
     """Return the outermost expressions that match, outside of subqueries."""
     matches = []
-
-    def collect(expression: Tree) -> Tree | None:
-        if not is_match(expression):
-            return None
-        matches.append(expression)
-        return expression
-
-    rewrite(tree, collect)
+    pending = [tree]
+    while pending:
+        part = pending.pop()
+        if isinstance(part, list):
+            pending += reversed(part)
+        elif isinstance(part, dict) and "class" in part and is_match(part):
+            matches.append(part)
+        elif isinstance(part, dict):
+            pending += [child for name, child in reversed(part.items()) if name != "subquery"]
     return matches
 
 
@@ -276,7 +279,7 @@ def substitute(tree: Any, columns: dict[str, str]) -> Any:
 
 @cache
 def _aggregate_names() -> frozenset[str]:
-    names = fetch_value("list(DISTINCT function_name) FROM duckdb_functions() WHERE function_type = 'aggregate'")
+    names = (one.name for one in list_built_ins() if one.kind == "aggregate")
     return frozenset((*names, *_AGGREGATE_MACROS))
 
 
@@ -303,3 +306,13 @@ def is_subquery(expression: Tree) -> bool:
 def is_unnesting(expression: Tree) -> bool:
     """Return whether an expression makes several rows of one."""
     return function_of(expression) in _UNNESTING
+
+
+def move_receiver(call: Tree) -> Tree:
+    """Return ``f(a, b)`` for ``a.f(b)``, in which the parser takes ``a`` for a schema; any other call as it is."""
+    *receiver, function = call["qualified_name"]["path"]
+    if not receiver or receiver[-1].lower() in ("main", "system", "pg_catalog"):
+        return call
+    column = parse_expression("a") | {"column_names": receiver, "query_location": call["query_location"]}
+    arguments = [{"name": "", "expression": column}, *call["arguments"]]
+    return call | {"schema": "", "catalog": "", "qualified_name": {"path": [function]}, "arguments": arguments}

@@ -5,12 +5,6 @@ from collections.abc import Mapping, Sequence
 from fluvial.stream_apps.views.declare.definitions import View
 from fluvial.stream_apps.views.declare.options import find_column
 from fluvial.stream_apps.views.plan.nodes import is_time
-from fluvial.stream_apps.views.results.layout import Order
-
-
-def list_time_candidates(order: Order, types: Mapping[str, str], identifying_times: Sequence[str]) -> list[str]:
-    """Return the times in a view's ``order``, and then those that tell its rows apart."""
-    return [*(name for name, _ in order if is_time(types[name])), *identifying_times]
 
 
 def choose_time(view: View, types: Mapping[str, str], key: Sequence[str], candidates: Sequence[str]) -> str | None:

@@ -45,9 +45,8 @@ class _Rounding:
 
 def find_time_step(view: PlannedView, time: str) -> TimeStep | None:
     """Return the step of one of a view's columns; None if its values are not known to be regular."""
-    view = view.original
-    outputs = dict(zip((column.name for column in view.columns), view.outputs, strict=True))
-    tracer = _Tracer(view)
+    outputs = view.output_by_name
+    tracer = _Tracer(view.original)
     try:
         step = tracer.find_step(outputs[time])
         end = tracer.find_step(outputs["window_end"]) if time == "window_start" and "window_end" in outputs else None

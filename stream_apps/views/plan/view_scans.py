@@ -44,8 +44,7 @@ def scan_view(builder: Builder, view: PlannedView) -> Relation:
         view_digest=view.plan_digest,
         fields={renamed[output]: column.name for output, column in declared.items()},
     )
-    outputs = zip(view.outputs, view.columns, strict=True)
-    return Relation(scan, tuple(Field(column.name, renamed[output]) for output, column in outputs))
+    return Relation(scan, tuple(Field(name, renamed[output]) for name, output in view.output_by_name.items()))
 
 
 def rename_outputs(node: Node, sources: Mapping[str, str]) -> Node:
@@ -66,6 +65,6 @@ def _rename_traits(traits: Traits, new_names: Mapping[str, str]) -> Traits:
         traits,
         partitioning=partitioning,
         key=tuple(new_names[column] for column in traits.key if column in new_names),
-        is_unique=traits.is_unique and set(traits.key) <= new_names.keys(),
+        is_unique=traits.is_unique_by(new_names),
         not_null=frozenset(new_names[column] for column in traits.not_null if column in new_names),
     )

@@ -116,5 +116,5 @@ def fold_bounds(node: Fold, bounds: Bounds, types: Mapping[str, str], move: Move
 
 def scan_bounds(node: ViewScan, bounds: Bounds) -> Bounds:
     """Return the bounds of a scan, from those of the last node of its view."""
-    outputs = {column.name: output for column, output in zip(node.view.columns, node.view.outputs, strict=True)}
+    outputs = node.view.output_by_name
     return {column: bounds[outputs[name]] for column, name in node.fields.items() if outputs[name] in bounds}

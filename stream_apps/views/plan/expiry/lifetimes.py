@@ -9,7 +9,7 @@ from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.plan.expiry.frontiers import Cutoff, Frontiers, NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.links import rejects_old_rows
-from fluvial.stream_apps.views.plan.nodes import ClockFilter, Node, Recompute, Scan, ViewScan
+from fluvial.stream_apps.views.plan.nodes import ClockFilter, Node, Recompute, Scan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 # The last millisecond of 2023, a Sunday. The current day, week, month and year reach furthest back then.
@@ -52,9 +52,8 @@ class Lifetimes:
         # The nodes that still have a row for each expired event.
         self._detailed: set[Node] = set()
         for node in (node for part in view.parts for node in part.nodes if node in self.derived):
-            inputs = node.view.nodes[-1:] if isinstance(node, ViewScan) else node.inputs
             summarizes = isinstance(node, Recompute) and node.kind in _SUMMARIZING_KINDS
-            if isinstance(node, Scan) or not (summarizes or self._detailed.isdisjoint(inputs)):
+            if isinstance(node, Scan) or not (summarizes or self._detailed.isdisjoint(node.sources)):
                 self._detailed.add(node)
 
     def check(self) -> None:

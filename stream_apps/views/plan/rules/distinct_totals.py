@@ -8,12 +8,11 @@ The first exchange and its total are only needed if a bidder has rows in several
 keep their own total by day. The first totals keep their stored columns, so a rebuild continues their frozen states.
 """
 
-from collections.abc import Mapping
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, exchange, gather, is_gathered, unite_columns
 from fluvial.stream_apps.views.plan.nodes import Accumulate, Map, Node, Partial, Recompute, Total, Union, columns_in
-from fluvial.stream_apps.views.plan.rules.summaries import accumulate
+from fluvial.stream_apps.views.plan.rules.summaries import build_totals
 from fluvial.stream_apps.views.plan.traversal import before_exchange
 
 
@@ -58,7 +57,7 @@ def _count_values(builder: Builder, rows: Node, count: Accumulate, row_counts: l
     values = _gather_values(builder, values, [column for column in values.partials if column in read_columns])
     if flags:
         values = Map(inputs=(values,), columns=(*values.columns, *flags), traits=values.traits, computed=flags)
-    return replace(_accumulate(builder, values, count.groups, partials), columns=(*count.columns, *row_counts))
+    return replace(build_totals(builder, values, count.groups, partials), columns=(*count.columns, *row_counts))
 
 
 def _gather_values(builder: Builder, values: Accumulate, counts: list[str]) -> Node:
@@ -69,10 +68,4 @@ def _gather_values(builder: Builder, values: Accumulate, counts: list[str]) -> N
         return values
     partials = {builder.new_column("BIGINT", "partitions"): Partial("count")}
     partials |= {column: Partial("sum", column) for column in counts}
-    return replace(_accumulate(builder, exchange(values, groups), groups, partials), columns=values.columns)
-
-
-def _accumulate(builder: Builder, rows: Node, groups: tuple[str, ...], partials: Mapping[str, Partial]) -> Accumulate:
-    total = accumulate(builder, rows, groups, partials)
-    assert total is not None
-    return total
+    return replace(build_totals(builder, exchange(values, groups), groups, partials), columns=values.columns)

@@ -50,11 +50,8 @@ def aggregate_before_join(builder: Builder, node: Node) -> Node:
     totals = _aggregate_events(builder, node, extend_rows(events, of_events), join.accesses[side].scope, join.clauses)
     if totals is None:
         return node
-    sides = list(join.inputs)
-    sides[side] = exchange_like(sides[side], totals)
-    left, right = sides
     sources = {one: column for column, one in totals.partials.items()}
-    return merge_totals(builder, node, sources, extend_rows(join_sides(join, left, right), of_others))
+    return merge_totals(builder, node, sources, extend_rows(join_totals(join, side, totals), of_others))
 
 
 def extend_rows(node: Node, computed: Mapping[str, str]) -> Node:
@@ -83,14 +80,16 @@ def _aggregate_events(
     return replace(planner.build(), inputs=(events,))
 
 
-def join_sides(join: DeltaJoin, left: Node, right: Node) -> DeltaJoin:
-    """Return the same join of other inputs, with all their columns."""
-    columns = (*left.columns, *right.columns)
+def join_totals(join: DeltaJoin, events_side: int, totals: Node) -> DeltaJoin:
+    """Return the same join with totals instead of the events, and with all columns of its inputs."""
+    inputs = list(join.inputs)
+    inputs[events_side] = exchange_like(inputs[events_side], totals)
+    columns = tuple(column for source in inputs for column in source.columns)
     select = {name: join.select[name] for name in (SCOPE, POSITION)}
     select |= {f"{IDENTITY}{side}": f"__input{side}.{ID}" for side in (0, 1)}
     select |= {column: column for column in columns}
     traits = replace(join.traits, key=(), is_unique=False)
-    return replace(join, inputs=(left, right), columns=columns, select=select, traits=traits)
+    return replace(join, inputs=tuple(inputs), columns=columns, select=select, traits=traits)
 
 
 def merge_totals(builder: Builder, total: Total, sources: Mapping[Partial, str], joined: Node) -> Node:

@@ -29,8 +29,7 @@ def move_conditions_into_key(builder: Builder, node: Node) -> Node:
         if not sides or not is_safe_condition(builder, node.inputs[sides[0]], condition):
             return node
         conditions_by_side[sides[0]].append(condition)
-    label = node.fallible_condition
-    flags = [builder.new_column("BOOLEAN", label) for _ in node.inputs]
+    flags = [builder.new_column("BOOLEAN", node.fallible_condition) for _ in node.inputs]
     equalities = f"{node.safe_condition} AND ({flags[0]} = {flags[1]})"
     return replace(
         join,

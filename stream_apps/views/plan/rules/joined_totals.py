@@ -22,11 +22,11 @@ from fluvial.stream_apps.views.plan.nodes import (
     columns_in,
     find_functions,
 )
-from fluvial.stream_apps.views.plan.rules.eager_aggregation import extend_rows, join_sides, merge_totals
+from fluvial.stream_apps.views.plan.rules.eager_aggregation import extend_rows, join_totals, merge_totals
 from fluvial.stream_apps.views.plan.rules.key_joins import compares_only_keys
 from fluvial.stream_apps.views.plan.rules.summaries import accumulate
 from fluvial.stream_apps.views.plan.syntax import parse_expression
-from fluvial.stream_apps.views.plan.traversal import before_exchange, exchange_like, list_nodes
+from fluvial.stream_apps.views.plan.traversal import before_exchange, list_nodes
 
 
 def aggregate_before_joins(builder: Builder, root: Node) -> Node:
@@ -75,9 +75,7 @@ def _replace_totals(
     early = _aggregate_events(builder, extend_rows(events, of_events), join.accesses[side].scope, totals)
     if early is None:
         return {}
-    sides = list(join.inputs)
-    sides[side] = exchange_like(sides[side], early)
-    join = join_sides(join, *sides)
+    join = join_totals(join, side, early)
     read_columns = columns_in(*early.partials, *of_others.values()).union(*(total.groups for total in totals))
     join = replace(join, columns=tuple(column for column in join.columns if column in read_columns))
     sources = {one: column for column, one in early.partials.items()}

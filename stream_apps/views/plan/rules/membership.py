@@ -10,7 +10,7 @@ from dataclasses import replace
 from fluvial.stream_apps.views.plan.builder import Builder
 from fluvial.stream_apps.views.plan.joins import plan_subquery
 from fluvial.stream_apps.views.plan.nodes import Distinct, Join, Map, Node, Partial, Recompute, can_be_scope, columns_in
-from fluvial.stream_apps.views.plan.rules.summaries import accumulate
+from fluvial.stream_apps.views.plan.rules.summaries import build_totals
 from fluvial.stream_apps.views.plan.subqueries import has_only_where
 from fluvial.stream_apps.views.plan.syntax import Tree, column_of, is_subquery, parse_expression
 from fluvial.stream_apps.views.plan.traversal import before_exchange, exchange_like
@@ -26,8 +26,7 @@ def match_distinct_keys(builder: Builder, node: Node) -> Node:
     outer, inner = node.inputs
     key = set(node.accesses[1].scope)
     rows = before_exchange(inner)
-    is_unique = rows.traits.is_unique and set(rows.traits.key) <= key
-    if is_unique or not all(_follows_from(builder, rows, column, key) for column in inner.columns):
+    if rows.traits.is_unique_by(key) or not all(_follows_from(builder, rows, column, key) for column in inner.columns):
         return node
     return replace(node, inputs=(outer, exchange_like(inner, _plan_distinct(builder, rows, inner.columns))))
 
@@ -76,6 +75,5 @@ def _find_test(node: Recompute) -> Tree | None:
 
 
 def _plan_distinct(builder: Builder, rows: Node, columns: tuple[str, ...]) -> Node:
-    counts = accumulate(builder, rows, columns, {builder.new_column("BIGINT", "occurrences"): Partial("count")})
-    assert counts is not None
+    counts = build_totals(builder, rows, columns, {builder.new_column("BIGINT", "occurrences"): Partial("count")})
     return replace(Distinct(**vars(counts)), columns=columns)

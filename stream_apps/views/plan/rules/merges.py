@@ -22,7 +22,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     columns_in,
 )
 from fluvial.stream_apps.views.plan.rules.folds import can_fold
-from fluvial.stream_apps.views.plan.rules.summaries import accumulate, are_subtractable
+from fluvial.stream_apps.views.plan.rules.summaries import accumulate, are_subtractable, build_totals
 from fluvial.stream_apps.views.plan.traversal import list_nodes
 
 # The expressions that `TotalPlanner` writes.
@@ -70,8 +70,7 @@ def _merge_partials(builder: Builder, merge: Recompute, partials: Mapping[str, P
     columns = (*key, *partials)
     if not are_subtractable(builder, partials):
         return replace(Merge(**vars(merge), groups=key, partials=partials), columns=columns, select={}, clauses="")
-    total = accumulate(builder, source, key, {builder.new_column("BIGINT", "partitions"): Partial("count")})
-    assert total is not None
+    total = build_totals(builder, source, key, {builder.new_column("BIGINT", "partitions"): Partial("count")})
     return replace(total, kind="merge", partials={**total.partials, **partials}, columns=columns, traits=merge.traits)
 
 

@@ -6,7 +6,7 @@ days → join ← days        becomes     days ─┬─ select → join
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder
 from fluvial.stream_apps.views.plan.digests import digest_plan
@@ -14,24 +14,15 @@ from fluvial.stream_apps.views.plan.nodes import Map, Node, Recompute
 from fluvial.stream_apps.views.plan.traversal import list_nodes
 
 
-@dataclass(frozen=True, slots=True)
-class _Shape:
-    """Equal for nodes that compute the same columns in the same order, whatever their names."""
-
-    inputs: tuple[int, ...]
-    digest: str
-
-
 def share_subplans(builder: Builder, tree: Node) -> Node:
     """Return a plan in which repeated stateful nodes of an unpruned tree occur once."""
-    numbers: dict[_Shape, int] = {}
-    shape_of: dict[Node, int] = {}
+    # Nodes have the same shape if they compute the same columns in the same order, whatever their names.
+    shape_of: dict[Node, str] = {}
     for node in list_nodes(tree):
-        digest = digest_plan([[source.columns for source in node.inputs], node], builder.types)
-        shape = _Shape(tuple(shape_of[source] for source in node.inputs), digest)
-        shape_of[node] = numbers.setdefault(shape, len(numbers))
+        inputs = [(shape_of[source], source.columns) for source in node.inputs]
+        shape_of[node] = digest_plan([inputs, node], builder.types)
     readers = _count_readers(tree, shape_of)
-    shared: dict[int, Node] = {}
+    shared: dict[str, Node] = {}
 
     def share(node: Node) -> Node:
         shape = shape_of[node]
@@ -46,9 +37,9 @@ def share_subplans(builder: Builder, tree: Node) -> Node:
     return share(tree)
 
 
-def _count_readers(tree: Node, shape_of: Mapping[Node, int]) -> Counter[int]:
+def _count_readers(tree: Node, shape_of: Mapping[Node, str]) -> Counter[str]:
     """Count the readers that remain for each shape worth sharing."""
-    readers = Counter[int]()
+    readers = Counter[str]()
     pending = [tree]
     while pending:
         node = pending.pop()

@@ -71,9 +71,15 @@ def accumulate(
         return None
     if not all(can_fold(partial, set(source.columns), types) for partial in partials.values()):
         return None
-    can_subtract = are_subtractable(builder, partials)
-    if not can_subtract and not can_be_read_again(source):
+    if not are_subtractable(builder, partials) and not can_be_read_again(source):
         return None
+    return build_totals(builder, source, groups, partials)
+
+
+def build_totals(
+    builder: Builder, source: Node, groups: tuple[str, ...], partials: Mapping[str, Partial]
+) -> Accumulate:
+    """Like `accumulate`, for totals that are known to need neither."""
     return Accumulate(
         kind="total",
         inputs=(source,),
@@ -84,7 +90,7 @@ def accumulate(
         accesses=(builder.choose_access(groups),),
         groups=groups,
         partials=partials,
-        can_subtract=can_subtract,
+        can_subtract=are_subtractable(builder, partials),
     )
 
 
