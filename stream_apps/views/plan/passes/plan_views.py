@@ -62,7 +62,6 @@ def _start_checks(graph: GraphDraft, views: Sequence[View]) -> Callable[[View], 
 def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewResolver") -> Callable[[View], None]:
     """Return a function that adds a materialized view to ``views``, with notices about its costs and its table."""
     from fluvial.stream_apps.views.plan.complexity import refusing_oversized
-    from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes
     from fluvial.stream_apps.views.plan.partition_sizes import describe_partition_risks
     from fluvial.stream_apps.views.plan.planner import plan_view
     from fluvial.stream_apps.views.plan.reading_hints import describe_lost_order
@@ -81,6 +80,8 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
         planned = plan(view.name)
         resolve_renames(view.renames, [column.name for column in planned.columns])  # reports their mistakes
         if any(table.retention_ms for table in planned.tables.values()):
+            from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes  # loads Numba and Kafka's clients
+
             Lifetimes(planned).check()
             # A retention needs no rebuild, so the view may still run with the steps before version 6.
             Lifetimes(planned.in_version(4)).check()
