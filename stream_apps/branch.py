@@ -1,17 +1,20 @@
 """The unit in which the operators of a stage advance."""
 
-import time
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.plan.steps import Step
+from fluvial.stream_apps.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.isolation.suspended import Pause, SuspendedOperator
+from fluvial.stream_apps.left_out import Components
 from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator
 
 
 @dataclass(slots=True, eq=False)
 class Branch:
-    """Operators that have processed the same records. Branches are independent of each other.
+    """The position of a table, view or pipeline in a partition, with its operators. Each can fall behind on its own.
 
     Attributes:
         step: that of the head.
@@ -25,7 +28,6 @@ class Branch:
         repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
         saved: the suspended branch of its last snapshot, to which it goes back if it fails.
         pause: its failure, until it has got past that.
-        seconds: how long its last batch has taken.
     """
 
     step: Step
@@ -39,7 +41,6 @@ class Branch:
     skipped: int = 0
     saved: "Branch | None" = None
     pause: Pause | None = None
-    seconds: float = 0.0
 
     @property
     def is_suspended(self) -> bool:
@@ -51,21 +52,47 @@ class Branch:
         """All operators, in the order in which they process a batch."""
         return [self.head, *self.followers]
 
+    @property
+    def can_skip(self) -> bool:
+        """Whether it can continue after a gap. After one of its own, it would send other rows than those it sends for."""
+        return self.step.can_skip_records and (bool(self.head.shares) or not self.head.sends_for_others)
+
     def process(self, flow: Flow) -> None:
-        """Pass a batch through the operators."""
-        started = time.perf_counter()
+        """Pass a batch through the operators, and count its records."""
         for part in self.head.split(flow):
             for operator in self.operators:
                 operator.process(part)
-        self.seconds = time.perf_counter() - started
+        records = flow.records
+        unseen = len(records) - int(records.offset.searchsorted(self.next_offset))
+        self.records += unseen
+        self.dead_lettered += unseen - len(flow.batch) + sum(len(rejection.offsets) for rejection in flow.rejections)
+        self.next_offset = records.next_offset
+        if len(records):
+            self.newest_record_ms = int(records.timestamp[-1])
+
+    def save(self, components: Components) -> None:
+        """Keep its present state, which is among some components, for `fall_back`."""
+        if self.step.can_be_isolated and not self.is_suspended:
+            if self.pause is not None and self.next_offset >= self.pause.end_offset:
+                self.pause = None
+            self.saved = replace(self, head=SuspendedOperator(self.head, components), saved=None)
+
+    def fall_back(self, pause: Pause | None, records: RecordColumns) -> "Branch":
+        """Return the branch that takes its place after it has failed on some records, as after a crash."""
+        assert self.saved is not None
+        suspended = replace(self.saved, pause=pause)
+        if suspended.newest_record_ms is None and len(records):  # or its lag would be unknown
+            suspended.newest_record_ms = int(records.timestamp[0])
+        return suspended
 
 
-def group_by_shared_work(branches: Sequence[Branch]) -> list[list[Branch]]:
-    """Return groups that share no work, the slowest first. Within each, the branches keep their order."""
-    groups: list[set[str]] = []
-    for branch in branches:
-        names = {branch.step.name, *branch.step.shared_names}
-        linked = [group for group in groups if group & names]
-        groups = [*(group for group in groups if not group & names), names.union(*linked)]
-    members = ([branch for branch in branches if branch.step.name in group] for group in groups)
-    return sorted(members, key=lambda group: -sum(branch.seconds for branch in group))
+class Graph(ABC):
+    """Computes what several branches have in common, once. Its methods take running branches with one offset."""
+
+    @abstractmethod
+    def join(self, branches: Sequence[Branch], report_progress: Callable[[], None]) -> None:
+        """Let them give up their copies of what others compute too."""
+
+    @abstractmethod
+    def process(self, branches: Sequence[Branch], flows: Mapping[str, Flow], stopwatch: Stopwatch | None) -> None:
+        """Compute a batch, and set `Flow.computed` for each. ``flows`` is by the names of their heads."""

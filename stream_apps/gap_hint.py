@@ -23,7 +23,7 @@ class GapAdvisor:
 
     def can_skip(self, gap: Gap) -> bool:
         """Return whether these steps could continue after the gap."""
-        return all(branch.step.can_skip_records for _, branch in self._find_branches(gap))
+        return all(branch.can_skip for _, branch in self._find_branches(gap))
 
     def describe_choices(self, gaps: Sequence[Gap]) -> str:
         """Return the possible commands."""
@@ -36,6 +36,12 @@ class GapAdvisor:
             f"compute the rows again: `fluvial apply --rebuild {tables}`, with --archive DIR if `fluvial archive` has the "
             "deleted events, or with --incomplete to do without them. Until then, the tables keep their rows"
         )
+        branches = (branch for gap in gaps for _, branch in self._find_branches(gap))
+        if views := ",".join(sorted({one.step.owner for one in branches if one.step.source and not one.can_skip})):
+            return (
+                f"{views} cannot skip other records than the views that share the same work. Leave them out with "
+                f"--pipelines, and compute their rows again from the stored tables: `fluvial apply --rebuild {views}`"
+            )
         if all(self._has_stored_records(gap) for gap in gaps):
             return (
                 "the view is new or was left out, or its checkpoints are lost or damaged. "

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.stream_apps.checkpoints.snapshots import part_of, with_prefix
+from fluvial.stream_apps.checkpoints.snapshots import with_prefix
 from fluvial.stream_apps.left_out import Components
 
 # In a component: the name of the one whose state it shares.
@@ -30,15 +30,8 @@ def attach_sources(components: Components) -> Components:
     return independent
 
 
-def is_attached(reader: Mapping[str, Any], source: Mapping[str, Any]) -> bool:
-    """Return whether `attach_sources` has given a component the arrays of this source."""
-    return all(reader["arrays"].get(name) is array for name, array in with_prefix(SOURCE, source["arrays"]).items())
-
-
-def has_equal_source(arrays: Mapping[str, Any], other_arrays: Mapping[str, Any]) -> bool:
-    """Return whether the states of two readers have the same files and arrays of their source. No file is read."""
-    source = part_of(SOURCE, arrays)
-    other = part_of(SOURCE, other_arrays)
-    return source.keys() == other.keys() and all(
-        part is other[name] or np.array_equal(part, other[name]) for name, part in source.items()
+def are_equal(arrays: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    """Return whether two states have the same files and arrays. No file is read."""
+    return arrays.keys() == other.keys() and all(
+        array is other[name] or np.array_equal(array, other[name]) for name, array in arrays.items()
     )

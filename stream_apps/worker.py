@@ -27,6 +27,7 @@ from fluvial.stream_apps.gap_hint import GapAdvisor
 from fluvial.stream_apps.hand_over import HandOver
 from fluvial.stream_apps.isolation.catch_up import CatchUpReader
 from fluvial.stream_apps.isolation.supervisor import ViewIsolation
+from fluvial.stream_apps.isolation.suspending import skip_gap
 from fluvial.stream_apps.partition_state import start_task, wait_for_tasks
 from fluvial.stream_apps.publishing import Publishers
 from fluvial.stream_apps.stage import PartitionStage
@@ -209,7 +210,7 @@ class Worker:
     async def _on_skipped(self, gap: Gap) -> None:
         state = self.context.states[TP(gap.topic, gap.partition)]
         async with state.lock:
-            state.stage.skip(gap.lost, gap.first)
+            skip_gap(state.stage, gap.lost, gap.first)
             await self._isolation.review(state)
         await self.checkpoints.write(state)
         for extension in self.context.extensions:

@@ -5,7 +5,7 @@ later, so a `SnapshotBuffer` is allocated and touched beforehand, in the backgro
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from math import prod
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -213,6 +213,11 @@ def stored_field(arrays: Mapping[str, NDArray[Any]], name: str, field: str) -> I
 
 def _stored_names(arrays: Mapping[str, NDArray[Any]], name: str) -> list[str]:
     return arrays[f"{name}.fields"].tobytes().decode().split()
+
+
+def pack_rows(row_class: type[NamedTuple], rows: Iterable[tuple[int, ...]]) -> NDArray[np.int64]:
+    """Return an array with a column for each field of a class of integers."""
+    return np.array(list(rows), np.int64).reshape(-1, len(row_class._fields))
 
 
 def with_prefix(prefix: str, state: Mapping[str, Any]) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from fluvial.stream_apps.hand_over import PartitionDroppedError
 from fluvial.stream_apps.isolation.catch_up import RecentBatches, read_batch
 from fluvial.stream_apps.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.isolation.suspended import Pause, can_pause
+from fluvial.stream_apps.isolation.suspending import restore_suspended, resume
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState
@@ -173,8 +174,8 @@ class Lane:
 
     def _resume_at_home(self) -> None:
         with use_waiter(BatchFileWaiter(self._context.app, ignore_progress)):
-            self._home.resume(self.branches)
-            self._home.share_sources()
+            resume(self._home, self.branches)
+            self._home.join_views()
 
     async def _read_and_compute(self, pool: Executor) -> _Outcome:
         offset = self.branches[0].next_offset
@@ -207,7 +208,8 @@ class Lane:
     def _compute(self, batch: FetchedBatch | None, live_offset: int) -> _Outcome:
         output = StageOutput()
         with use_waiter(BatchFileWaiter(self._context.app, self._require_running)):
-            stage = self._stage = self._stage or self._home.resume_apart(self.branches, self.stopwatch)
+            stage = self._stage = self._stage or self._home.with_branches(restore_suspended(self._home, self.branches))
+            stage.stopwatch = self.stopwatch
             if batch is not None:
                 with self._path.watching(stage, self._require_running):
                     output = stage.advance(before_offset(self._path.parse(batch), live_offset), batch.log_end)

@@ -13,6 +13,7 @@ from fluvial.stream_apps.isolation.catch_up import RecentBatches
 from fluvial.stream_apps.isolation.lane import Lane, LaneKind
 from fluvial.stream_apps.isolation.slowness import DecayingSum, SlowViews
 from fluvial.stream_apps.isolation.stopwatch import Stopwatch
+from fluvial.stream_apps.isolation.suspending import suspend
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.stage import Branch, PartitionStage
@@ -116,7 +117,7 @@ class ViewIsolation:
         stage.stopwatch = partition.stopwatch
         self._take_laps(partition, partition.stopwatch, partition.allowance.read(self._clock()))
         if leaving := self._choose_leaving(stage, partition):
-            await asyncio.to_thread(stage.suspend, leaving)
+            await asyncio.to_thread(suspend, stage, leaving)
             self._context.metrics.update(stage, StageOutput())
         self._start_lanes(state, partition)
 

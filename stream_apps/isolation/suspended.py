@@ -55,6 +55,7 @@ class SuspendedOperator(Operator):
         self._components: Components = {
             name: dict(components[name]) for name in (operator.name, operator.shares) if name
         }
+        self._sends_for_others = operator.sends_for_others
         self._ledger = operator.ledger()
         self._gauges = operator.gauges()
 
@@ -77,6 +78,10 @@ class SuspendedOperator(Operator):
 
     def summarize(self) -> dict[str, Any]:
         return {name: value for name, value in self._component.items() if name not in ("arrays", PAUSED)}
+
+    @property
+    def sends_for_others(self) -> bool:
+        return self._sends_for_others
 
     def ledger(self) -> dict[str, int] | None:
         return self._ledger

@@ -20,7 +20,7 @@ workers may briefly run the same partition.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
 from numpy.typing import NDArray
@@ -138,12 +138,6 @@ class StageOutput:
     # Reports of rows for which an expression fails. Their records are valid, so the ledger does not count them.
     failures: list[DeadLetter] = field(default_factory=list)
 
-    def extend(self, other: "StageOutput") -> None:
-        """Add what other operators have made of the same batch."""
-        for part in fields(self):
-            if isinstance(items := getattr(self, part.name), list):
-                items.extend(getattr(other, part.name))
-
 
 def ignore_progress() -> None:
     """Do nothing: outside a worker, nobody watches a stage."""
@@ -162,7 +156,7 @@ class Flow:
         rejections: the events that are invalid for the pipeline.
         report_progress: call it between the parts of a long batch, or the worker counts as stalled. It raises an exception if
             the worker has dropped the partition meanwhile.
-        shared: what each `Step.source` has made of the batch, by its name. All branches get the same dict.
+        computed: what the `Step.graph` has made of the batch for this branch.
     """
 
     records: RecordColumns
@@ -172,7 +166,7 @@ class Flow:
     aggregated: "Aggregated | None" = None
     rejections: list[Rejection] = field(default_factory=list)
     report_progress: Callable[[], None] = ignore_progress
-    shared: dict[str, Any] = field(default_factory=dict)
+    computed: Any = None
 
     @property
     def is_backlog(self) -> bool:
@@ -249,6 +243,11 @@ class Operator(ABC):
         this operator in ``flow.rejections``: they become dead letters.
         """
 
+    @property
+    def sends_for_others(self) -> bool:
+        """Whether other steps rely on records that it publishes in their names."""
+        return False
+
     def skip(self, offsets: int) -> None:
         """Note that it never gets the next offsets: Kafka has deleted them, and the user has accepted that."""
         return
@@ -275,17 +274,9 @@ class Operator(ABC):
         """Return plain values for its component in a checkpoint's manifest, which commands read without loading the state."""
         return {}
 
-    def can_share(self, source: "Operator") -> bool:
-        """Return whether its output would stay the same after `share`. Both have processed the same records."""
-        return False
-
     def share(self, source: "Operator") -> None:
-        """Rely on its `Step.source` from now on, instead of a copy of that state. This may precede `restore`."""
-        self.shares = source.name
-
-    def detach(self) -> None:
-        """Leave the operators with which it shares state. It must not be used afterwards, because they change that state."""
-        return
+        """Use the state of its `Step.source` that another operator has, instead of an equal copy. This may precede `restore`."""
+        raise NotImplementedError(f"{self.name} has no source")
 
     def check_libraries(self, stored_digest: str) -> None:
         """Raise a `CheckpointError` if a stored fingerprint differs because another version of a library is installed."""
@@ -305,10 +296,6 @@ class Operator(ABC):
         Each counts once, as ``ticks``, ``aggregated``, ``duplicates``, ``late`` or ``filtered``. The counts belong to the state.
         """
         return None
-
-    def record_usage(self) -> None:
-        """Add its work to `OperatorContext.usage`, once all operators that may share it have processed a batch."""
-        return
 
     def list_counters(self) -> list[tuple[MetricSpec, tuple[str, ...]]]:
         """Return the metrics and label values of its `StageOutput.counts`, so that these start at 0."""

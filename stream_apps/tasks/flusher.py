@@ -39,7 +39,7 @@ class Flusher:
                 return
             stage = state.stage  # a reload may have replaced it meanwhile
             if stage.has_restored_copies:
-                await self._path.threads.run(self._share_sources, stage)
+                await self._path.threads.run(self._join_views, stage)
             now = state.flushed_at = self._context.clients.clock()
             request = Flush(FlushReason.TIMER, now, self._context.clients.is_simulated, starts_epochs)
             if any(step.flushes_rows and isinstance(step, kind or Step) for step in stage.plan.steps):
@@ -73,6 +73,6 @@ class Flusher:
     ) -> list[EncodedColumns | EncodedRecords]:
         return self._path.encode(stage, stage.flush(request, kind))
 
-    def _share_sources(self, stage: PartitionStage) -> None:
+    def _join_views(self, stage: PartitionStage) -> None:
         with suppress(PartitionDroppedError), self._path.watching(stage):
-            stage.share_sources()
+            stage.join_views()

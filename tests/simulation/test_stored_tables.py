@@ -5,7 +5,7 @@ import random
 import pytest
 
 from fluvial.stream_apps.checkpoints import removal
-from fluvial.stream_apps.views.epochs.flow import EpochFlow
+from fluvial.stream_apps.views.epochs.input import EpochInput
 from support.dataflows import use_tiny_thresholds
 from support.many_files import use_small_groups
 from support.simulated.sql_deployments import STORAGE_URL
@@ -45,9 +45,9 @@ def test_kafka_holds_the_files_without_a_store(monkeypatch):
 
 
 def test_changes_that_are_lost_during_a_backfill_are_found(monkeypatch):
-    receive_rows = EpochFlow.receive_rows
+    receive_rows = EpochInput.receive_rows
     monkeypatch.setattr(
-        EpochFlow, "receive_rows", lambda flow, *rows: flow._dataflow.is_backfilling or receive_rows(flow, *rows)
+        EpochInput, "receive_rows", lambda flow, *rows: flow._dataflow.is_backfilling or receive_rows(flow, *rows)
     )
 
     # With some seeds, `apply` is killed until the traffic has ended.

@@ -7,9 +7,12 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.errors import PipelineError
-from fluvial.stream_apps.views.epochs.flow import EpochFlow
+from fluvial.stream_apps.views.epochs.input import EpochInput
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.runtime.mark_requests import MarkRequests
+from fluvial.stream_apps.views.runtime.schedule import RefreshCause
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.stream_apps.views.runtime.view_runner import PartOutcome
+from fluvial.stream_apps.views.runtime.view_runner import Outcome
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records, use_tiny_thresholds
 from support.random_views import ClockGrammar, draw_view
@@ -122,14 +125,14 @@ def test_rows_of_no_epoch_are_found(monkeypatch):
     readings = random_records(random.Random(1), 30)["readings"]
     simulate(declaration, readings, seed=3)
 
-    receive_barrier = EpochFlow.receive_barrier
+    receive_barrier = EpochInput.receive_barrier
 
     def publish_at_each_barrier(flow, *arguments):
         receive_barrier(flow, *arguments)
-        flow._holds_output = False
         return True
 
-    monkeypatch.setattr(EpochFlow, "receive_barrier", publish_at_each_barrier)
+    monkeypatch.setattr(PlannedView, "has_transient_rows", False)
+    monkeypatch.setattr(EpochInput, "receive_barrier", publish_at_each_barrier)
     with pytest.raises(PipelineError, match="rows of no epoch"):
         simulate(declaration, readings, seed=3)
 
@@ -140,17 +143,19 @@ def plant_refresh_by_clock(monkeypatch):
 
     def remember_batch(operator, flow):
         if len(flow.records):
-            operator.last_flow = flow
+            operator._marks.last_batch = (operator, flow)
         process(operator, flow)
 
-    def refresh_now(operator, output, parts):
-        for part in parts if hasattr(operator, "last_flow") else ():
-            outcome = PartOutcome()
-            part._refresh(operator.last_flow, -1, outcome, is_backlog=False)
-            operator._outputs.add(output, part.view, outcome)
+    def refresh_now(requests, output, runners):
+        for runner in runners if hasattr(requests, "last_batch") else ():
+            operator, flow = requests.last_batch
+            outcome = Outcome()
+            runner._refresh_at(flow, -1, RefreshCause.BARRIER, operator.table, outcome)
+            operator.outputs.add_results(output, runner.view, outcome)
+            operator.outputs.add_messages(output, runner, outcome)
 
     monkeypatch.setattr(ViewOperator, "process", remember_batch)
-    monkeypatch.setattr(ViewOperator, "_request_refresh", refresh_now)
+    monkeypatch.setattr(MarkRequests, "_add_marks", refresh_now)
 
 
 @pytest.mark.extended

@@ -23,7 +23,7 @@ from fluvial.stream_apps.views.dataflow.dataflow import (
 )
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.messages.shuffle import cut_pieces
+from fluvial.stream_apps.views.messages.shuffle import partition_changes
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN, ViewScan
@@ -80,7 +80,7 @@ TINY_THRESHOLDS = {
     "nodes.top_n.MIN_SAVING": 1,
     "nodes.top_n.SPARE_ROWS": 1,
     "runtime.schedule.REFRESH_BYTES": 800,
-    "runtime.table_operator.SHARED_ROWS": 3,
+    "runtime.table_updates.SHARED_ROWS": 3,
     "storage.portions.ROWS_PER_REFRESH": 15,
     "storage.portions.MOST_DIRTY_REGIONS": 10,
     "storage.store.MERGE_STEP_BYTES": 2_000,
@@ -172,6 +172,10 @@ def erase(flow, table, mark):
     flow.purge(TABLE)
 
 
+def list_node_stores(operator):
+    return [store for runner in operator.runners for own in runner.dataflow.list_stores().values() for store in own]
+
+
 def find_stateful_runners(flow):
     return {number: runner.unwrap() for number, runner in flow._graph.runners.items() if runner.stores}
 
@@ -251,12 +255,8 @@ class Partitions:
                 published[place] = refreshed.last_changes
             self.failures += refreshed.failures
             for number, changes in refreshed.exchanged.items():
-                stream = b""
-                for piece in cut_pieces(self.view.nodes[number], changes, PARTITIONS):
-                    stream += piece.rows
-                    if piece.is_last:
-                        admit(self.flows[SHUFFLE, piece.partition], number, pa.py_buffer(stream))
-                        stream = b""
+                for partition, message in partition_changes(self.view.nodes[number], changes, PARTITIONS):
+                    admit(self.flows[SHUFFLE, partition], number, message.stream)
             for change in name_results(self.view, refreshed.last_changes).to_pylist() if refreshed.last_changes else ():
                 row_id = change.pop(ID)
                 is_added = change.pop(SIGN) > 0

@@ -15,7 +15,7 @@ from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.memory import MemoryWorker
 from fluvial.testing.view_epochs import PrefixQuery
-from support.dataflows import ORDERS, READINGS, START, assert_same_rows, declare, random_records
+from support.dataflows import ORDERS, READINGS, START, assert_same_rows, declare, list_node_stores, random_records
 from support.epoch_cluster import Cluster
 from support.random_views import draw_view
 
@@ -58,7 +58,7 @@ class ExpiringCluster(Cluster):
     def count_stored_rows(self):
         """Return the rows in the nodes and frozen states of view v."""
         operators = (one for stage in self._stages.values() for one in stage.operators_of(ViewOperator))
-        return sum(store.count_rows() for one in operators if one.name == "v" for store in one._list_stores(one.parts))
+        return sum(store.count_rows() for one in operators if one.name == "v" for store in list_node_stores(one))
 
     def run_at(self, minutes):
         self.now_ms = START_MS + minutes * MINUTE_MS

@@ -53,7 +53,8 @@ class ViewRun(MemoryWorker):
     def _new_stage(self, topic, partition):
         stage = super()._new_stage(topic, partition)
         for operator in (branch.head for branch in stage.branches if branch.step.can_be_isolated):
-            operator.process = naming(operator.view)(operator.process)
+            for runner in operator.runners:
+                runner._compute = naming(runner.view)(runner._compute)
             operator.restore = naming(operator.view)(operator.restore)
         return stage
 

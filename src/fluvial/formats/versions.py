@@ -64,7 +64,7 @@ class StoredFormat:
 
 
 # In Kafka.
-CHECKPOINT = StoredFormat("checkpoint", 4, error_class=UnknownCheckpointFormatError)
+CHECKPOINT = StoredFormat("checkpoint", 5, error_class=UnknownCheckpointFormatError)
 STORAGE_REGISTRATION = StoredFormat("storage registration", 1)
 DEPLOYMENT_RECORD = StoredFormat("deployment record", 3, error_class=UnknownDeploymentFormatError)
 ERASURE_ENTRY = StoredFormat("erasure entry", 1)

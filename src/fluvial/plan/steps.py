@@ -12,6 +12,7 @@ class Step(ABC):
     Attributes:
         operator: the class that executes it, as ``module:Class`` below `fluvial.stream_apps`. It is a name, so that
             planning loads no engine, and a worker only those that it runs.
+        graph: likewise the `Graph` that computes it together with other steps, if there is one.
         needs_ticks: whether the time of an event topic must advance for it without events.
         flushes_rows: False if a flush of its operator takes hardly any time, so that it needs no thread.
         can_be_isolated: whether a worker may pause it, or run it apart from the other steps. It must have no followers.
@@ -19,6 +20,7 @@ class Step(ABC):
     """
 
     operator: ClassVar[str]
+    graph: ClassVar[str | None] = None
     needs_ticks: ClassVar[bool] = True
     flushes_rows: ClassVar[bool] = True
     can_be_isolated: ClassVar[bool] = False
@@ -44,10 +46,9 @@ class Step(ABC):
         """The steps whose results it reads, and computes itself if they are not at its offset."""
         return ()
 
-    @property
-    def shared_names(self) -> tuple[str, ...]:
-        """The names of the work that it may share with other steps, apart from its `source`."""
-        return ()
+    def choose_operator(self) -> str:
+        """Return ``operator``, or a class that also continues the state of an earlier release."""
+        return self.operator
 
     @property
     def output_topics(self) -> tuple[str, ...]:

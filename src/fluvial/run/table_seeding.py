@@ -31,6 +31,8 @@ from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.readable import can_read_output
 from fluvial.stream_apps.views.rebuild import rewriting
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
@@ -38,7 +40,7 @@ from fluvial.stream_apps.views.rebuild.frozen_seeds import FrozenSeeds
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
 from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows, continue_partition
 from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, TableOperator
-from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator, split_runners
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import (
@@ -222,9 +224,13 @@ class TableSeeding:
         stage = self._new_stage(partition, list(forks))
         [table_operator] = stage.operators_of(TableOperator)
         running = {
-            name: component["arrays"]
-            for name, components in self._running_views.items()
-            if (component := components.get(stage.partition)) and component["next_offset"] == partition.next_offset
+            view.name: split_runners(view, self._topic, component["generation"], component["arrays"])[view.name]
+            for view, components in self._running_views.items()
+            if (component := components.get(stage.partition))
+            and component["next_offset"] == partition.next_offset
+            and not partition.table.history.horizon_ms
+            and len(view.parts) == 1
+            and can_read_output(view)
         }
         for branch in stage.branches:
             if not isinstance(branch.head, ViewOperator):
@@ -235,6 +241,7 @@ class TableSeeding:
             else:
                 branch.head.begin_with(partition.table, running, self._frozen.select_partition(stage.partition))
                 branch.head.share(table_operator)
+        stage.join_views()
         return stage
 
     async def _write(
@@ -256,10 +263,12 @@ class TableSeeding:
         return offsets
 
 
-def _load_scanned_views(inputs: TableInputs, deployment: DeploymentRecord) -> dict[str, dict[int, Mapping[str, Any]]]:
+def _load_scanned_views(
+    inputs: TableInputs, deployment: DeploymentRecord
+) -> dict[PlannedView, dict[int, Mapping[str, Any]]]:
     """Return the states of the unchanged views that the new ones scan, by name and partition."""
     recipe = inputs.recipe
     if recipe.is_rebuilt or recipe.log != "same":
         return {}
     scanned = {part for view in recipe.views for part in view.parts[:-1] if SHUFFLE not in part.topics}
-    return {view.name: inputs.former.load_view(view, deployment.generation(view.name)) for view in scanned}
+    return {view: inputs.former.load_view(view, deployment.generation(view.name)) for view in scanned}

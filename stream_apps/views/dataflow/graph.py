@@ -208,9 +208,7 @@ class NodeGraph:
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
         self.pending_purges = set(arrays["purges"].tolist())
-        limits = StoredLimits(self._workspace.memory_bytes >> 20, 0)
-        if "limits" in arrays:  # checkpoints of 0.3 lack them
-            limits = StoredLimits(*arrays["limits"].tolist())
+        limits = StoredLimits(*arrays["limits"].tolist())
         self.untracked_oversized = limits.untracked_oversized
         self.set_memory(limits.memory_mb)
         for number, runner in self.runners.items():

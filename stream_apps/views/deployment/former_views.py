@@ -19,7 +19,7 @@ from fluvial.transport.deployment import Rebuild
 class FormerViewStep(ViewStep):
     """It only runs in partitions that have its state."""
 
-    operator = "views.runtime.former_operator:FormerViewOperator"
+    is_former = True
 
     @property
     def name(self) -> str:

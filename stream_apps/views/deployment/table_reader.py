@@ -36,7 +36,7 @@ from fluvial.stream_apps.validation import validate_records
 from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table, load_listed_state
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.runtime.schedule import cut_batch
-from fluvial.stream_apps.views.runtime.table_updates import apply_parts, open_table
+from fluvial.stream_apps.views.runtime.table_updates import apply_slices, open_table
 from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.completeness import TableLacks, find_lacks
@@ -299,7 +299,7 @@ class TableReader:
         batch = self._rebuilds[records.partition].skip_old_events(self._step.name, batch)
         flow = Flow(records, batch, records.next_offset, StageOutput())
         table = partition.table.fork()
-        for _ in apply_parts(table, flow, cut_batch(flow, ())):
+        for _ in apply_slices(table, flow, cut_batch(flow, ())):
             self.check()
         return replace(partition, table=table, next_offset=records.next_offset)
 

@@ -4,26 +4,41 @@ A barrier has the horizon of its sender. The senders of a partition are at diffe
 """
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
-import numpy as np
-
-from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.dataflow.dataflow import TABLE
-from fluvial.stream_apps.views.epochs.alignment import Lane
+from fluvial.stream_apps.views.messages.shuffle import Sender
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
+class _Mark(NamedTuple):
+    """An expiry mark of the table that no epoch has included yet. It is a row of the array ``marks``."""
+
+    offset: int
+    horizon_ms: int
+
+
+class _StoredHorizon(NamedTuple):
+    """A row of the array ``lanes``: from which epoch on a sender has a horizon for a table."""
+
+    table_number: int
+    channel: int
+    partition: int
+    horizon_ms: int
+    first_epoch: int
+
+
 class Horizons:
-    """``senders`` has the number of lanes of each channel. Without expiry marks, it has no state."""
+    """The horizons of all senders, whose number ``senders`` has by channel. Without expiry marks, it has no state."""
 
     def __init__(self, view: PlannedView, place: str, senders: Mapping[int, int]) -> None:
         self._tables = sorted(view.tables)
         self._senders = senders
         self._channel_tables = {channel: _list_tables(view, place, channel) for channel in senders}
-        # The offset and horizon of the table's marks that no epoch has included yet.
-        self._marks: list[tuple[int, int]] = []
+        self._marks: list[_Mark] = []
         # By the number of a table, channel and sender: the first epoch of each horizon.
         self._first_epochs: dict[tuple[int, int, int], dict[int, int]] = {}
 
@@ -34,23 +49,22 @@ class Horizons:
 
     def add_mark(self, offset: int, horizon_ms: int) -> None:
         """Note that the table of this partition has no older events after an offset."""
-        self._marks.append((offset, horizon_ms))
+        self._marks.append(_Mark(offset, horizon_ms))
 
     def end_table_epoch(self, epoch: int, next_offset: int) -> None:
         """Note that an epoch has the table's records before an offset."""
-        while self._marks and self._marks[0][0] < next_offset:
-            _, horizon_ms = self._marks.pop(0)
-            self.add_barrier((TABLE, 0), epoch, horizon_ms)
+        while self._marks and self._marks[0].offset < next_offset:
+            self.add_barrier(Sender(TABLE), epoch, self._marks.pop(0).horizon_ms)
 
-    def add_barrier(self, lane: Lane, epoch: int, horizon_ms: int) -> None:
+    def add_barrier(self, sender: Sender, epoch: int, horizon_ms: int) -> None:
         """Note the horizon of a sender that is a partition of a table."""
         if horizon_ms:
-            self.add_horizons(lane, epoch, dict.fromkeys(self._channel_tables[lane[0]], horizon_ms))
+            self.add_horizons(sender, epoch, dict.fromkeys(self._channel_tables[sender.channel], horizon_ms))
 
-    def add_horizons(self, lane: Lane, epoch: int, horizons: Mapping[str, int]) -> None:
+    def add_horizons(self, sender: Sender, epoch: int, horizons: Mapping[str, int]) -> None:
         """Note the horizons with which a sender has ended an epoch, by table."""
         for table, horizon_ms in horizons.items():
-            self._first_epochs.setdefault((self._tables.index(table), *lane), {}).setdefault(horizon_ms, epoch)
+            self._first_epochs.setdefault((self._tables.index(table), *sender), {}).setdefault(horizon_ms, epoch)
 
     def advance_to(self, epoch: int) -> dict[str, int]:
         """Return the horizons that all senders have reached with an epoch, by table. Earlier ones are forgotten."""
@@ -69,15 +83,17 @@ class Horizons:
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        lanes = [(*origin, *item) for origin, epochs in sorted(self._first_epochs.items()) for item in epochs.items()]
-        return {name: np.array(rows, np.int64) for name, rows in (("marks", self._marks), ("lanes", lanes)) if rows}
+        rows = [(*origin, *item) for origin, epochs in sorted(self._first_epochs.items()) for item in epochs.items()]
+        arrays = {"marks": pack_rows(_Mark, self._marks), "lanes": pack_rows(_StoredHorizon, rows)}
+        return {name: array for name, array in arrays.items() if len(array)}
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self._marks = [(int(offset), int(horizon_ms)) for offset, horizon_ms in arrays.get("marks", ())]
+        self._marks = [_Mark(*row.tolist()) for row in arrays.get("marks", ())]
         self._first_epochs = {}
-        for table, channel, sender, horizon_ms, epoch in arrays["lanes"].tolist() if "lanes" in arrays else ():
-            self._first_epochs.setdefault((table, channel, sender), {})[horizon_ms] = epoch
+        for stored in (_StoredHorizon(*row.tolist()) for row in arrays.get("lanes", ())):
+            origin = (stored.table_number, stored.channel, stored.partition)
+            self._first_epochs.setdefault(origin, {})[stored.horizon_ms] = stored.first_epoch
 
 
 def _list_tables(view: PlannedView, place: str, channel: int) -> list[str]:

@@ -7,6 +7,7 @@ was acknowledged before it. So the time of a barrier decides, which is a little 
 import math
 from collections import deque
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -22,8 +23,16 @@ from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME
 
 
+class _StoredTimes(NamedTuple):
+    """The array ``times``; see `RecentChanges`."""
+
+    newest_ms: int
+    taken_ms: int
+    settled_ms: int
+
+
 class RecentChanges:
-    """What it returns does not depend on how the log was fetched.
+    """A queue of a table's changes that can be cut at a broker time. What it returns does not depend on how the log was fetched.
 
     Attributes:
         names: the columns of the changes.
@@ -35,7 +44,8 @@ class RecentChanges:
     def __init__(self, workspace: Workspace, fields: Sequence[str]) -> None:
         self._workspace = workspace
         self.names = [ID, SIGN, RECORD_OFFSET, RECORD_TIME, *fields]
-        self._segments = deque[Segment]()
+        # Only the last can be a table: an epoch usually takes that before it has to be stored.
+        self._batches = deque[Segment | pa.Table]()
         # The first segment may still have changes before this offset, which have left.
         self._taken_before = 0
         self.newest_ms = 0
@@ -44,7 +54,7 @@ class RecentChanges:
         self._settled_ms = 0
 
     def __bool__(self) -> bool:
-        return bool(self._segments)
+        return bool(self._batches)
 
     @property
     def first_offset(self) -> int:
@@ -57,7 +67,13 @@ class RecentChanges:
 
     def append(self, changes: pa.Table | Segment) -> None:
         """Keep changes that have arrived. A segment that other views share may have further columns."""
-        self._segments.append(changes if isinstance(changes, Segment) else self._store(changes))
+        self.store_last()
+        self._batches.append(changes)
+
+    def store_last(self) -> None:
+        """Make the last batch a segment, which counts against the limit of the memory."""
+        if self._batches and not isinstance(self._batches[-1], Segment):
+            self._batches[-1] = Segment(self._workspace, serialize_rows(self._batches[-1]), is_brief=True)
 
     def note_taken(self, changes: pa.Table) -> None:
         """Note changes that the nodes get."""
@@ -71,7 +87,7 @@ class RecentChanges:
         self.awaited_ms = 0
         batches = self.take_through(time_ms, max_time_ms)
         self.taken_ms = min(self.taken_ms, time_ms)
-        if not self._segments:
+        if not self._batches:
             self.newest_ms = min(self.newest_ms, time_ms)
             self._settled_ms = min(self._settled_ms, time_ms)
         return batches
@@ -80,7 +96,7 @@ class RecentChanges:
         """Remove and return the changes before the first record with a later time. One after ``max_time_ms`` is wrong."""
         batches = []
         has_later = False
-        while self._segments and not has_later:
+        while self._batches and not has_later:
             changes = self._open_first()
             offsets = numbers_of(changes, RECORD_OFFSET)
             times = numbers_of(changes, RECORD_TIME)
@@ -91,7 +107,7 @@ class RecentChanges:
                 self._taken_before = int(offsets[later_rows].min())
                 changes = _select_rows(changes, offsets < self._taken_before)
             else:
-                self._segments.popleft()
+                self._batches.popleft()
                 self._taken_before = 0
             if len(changes):
                 self.note_taken(changes)
@@ -109,28 +125,28 @@ class RecentChanges:
         return self.take_through(self.newest_ms)
 
     def _open_first(self) -> pa.Table:
-        changes = self._segments[0].open().select(self.names)
+        first = self._batches[0]
+        changes = first.open().select(self.names) if isinstance(first, Segment) else first
         if not self._taken_before:
             return changes
         return _select_rows(changes, numbers_of(changes, RECORD_OFFSET) >= self._taken_before)
 
-    def _store(self, changes: pa.Table) -> Segment:
-        return Segment(self._workspace, serialize_rows(changes), is_brief=True)
-
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        segments = {f"changes.{number}": segment.state() for number, segment in enumerate(self._segments)}
-        state: State = {"times": np.array([self.newest_ms, self.taken_ms, self._settled_ms], np.int64), **segments}
+        self.store_last()
+        times = _StoredTimes(self.newest_ms, self.taken_ms, self._settled_ms)
+        segments = {f"changes.{number}": segment.state() for number, segment in enumerate(self._batches)}
+        state: State = {"times": np.array(times, np.int64), **segments}
         if self._taken_before:
             state["taken_before"] = np.array([self._taken_before], np.int64)
         return state
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self.newest_ms, self.taken_ms, self._settled_ms = arrays["times"].tolist()
+        self.newest_ms, self.taken_ms, self._settled_ms = _StoredTimes(*arrays["times"].tolist())
         self._taken_before = int(arrays.get("taken_before", [0])[0])
         stored = part_of("changes", arrays)
-        self._segments = deque(Segment.of_state(self._workspace, stored[name]) for name in sorted(stored, key=int))
+        self._batches = deque(Segment.of_state(self._workspace, stored[name]) for name in sorted(stored, key=int))
 
 
 def _select_rows(changes: pa.Table, is_selected: Mask) -> pa.Table:

@@ -164,10 +164,6 @@ class ErasureMark:
         """Return the record for one partition."""
         return mark_record(plan, partition, ERASURE_HEADER, json.dumps(asdict(self)).encode())
 
-    def applies_to(self, view_fields: Collection[str]) -> bool:
-        """Return whether a view that needs these columns of the table removes the rows. The table always does."""
-        return self.is_for_all_views or self.column in view_fields
-
     def matches(self, values: pa.Array) -> Mask:
         """Return which values are erased ids, or lists that have one."""
         is_erased = np.zeros(len(values), np.bool_)

@@ -1,12 +1,14 @@
-"""Carries the changes of exchanges through a shuffle topic, exactly once.
+"""The messages of exchanges, and how a shuffle topic carries them exactly once.
 
 What a sender publishes is a function of its log, and its publisher leaves no gaps. So after a crash, or beside a worker that has
 lost the partition, records are only ever repeated. A record is new if it follows the last one of its sender.
 """
 
+import struct
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -14,118 +16,112 @@ import pyarrow as pa
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import I64, Column, EventColumns
 from fluvial.formats.versions import SHUFFLE_MESSAGE
-from fluvial.stream_apps.checkpoints.snapshots import State, part_of
+from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows, part_of
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.operators.protocol import Arrays, CollectedRecords, TopicColumns
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
-from fluvial.stream_apps.views.storage.file_format import is_arrow_stream
+from fluvial.stream_apps.views.storage.file_format import is_arrow_stream, serialize_rows
 from fluvial.stream_apps.views.storage.hashing import hash_rows
-from fluvial.stream_apps.views.storage.segments import serialize_rows
 
 # Well below Kafka's limit for a record. A row may be larger than this.
 PIECE_BYTES = 512 << 10
 ROWS_PER_STREAM = 20_000
-# A barrier is a stream with only its epoch, any horizon and any checksum, as big-endian numbers. Every Arrow stream is longer.
-_NUMBER_BYTES = 8
+# A barrier has its first one, two or three fields, as big-endian numbers. Every Arrow stream is longer.
+_BARRIER_LAYOUTS = {8: ">Q", 16: ">QQ", 24: ">QQQ"}
+# The rows of a batch, by recipient and by the name of the view whose plan has sent them.
+Routes = dict[tuple[str, str], list[int]]
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
-    """The part of a record that `cut_pieces` decides; see `SHUFFLE_SCHEMA`."""
+class Changes:
+    """Added and removed rows, as an Arrow stream."""
+
+    stream: pa.Buffer
+
+
+@dataclass(frozen=True, slots=True)
+class Purge:
+    """Follows the removals of an erasure. The receiver must rewrite the files that still have those rows."""
+
+
+@dataclass(frozen=True, slots=True)
+class Barrier:
+    """Ends an epoch for one sender.
+
+    Attributes:
+        horizon_ms: that of the table that has sent it, or 0.
+        checksum: what `ShuffleChecksums` expects of the rows that the receiver has got, in a view with functions.
+    """
+
+    epoch: int
+    horizon_ms: int = 0
+    checksum: int | None = None
+
+
+Message = Changes | Purge | Barrier
+
+
+class Sender(NamedTuple):
+    """A source of ordered messages. ``channel`` is the input of the dataflow that they are for."""
+
+    channel: int
+    partition: int = 0
+
+
+class Sending(NamedTuple):
+    """The fields of `PlannedView.shuffle_schema` that are equal in all records of one refresh and one exchange."""
+
+    event_time: int
+    generation: int
+    node: int
+    sender: int
+    sender_offset: int
+    part: str
+    recipients: str
+
+
+class _Piece(NamedTuple):
+    """The partition of a record, and its other fields."""
 
     partition: int
+    sequence: int
     rows: bytes
     is_last: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Stream:
-    """What a sender has put into an exchange. ``row`` is that of its last piece in the batch."""
-
-    row: int
-    exchange: int
-    sender: int
-    content: pa.Buffer
-
-    @property
-    def epoch(self) -> int | None:
-        """The epoch that it ends, if it is a barrier."""
-        is_barrier = self.content.size in (_NUMBER_BYTES, 2 * _NUMBER_BYTES, 3 * _NUMBER_BYTES)
-        return int.from_bytes(self.content.to_pybytes()[:_NUMBER_BYTES]) if is_barrier else None
-
-    @property
-    def horizon_ms(self) -> int:
-        """Of a barrier, the horizon of the table that has sent it, or 0."""
-        return int.from_bytes(self.content.to_pybytes()[_NUMBER_BYTES : 2 * _NUMBER_BYTES])
-
-    @property
-    def checksum(self) -> int:
-        """Of a barrier, what `ShuffleChecksums` expects of the rows that its receiver has got, or 0."""
-        return int.from_bytes(self.content.to_pybytes()[2 * _NUMBER_BYTES :])
-
-    def require_known_kind(self) -> None:
-        """Raise `UnknownFormatError` unless it is a purge, a barrier or rows."""
-        if self.content.size and self.epoch is None and not is_arrow_stream(self.content):
-            location = f"the shuffle topic, from partition {self.sender}"
-            raise SHUFFLE_MESSAGE.build_error(location, "neither rows nor a barrier")
+def encode_message(message: Message) -> bytes:
+    """Return the bytes of a message."""
+    match message:
+        case Changes(stream):
+            return bytes(stream)
+        case Purge():
+            return b""
+    if message.checksum is not None:
+        return struct.pack(">QQQ", message.epoch, message.horizon_ms, message.checksum)
+    if message.horizon_ms:
+        return struct.pack(">QQ", message.epoch, message.horizon_ms)
+    return struct.pack(">Q", message.epoch)
 
 
-def list_purge_pieces(partitions: int) -> list[Piece]:
-    """Return the records that make all receivers purge their stores."""
-    return [Piece(partition, b"", is_last=True) for partition in range(partitions)]
-
-
-def list_barrier_pieces(epoch: int, partitions: int, horizon_ms: int = 0, checksums: Sequence[int] = ()) -> list[Piece]:
-    """Return the records that end an epoch for all receivers."""
-    content = epoch.to_bytes(_NUMBER_BYTES) + (horizon_ms.to_bytes(_NUMBER_BYTES) if horizon_ms or checksums else b"")
-    endings = [checksum.to_bytes(_NUMBER_BYTES) for checksum in checksums] or [b""] * partitions
-    return [Piece(partition, content + ending, is_last=True) for partition, ending in enumerate(endings)]
-
-
-@dataclass(frozen=True, slots=True)
-class Sending:
-    """The records of one refresh for one exchange.
-
-    Attributes:
-        origin: the numeric fields in which all of them agree.
-        recipients: further views that share the part add themselves, until the batch ends.
-    """
-
-    origin: Mapping[str, int]
-    part: str
-    recipients: Sequence[str]
-    pieces: Sequence[Piece]
-
-
-@dataclass
-class ShuffledRecords(CollectedRecords):
-    """What the views of a partition send for one batch."""
-
-    topic: str
-    is_shared: bool
-    sendings: list[Sending] = field(default_factory=list)
-
-    def as_columns(self) -> TopicColumns:
-        sendings = [sending for sending in self.sendings for _ in sending.pieces]
-        pieces = [piece for sending in self.sendings for piece in sending.pieces]
-        numbers = {name: [sending.origin[name] for sending in sendings] for name in sendings[0].origin}
-        numbers["sequence"] = [number for sending in self.sendings for number in range(len(sending.pieces))]
-        numbers["is_last"] = [piece.is_last for piece in pieces]
-        columns: dict[str, Column] = {name: longs(np.array(values, np.int64)) for name, values in numbers.items()}
-        columns["rows"] = spans_from_strings([piece.rows for piece in pieces])
-        if self.is_shared:
-            columns["part"] = spans_from_strings([sending.part for sending in sendings])
-            columns["recipients"] = spans_from_strings([",".join(sending.recipients) for sending in sendings])
-        return TopicColumns(self.topic, repeat_text(None, len(pieces)), columns, [piece.partition for piece in pieces])
+def decode_message(content: bytes, sender: Sender) -> Message:
+    """Undo `encode_message`, or raise `UnknownFormatError`."""
+    if not content:
+        return Purge()
+    if layout := _BARRIER_LAYOUTS.get(len(content)):
+        return Barrier(*struct.unpack(layout, content))
+    if is_arrow_stream(stream := pa.py_buffer(content)):
+        return Changes(stream)
+    location = f"the shuffle topic, from partition {sender.partition}"
+    raise SHUFFLE_MESSAGE.build_error(location, "neither rows nor a barrier")
 
 
 def choose_partitions(exchange: Exchange, changes: pa.Table, partitions: int) -> I64:
     """Return the receiver of each change. Without a key, all go to partition 0."""
-    return hash_rows(changes, exchange.key) % partitions
+    return hash_rows(changes, exchange.key) % partitions if partitions > 1 else np.zeros(len(changes), np.int64)
 
 
-def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterator[Piece]:
-    """Yield the records for some changes."""
+def partition_changes(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterator[tuple[int, Changes]]:
+    """Yield the messages for some changes, each after its receiver."""
     targets = choose_partitions(exchange, changes, partitions)
     changes = changes.select([ID, SIGN, *exchange.columns]).combine_chunks()
     # Workers with the same digest must send the same bytes, but may have numbered the columns differently.
@@ -133,10 +129,36 @@ def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterat
     for partition in np.flatnonzero(np.bincount(targets)).tolist():
         numbers = np.flatnonzero(targets == partition)
         for first in range(0, len(numbers), ROWS_PER_STREAM):
-            stream = serialize_rows(changes.take(numbers[first : first + ROWS_PER_STREAM]))
-            for begin in range(0, len(stream), PIECE_BYTES):
-                end = min(begin + PIECE_BYTES, len(stream))
-                yield Piece(partition, stream[begin:end].to_pybytes(), end == len(stream))
+            yield partition, Changes(serialize_rows(changes.take(numbers[first : first + ROWS_PER_STREAM])))
+
+
+@dataclass
+class ShuffledRecords(CollectedRecords):
+    """What the views of a partition send for one batch."""
+
+    topic: str
+    schema: Mapping[str, Any]
+    _records: list[tuple[Sending, _Piece]] = field(default_factory=list)
+
+    def add(self, sending: Sending, messages: Iterable[tuple[int, Message]]) -> None:
+        """Add messages, each after its receiver. A large one takes several records."""
+        first = len(self._records)
+        for partition, message in messages:
+            content = encode_message(message)
+            for begin in range(0, max(len(content), 1), PIECE_BYTES):
+                end = begin + PIECE_BYTES
+                piece = _Piece(partition, len(self._records) - first, content[begin:end], end >= len(content))
+                self._records.append((sending, piece))
+
+    def as_columns(self) -> TopicColumns:
+        rows = [(*sending, *piece) for sending, piece in self._records]
+        fields = dict(zip((*Sending._fields, *_Piece._fields), zip(*rows, strict=True), strict=True))
+        columns = {one["name"]: _as_column(fields[one["name"]]) for one in self.schema["fields"]}
+        return TopicColumns(self.topic, repeat_text(None, len(rows)), columns, fields["partition"])
+
+
+def _as_column(values: Sequence[Any]) -> Column:
+    return spans_from_strings(values) if isinstance(values[0], str | bytes) else longs(np.array(values, np.int64))
 
 
 def name_recipient(view: str, generation: int) -> str:
@@ -144,9 +166,9 @@ def name_recipient(view: str, generation: int) -> str:
     return f"{view}@{generation}"
 
 
-def route_records(batch: StageBatch) -> dict[tuple[str, str], list[int]]:
-    """Return the rows of a batch of the shared topic, by recipient and part."""
-    routes = defaultdict[tuple[str, str], list[int]](list)
+def route_records(batch: StageBatch) -> Routes:
+    """Return whom the records of a batch of the shared topic are for."""
+    routes: Routes = defaultdict(list)
     recipients = batch.events.spans("recipients")
     parts = batch.events.spans("part")
     for row in np.flatnonzero(batch.kind == EVENT).tolist():
@@ -156,50 +178,50 @@ def route_records(batch: StageBatch) -> dict[tuple[str, str], list[int]]:
     return routes
 
 
+class _LastRecord(NamedTuple):
+    """The last record of a sender. It is a row of the stored array ``newest``, and later records compare greater."""
+
+    channel: int
+    partition: int
+    sender_offset: int
+    sequence: int
+
+
 class Receiver:
     """Drops repeated records of one partition, and puts the pieces of the others together."""
 
     def __init__(self) -> None:
-        # By exchange and sender: the offset and sequence of the last record, and the pieces of an incomplete stream.
-        self._newest: dict[tuple[int, int], tuple[int, int]] = {}
-        self._incomplete: dict[tuple[int, int], list[bytes]] = {}
+        self._last_records: dict[Sender, _LastRecord] = {}
+        self._incomplete: dict[Sender, list[bytes]] = {}
 
-    def receive(self, records: EventColumns, rows: I64) -> tuple[list[Stream], int]:
-        """Return the streams that some records complete, and how many records were repeated."""
-        streams = []
+    def receive(self, records: EventColumns, rows: I64) -> tuple[dict[int, tuple[Sender, Message]], int]:
+        """Return the messages that some records complete, by the row of the last piece, and how many records were repeated."""
+        messages = {}
         repeated = 0
-        fields = [
-            records.longs(name).values[rows].tolist()
-            for name in ("node", "sender", "sender_offset", "sequence", "is_last")
-        ]
-        for row, node, sender, offset, sequence, is_last in zip(rows.tolist(), *fields, strict=True):
-            if (offset, sequence) <= self._newest.get((node, sender), (-1, -1)):
+        names = ("is_last", "node", "sender", "sender_offset", "sequence")
+        columns = [records.longs(name).values[rows].tolist() for name in names]
+        for row, is_last, *fields in zip(rows.tolist(), *columns, strict=True):
+            record = _LastRecord(*fields)
+            sender = Sender(record.channel, record.partition)
+            if sender in self._last_records and record <= self._last_records[sender]:
                 repeated += 1
                 continue
-            self._newest[node, sender] = (offset, sequence)
-            pieces = [*self._incomplete.pop((node, sender), []), records.spans("rows").bytes_at(row) or b""]
+            self._last_records[sender] = record
+            self._incomplete.setdefault(sender, []).append(records.spans("rows").bytes_at(row) or b"")
             if is_last:
-                stream = Stream(row, node, sender, pa.py_buffer(b"".join(pieces)))
-                stream.require_known_kind()
-                streams.append(stream)
-            else:
-                self._incomplete[node, sender] = pieces
-        return streams, repeated
+                messages[row] = (sender, decode_message(b"".join(self._incomplete.pop(sender)), sender))
+        return messages, repeated
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        newest = np.array([(*origin, *place) for origin, place in self._newest.items()], np.int64).reshape(-1, 4)
-        streams = {
-            f"incomplete.{node}.{sender}": np.frombuffer(b"".join(pieces), np.uint8)
-            for (node, sender), pieces in self._incomplete.items()
-        }
-        return {"newest": newest, **streams}
+        state: State = {"newest": pack_rows(_LastRecord, self._last_records.values())}
+        for sender, pieces in self._incomplete.items():
+            state[f"incomplete.{sender.channel}.{sender.partition}"] = np.frombuffer(b"".join(pieces), np.uint8)
+        return state
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self._newest = {
-            (node, sender): (offset, sequence) for node, sender, offset, sequence in arrays["newest"].tolist()
-        }
-        for name, stream in part_of("incomplete", arrays).items():
-            node, sender = map(int, name.split("."))
-            self._incomplete[node, sender] = [stream.tobytes()]
+        records = map(_LastRecord._make, arrays["newest"].tolist())
+        self._last_records = {Sender(record.channel, record.partition): record for record in records}
+        for name, content in part_of("incomplete", arrays).items():
+            self._incomplete[Sender(*map(int, name.split(".")))] = [content.tobytes()]

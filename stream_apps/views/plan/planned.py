@@ -184,11 +184,21 @@ class PlannedView:
             return self.result_topic.removesuffix(f"fluvial.{self.name}") + SHARED_SHUFFLE_TOPIC
         return self.result_topic + SHUFFLE_SUFFIX
 
+    @property
+    def shuffle_schema(self) -> dict[str, Any]:
+        """That of `shuffle_topic`."""
+        return SHARED_SHUFFLE_SCHEMA if self.has_shared_shuffle else SHUFFLE_SCHEMA
+
     @cached_property
     def topics(self) -> dict[str, str]:
         """The topics in whose partitions its nodes run, by place."""
         places = dict.fromkeys(node.traits.place for part in self.parts for node in part.nodes)
         return {place: self.shuffle_topic if place == SHUFFLE else self.tables[place].topic for place in places}
+
+    @cached_property
+    def exchanges(self) -> dict[int, Exchange]:
+        """Those among its nodes, by their numbers."""
+        return {number: node for number, node in enumerate(self.nodes) if isinstance(node, Exchange)}
 
     @property
     def table_topics(self) -> dict[str, str]:

@@ -16,6 +16,7 @@ from fluvial.stream_apps.views.plan.table_schemas import list_record_key_columns
 TABLE_PREFIX = "table:"
 # In the component of a view with a clock: its value in the last finished epoch.
 CLOCK_MS = "clock_ms"
+_GRAPH = "views.runtime.graph:ViewGraph"
 # Those outside of quotes are only formatting.
 _SPACES = re.compile(r"""('[^']*'|"(?:[^"\\]|\\.)*")| """)
 
@@ -70,6 +71,7 @@ class TableStep(Step):
     """Stores the rows of a table."""
 
     operator = "views.runtime.table_operator:TableOperator"
+    graph = _GRAPH
     needs_ticks = False
     flushes_rows = False
     table: SqlTable
@@ -113,6 +115,9 @@ class ViewStep(Step):
     """Runs the nodes of a view that have one place: a table, or `SHUFFLE`."""
 
     operator = "views.runtime.view_operator:ViewOperator"
+    graph = _GRAPH
+    #: Whether it is the version that runs while the view is rebuilt.
+    is_former = False
     needs_ticks = False
     flushes_rows = False
     can_be_isolated = True
@@ -131,9 +136,8 @@ class ViewStep(Step):
     def upstream_names(self) -> tuple[str, ...]:
         return tuple(view.name for view in self.view.upstream)
 
-    @property
-    def shared_names(self) -> tuple[str, ...]:
-        return tuple(part.name for part in self.view.parts)
+    def choose_operator(self) -> str:
+        return self.operator if self.view.has_shared_shuffle else "views.upgrade.operator:EarlyPlanOperator"
 
     @property
     def can_skip_records(self) -> bool:

@@ -60,10 +60,10 @@ class FrozenSeeds:
 
     def _apply_update(self, states: Iterable[FrozenState], first_offset: int, update: TableUpdate, offset: int) -> None:
         for state in states if offset >= first_offset else ():
-            if update.erased is not None and update.part.erasure is not None:
-                state.erase(update.part.erasure, update.erased, update.table)
+            if update.erased is not None and update.records.erasure is not None:
+                state.erase(update.records.erasure, update.erased, update.table)
             if update.before_expiry is not None:
-                state.add_events(update.before_expiry.scan_before(update.part.horizon_ms), self._memory_mb)
+                state.add_events(update.before_expiry.scan_before(update.records.horizon_ms), self._memory_mb)
 
     def move(self, tables: Sequence[StoredTable], choose: ChoosePartitions) -> None:
         """Follow the rows into new partitions. These have the latest of the former horizons, so further events expire."""

@@ -1,69 +1,226 @@
-"""Runs equal parts once.
+"""Runs the table and all views of one partition in one loop.
 
-A part's state follows from its plan and its input. So views whose parts agree in both can hold the same object, and each still
-publishes exactly what it would on its own. Workers may therefore share or not as they like, and checkpoints do not record it.
+A view that is not at the offset of the others has *copies* of the table and of the views that it reads. A copy reads the same log
+as its original, and so has the same state at the same offset. There, the view *joins* the others, and its copies are dropped.
+Its output is the same either way, so workers need not agree on that moment.
+
+A shuffled record names its recipients. A runner that has replaced another sends for both from then on, and so do all its later
+copies. So receivers cannot tell that a view has left its sender for a while, and go on sharing their own work.
 """
 
-from collections.abc import Callable, Hashable, Mapping
+import time
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import TypeVar
 
-from fluvial.stream_apps.operators.batch import StageBatch
+import numpy as np
+
+from fluvial.errors import FluvialError
+from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.branch import Branch, Graph
+from fluvial.stream_apps.isolation.stopwatch import StepInterruptedError, Stopwatch
+from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.protocol import Flow
-from fluvial.stream_apps.views.messages.shuffle import route_records
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.runtime.view_runner import PartOutcome, ViewPart
+from fluvial.stream_apps.rebuilds import StageRebuilds
+from fluvial.stream_apps.spare_thread import has_spare_thread, run_jobs
+from fluvial.stream_apps.views.messages.shuffle import Routes
+from fluvial.stream_apps.views.plan.graph import plan_graph
+from fluvial.stream_apps.views.runtime.schedule import cut_batch
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
+from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, share_changes
+from fluvial.stream_apps.views.runtime.view_operator import Computed, ViewOperator
+from fluvial.stream_apps.views.runtime.view_runner import Outcome, ViewRunner
+from fluvial.stream_apps.views.tables.stored import StoredTable
 
-# Processes the batch with a part, given the outcomes of the earlier parts by name.
-RunPart = Callable[[ViewPart, Mapping[str, PartOutcome]], PartOutcome]
+_Result = TypeVar("_Result")
 
 
-class SharedBatch:
-    """What the views at one offset of a partition have made of a batch so far."""
+class ViewGraph(Graph):
+    """Runs each vertex of a topic's `GraphPlan` once for all views that are at one offset. It stores nothing itself."""
 
-    def __init__(self, batch: StageBatch, place: str) -> None:
-        self._routes = route_records(batch) if place == SHUFFLE else {}
-        self._parts: dict[Hashable, ViewPart] = {}
-        self._outcomes: dict[ViewPart, PartOutcome | Exception] = {}
+    def __init__(self, plan: TopicPlan, rebuilds: StageRebuilds) -> None:
+        self._plan = plan_graph(plan.views, plan.topic)
+        self._rebuilds = rebuilds
+        # How long each group has taken for its last batch. The slowest starts first.
+        self._group_seconds = defaultdict[int, float](float)
 
-    @classmethod
-    def of(cls, flow: Flow, place: str) -> "SharedBatch":
-        """Return the one of a flow. Views at other offsets get a batch of another length."""
-        name = f"parts:{len(flow.batch)}"
-        if name not in flow.shared:
-            flow.shared.setdefault(name, cls(flow.batch, place))  # another thread may have been quicker
-        shared: SharedBatch = flow.shared[name]
-        return shared
+    def process(self, branches: Sequence[Branch], flows: Mapping[str, Flow], stopwatch: Stopwatch | None) -> None:
+        views = _list_views(branches)
+        run = _BatchRun(flows, stopwatch)
+        if views and views[0].table is None:
+            self._separate(views, run.route_records(views[0]))
+        else:
+            run.store_rows(_find_table(branches), views)
+        runners = _list_runners(views)
+        groups = defaultdict[int, list[ViewRunner]](list)
+        for runner in runners:
+            groups[self._plan.groups[runner.vertex]].append(runner)
 
-    def list_rows(self, recipient: str, part: PlannedView) -> tuple[int, ...]:
-        """Return the shuffled records for a part of a view."""
-        return tuple(self._routes.get((recipient, part.name), ()))
+        def run_group(number: int) -> None:
+            started = time.perf_counter()
+            for runner in groups[number]:
+                run.run_view(runner, runners[runner], self._list_upstream(runner, runners[runner].runners))
+            self._group_seconds[number] = time.perf_counter() - started
 
-    def run_parts(self, recipient: str, parts: list[ViewPart], run: RunPart) -> dict[str, PartOutcome]:
-        """Return the outcomes of a view's parts by name. Replace each by an equal one that has run already, if there is one."""
-        outcomes: dict[str, PartOutcome] = {}
-        for number, former in enumerate(parts):
-            part = former if former in self._outcomes else self._choose_part(recipient, former, outcomes)
-            former.holders.discard(recipient)
-            part.holders.add(recipient)
-            parts[number] = part
-            if part not in self._outcomes:
-                try:
-                    self._outcomes[part] = run(part, outcomes)
-                except Exception as error:  # noqa: BLE001 — raised below, for each view that holds the broken part
-                    self._outcomes[part] = error
-            outcome = self._outcomes[part]
-            if isinstance(outcome, Exception):
-                raise outcome
-            outcomes[part.view.name] = outcome
-        return outcomes
+        order = sorted(groups, key=lambda number: -self._group_seconds[number]) if has_spare_thread() else groups
+        run_jobs([partial(run_group, number) for number in order])
+        run.send_messages(runners)
+        for view in views:
+            flows[view.name].computed = run.collect(view)
 
-    def _choose_part(self, recipient: str, part: ViewPart, earlier: Mapping[str, PartOutcome]) -> ViewPart:
-        view = part.view
-        if part.alerts is not None:
-            return part
-        scanned = tuple(earlier[scan.view_name] for scan in part.epochs.view_scans.values())
-        key = (view.name, view.digest, view.outputs, part.lineage, self.list_rows(recipient, view), scanned)
-        if key not in self._parts:
-            inputs = {tuple(self.list_rows(holder, one) for one in view.parts) for holder in part.holders}
-            self._parts[key] = part.copy() if len(inputs) > 1 else part
-        return self._parts[key]
+    def _list_upstream(self, runner: ViewRunner, runners_of_view: Iterable[ViewRunner]) -> tuple[ViewRunner, ...]:
+        upstream = self._plan.upstream[runner.vertex]
+        return tuple(other for other in runners_of_view if other.vertex in upstream)
+
+    def join(self, branches: Sequence[Branch], report_progress: Callable[[], None]) -> None:
+        views = _list_views(branches)
+        if (table := _find_table(branches)) is not None:
+            self._join_table(table, views, branches[0].next_offset, report_progress)
+        runners = _list_runners(views)
+        has_copies = len(runners) > len({runner.vertex for runner in runners})
+        if has_copies:
+            self._join_runners(views, {})
+            runners = _list_runners(views)
+        for view in views:
+            view.pay_for([runner for runner in view.runners if runners[runner] is view])
+
+    def _join_table(
+        self, table: TableOperator, views: Sequence[ViewOperator], offset: int, report_progress: Callable[[], None]
+    ) -> None:
+        for view in views:
+            if view.shares or not self._rebuilds.skip_same_events(table.name, view.name, offset):
+                continue
+            if view.has_rows_of(table):
+                if any(not set(other.runners).isdisjoint(view.runners) for other in views if other is not view):
+                    view.separate()  # those may have to go on with the copy of the table
+                view.share(table)
+            report_progress()  # the comparison may have read all rows
+
+    def _join_runners(self, views: Sequence[ViewOperator], routes: Routes) -> None:
+        """Replace each copy by the first runner that has the same state and the same inputs."""
+        originals: dict[Hashable, ViewRunner] = {}
+        for view in views:
+            joined: list[ViewRunner] = []
+            for runner in view.runners:
+                inputs = (view.table, self._list_upstream(runner, joined), _list_rows(routes, runner))
+                key = (runner.vertex, runner.lineage, inputs) if runner.can_be_shared else runner
+                joined.append(originals.setdefault(key, runner))
+            view.replace_runners(joined)
+
+    def _separate(self, views: Sequence[ViewOperator], routes: Routes) -> None:
+        """Give views copies of the runners whose recipients get different records. Their senders have never joined."""
+        divided = {
+            runner
+            for runner in _list_runners(views)
+            if len({tuple(routes.get((recipient, runner.view.name), ())) for recipient in runner.recipients}) > 1
+        }
+        if divided:
+            for view in views:
+                sources = ({runner, *self._list_upstream(runner, view.runners)} for runner in view.runners)
+                view.stop_sending_for_others([not divided.isdisjoint(runners) for runners in sources])
+            self._join_runners(views, routes)
+
+
+class _BatchRun:
+    """One batch on its way through the graph. The error of a vertex only reaches the views that depend on it."""
+
+    def __init__(self, flows: Mapping[str, Flow], stopwatch: Stopwatch | None) -> None:
+        self._flows = flows
+        self._stopwatch = stopwatch
+        self._routes: Routes = {}
+        self._has_marks = False
+        self._updates: dict[StoredTable | None, list[TableUpdate] | Exception] = {None: []}
+        self._outcomes: dict[ViewRunner, Outcome | Exception] = {}
+
+    def route_records(self, view: ViewOperator) -> Routes:
+        """Find the recipients in a batch of a shuffle topic."""
+        batch = self._flows[view.name].batch
+        self._routes = view.route_records(batch)
+        self._has_marks = bool((batch.kind != EVENT).any())
+        return self._routes
+
+    def store_rows(self, table: TableOperator | None, views: Sequence[ViewOperator]) -> None:
+        """Apply a batch of a table's topic to the table, and to the copies of it."""
+        readers = defaultdict[StoredTable | None, list[ViewOperator]](list)
+        for view in views:
+            readers[view.choose_table(self._flows[view.name])].append(view)
+        if table is not None:
+            self._updates[table.table] = self._store(table, readers.pop(table.table, []))
+        for copy, own_readers in readers.items():
+            self._updates[copy] = self._attempt(own_readers[0], partial(self._store, own_readers[0], own_readers))
+
+    def _store(self, owner: TableOperator | ViewOperator, readers: Sequence[ViewOperator]) -> list[TableUpdate]:
+        flow = self._flows[owner.name]
+        runners = _list_runners(readers)
+        updates = owner.store_rows(flow, cut_batch(flow, [runner.schedule for runner in runners]))
+        if len(readers) < 2:
+            return updates
+        plans = [runner.view for runner in runners if runner.dataflow.reads_table]
+        return [share_changes(update, plans, readers[0].workspace) for update in updates]
+
+    def run_view(self, runner: ViewRunner, payer: ViewOperator, upstream: Sequence[ViewRunner]) -> None:
+        """Run a vertex after its inputs, unless the batch has nothing for it."""
+        flow = self._flows[payer.name]
+        inputs = self._collect(payer.table, upstream)
+        if isinstance(inputs, Exception):
+            self._outcomes[runner] = inputs
+            return
+        if payer.table is None:
+            rows = np.array(_list_rows(self._routes, runner), np.int64)
+            has_records = len(rows) > 0 or self._has_marks or runner.counts_all_records
+            process = partial(runner.process_shuffled, flow, rows, inputs.outcomes)
+        else:
+            has_records = any(update.concerns(runner.schedule) for update in inputs.updates)
+            process = partial(runner.process_updates, flow, inputs.updates, inputs.outcomes)
+        has_input = has_records or any(outcome.refreshes for outcome in inputs.outcomes.values())
+        self._outcomes[runner] = self._attempt(payer, process) if has_input else Outcome()
+
+    def _attempt(self, payer: ViewOperator, work: Callable[[], _Result]) -> _Result | Exception:
+        try:
+            with payer.measuring(), self._stopwatch.measuring(payer.name) if self._stopwatch else nullcontext():
+                return work()
+        except (FluvialError, MemoryError, StepInterruptedError) as error:
+            return error
+
+    def send_messages(self, runners: Mapping[ViewRunner, ViewOperator]) -> None:
+        """Add the shuffled records of each runner to the output, once for all its recipients."""
+        for runner, payer in runners.items():
+            if isinstance(outcome := self._outcomes[runner], Outcome):
+                payer.outputs.add_messages(self._flows[payer.name].output, runner, outcome)
+
+    def collect(self, view: ViewOperator) -> Computed | Exception:
+        """Return what concerns a view, or the first error in that."""
+        return self._collect(view.table, view.runners)
+
+    def _collect(self, table: StoredTable | None, runners: Sequence[ViewRunner]) -> Computed | Exception:
+        if isinstance(updates := self._updates[table], Exception):
+            return updates
+        outcomes = {}
+        for runner in runners:
+            if isinstance(outcome := self._outcomes[runner], Exception):
+                return outcome
+            outcomes[runner.view.name] = outcome
+        return Computed(updates, outcomes)
+
+
+def _find_table(branches: Sequence[Branch]) -> TableOperator | None:
+    return next((branch.head for branch in branches if isinstance(branch.head, TableOperator)), None)
+
+
+def _list_views(branches: Sequence[Branch]) -> list[ViewOperator]:
+    return [branch.head for branch in branches if isinstance(branch.head, ViewOperator)]
+
+
+def _list_runners(views: Sequence[ViewOperator]) -> dict[ViewRunner, ViewOperator]:
+    """Return each runner after its inputs, with the view that pays for it: its own, or else its first reader."""
+    runners: dict[ViewRunner, ViewOperator] = {}
+    for view in views:
+        for runner in view.runners:
+            runners.setdefault(runner, view)
+    return runners | {view.runners[-1]: view for view in reversed(views)}
+
+
+def _list_rows(routes: Routes, runner: ViewRunner) -> tuple[int, ...]:
+    return tuple(routes.get((runner.recipients[0], runner.view.name), ()))

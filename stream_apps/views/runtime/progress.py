@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ViewProgress:
-    """See `EpochFlow` for the epochs.
+    """The progress of one view in one partition. See `EpochInput` for the epochs.
 
     Attributes:
         generations: what its barriers say for itself and for the views that it reads, by name.

@@ -57,7 +57,7 @@ class RefreshSchedule:
 
 
 @dataclass(frozen=True, slots=True)
-class BatchPart:
+class BatchSlice:
     """Consecutive records of a batch, at the last of which some views may refresh.
 
     Attributes:
@@ -93,11 +93,11 @@ def list_refreshes(flow: Flow, schedule: RefreshSchedule, own_rows: I64 | None) 
         if schedule.unrefreshed_bytes + size < REFRESH_BYTES:  # as in most batches of the shuffle topic
             schedule.unrefreshed_bytes += size
             return {}
-    parts = cut_batch(flow, [schedule], own_rows)
-    return {part.last_record: cause for part in parts for cause in part.refreshes.values()}
+    slices = cut_batch(flow, [schedule], own_rows)
+    return {batch_slice.last_record: cause for batch_slice in slices for cause in batch_slice.refreshes.values()}
 
 
-def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | None = None) -> list[BatchPart]:
+def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | None = None) -> list[BatchSlice]:
     """Cut a batch after each erasure and expiry mark, and wherever one of some views refreshes. Their schedules move past it.
 
     With ``own_rows``, only the bytes of these events count.
@@ -127,11 +127,11 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
             stops |= dict.fromkeys(mark_rows[is_own].tolist(), RefreshCause.MARK)
         for row, cause in schedule.advance(sizes, stops):
             refreshes[row][schedule] = cause
-    parts = []
+    slices = []
     for begin, end in pairwise(sorted({0, len(batch), *(row + 1 for row in (*refreshes, *erasures, *expiry_rows))})):
         event_rows = begin + np.flatnonzero(is_event[begin:end])
         filtered = int((batch.kind[begin:end] == FILTERED).sum())
-        part = BatchPart(
+        batch_slice = BatchSlice(
             event_rows,
             checksum=sum_offsets(batch.offset[event_rows]),
             newest_ms=int(records.timestamp[record_rows[event_rows]].max(initial=0)),
@@ -143,5 +143,5 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
             refreshes=refreshes[end - 1],
             horizon_ms=horizons[int(batch.offset[end - 1])] if end - 1 in expiry_rows else 0,
         )
-        parts.append(part)
-    return parts
+        slices.append(batch_slice)
+    return slices

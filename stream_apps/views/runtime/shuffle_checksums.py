@@ -6,17 +6,18 @@ checksum of the rows that have passed an exchange, and each barrier compares the
 """
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.errors import FluvialError
 from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.declare.functions import restore_names
-from fluvial.stream_apps.views.messages.shuffle import Stream, choose_partitions
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
+from fluvial.stream_apps.views.messages.shuffle import Barrier, Changes, Message, Sender, choose_partitions
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import numbers_of
 from fluvial.stream_apps.views.storage.hashing import hash_contents
@@ -25,53 +26,53 @@ from fluvial.stream_apps.views.storage.segments import deserialize_rows
 _MODULUS = 1 << 63
 
 
-class ShuffleChecksums:
-    """Those of one part in one partition. Each is the sum of the hashes of the rows that are added and not removed."""
+class _StoredChecksum(NamedTuple):
+    """A row of the arrays ``sent`` and ``received``."""
 
-    def __init__(self, view: PlannedView, partitions: Mapping[str, int]) -> None:
+    exchange: int
+    partition: int
+    checksum: int
+
+
+class ShuffleChecksums:
+    """The checksums of a view in one partition. Each is the sum of the hashes of the rows that are added and not removed."""
+
+    def __init__(self, view: PlannedView) -> None:
         self._view = view
-        self._partition_counts = partitions
         # By exchange, and by the partition of the receiver or sender.
         self._sent: dict[tuple[int, int], int] = {}
         self._received: dict[tuple[int, int], int] = {}
 
-    @property
-    def _partitions(self) -> int:
-        """Only on demand: `fluvial apply` prepares the state of a table's partition without knowing other topics."""
-        return self._partition_counts[self._view.shuffle_topic]
+    def add_sent(self, number: int, changes: pa.Table, partitions: int) -> None:
+        """Count the changes for the exchange with a number."""
+        exchange = self._view.exchanges[number]
+        sums = np.zeros(partitions, np.int64)
+        np.add.at(sums, choose_partitions(exchange, changes, partitions), _weigh(changes, exchange.columns))
+        for partition, checksum in enumerate(sums.tolist()):
+            self._sent[number, partition] = (self.find_sent(number, partition) + checksum) % _MODULUS
 
-    def add_sent(self, exchanged: Mapping[int, pa.Table]) -> None:
-        """Count the changes of a refresh, by the numbers of their exchanges."""
-        for number, changes in exchanged.items():
-            exchange = self._view.nodes[number]
-            assert isinstance(exchange, Exchange)
-            sums = np.zeros(self._partitions, np.int64)
-            np.add.at(sums, choose_partitions(exchange, changes, self._partitions), _weigh(changes, exchange.columns))
-            for partition, checksum in enumerate(sums.tolist()):
-                self._sent[number, partition] = (self._sent.get((number, partition), 0) + checksum) % _MODULUS
+    def find_sent(self, exchange: int, partition: int) -> int:
+        """Return what a barrier must tell a partition."""
+        return self._sent.get((exchange, partition), 0)
 
-    def list_sent(self, exchange: int) -> list[int]:
-        """Return what a barrier must tell each partition."""
-        return [self._sent.get((exchange, partition), 0) for partition in range(self._partitions)]
-
-    def check(self, stream: Stream) -> None:
-        """Count the changes of a stream, or compare the checksum of a barrier.
+    def check(self, sender: Sender, message: Message) -> None:
+        """Count changes, or compare the checksum of a barrier.
 
         Raises:
             FluvialError: the sender has other rows than it has sent.
         """
-        lane = (stream.exchange, stream.sender)
-        if stream.epoch is not None and stream.checksum != self._received.get(lane, 0):
-            raise self._explain_difference()
-        if stream.epoch is not None or not stream.content.size:
-            return
-        columns = self._view.nodes[stream.exchange].columns
-        try:
-            changes = deserialize_rows(stream.content).rename_columns([ID, SIGN, *columns])
-            changes.validate(full=True)
-        except (pa.ArrowInvalid, OSError):  # it is made of the pieces of two different streams
-            raise self._explain_difference() from None
-        self._received[lane] = (self._received.get(lane, 0) + int(_weigh(changes, columns).sum())) % _MODULUS
+        checksum = self._received.get(sender, 0)
+        match message:
+            case Barrier() if (message.checksum or 0) != checksum:
+                raise self._explain_difference()
+            case Changes(stream):
+                columns = self._view.nodes[sender.channel].columns
+                try:
+                    changes = deserialize_rows(stream).rename_columns([ID, SIGN, *columns])
+                    changes.validate(full=True)
+                except (pa.ArrowInvalid, OSError):  # it is made of the pieces of two different streams
+                    raise self._explain_difference() from None
+                self._received[sender] = (checksum + int(_weigh(changes, columns).sum())) % _MODULUS
 
     def _explain_difference(self) -> FluvialError:
         name = self._view.name
@@ -89,7 +90,7 @@ class ShuffleChecksums:
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
         self._sent, self._received = (
-            {(exchange, partition): checksum for exchange, partition, checksum in arrays[name].tolist()}
+            {(row.exchange, row.partition): row.checksum for row in map(_StoredChecksum._make, arrays[name].tolist())}
             for name in ("sent", "received")
         )
 
@@ -99,4 +100,4 @@ def _weigh(changes: pa.Table, columns: Sequence[str]) -> I64:
 
 
 def _as_array(checksums: Mapping[tuple[int, int], int]) -> I64:
-    return np.array([(*lane, checksum) for lane, checksum in checksums.items()], np.int64).reshape(-1, 3)
+    return pack_rows(_StoredChecksum, ((*route, checksum) for route, checksum in checksums.items()))

@@ -1,7 +1,8 @@
-"""Applies a fetched batch to a stored table, part by part."""
+"""Applies a fetched batch to a stored table, slice by slice."""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import cache
 
 import pyarrow as pa
 from numpy.lib.stride_tricks import sliding_window_view
@@ -12,9 +13,12 @@ from fluvial.stream_apps.operators.protocol import Flow
 from fluvial.stream_apps.validation import Rejection
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.messages.marks import ErasureMark
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.table_schemas import find_event_time
-from fluvial.stream_apps.views.runtime.schedule import BatchPart
+from fluvial.stream_apps.views.runtime.schedule import BatchSlice, RefreshSchedule
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
+from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.changing import ChangingTable
@@ -27,6 +31,8 @@ from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME, 
 EXPIRED = "Expired"
 # A value begins with a zero and the id of its schema.
 _SCHEMA_ID_BYTES = 4
+# From so many changes on, all views keep the same segment until their refreshes. They collect fewer ones themselves.
+SHARED_ROWS = 1_000
 
 # Takes rows of `Flow.batch`, and returns the arguments of `StoredTable.apply`.
 ReadEvents = Callable[[StoredTable, Flow, I64], tuple[pa.Table, I64]]
@@ -34,26 +40,28 @@ ReadEvents = Callable[[StoredTable, Flow, I64], tuple[pa.Table, I64]]
 
 @dataclass(frozen=True, slots=True)
 class TableUpdate:
-    """What a part of a batch has done to a table.
+    """What a slice of a batch has done to a table.
 
     Attributes:
         changes: those that its events cause, with `RECORD_OFFSET` and `RECORD_TIME`; None if it has no events.
         erased: the removals at its end; None if it does not end with an erasure of one of the table's columns.
         table: a fork after both, because the table has processed the whole batch before a view begins.
-        before_erasure: a fork between both, if it ends with an erasure that some views may ignore.
-        before_expiry: the same, if it ends with a mark that moves the horizon.
+        before_expiry: a fork without the expiry, if it ends with a mark that moves the horizon.
         refused_rows: the rows in `Flow.batch` of its events behind the horizon.
         store_changes: returns one segment with the changes for all views; None if each view should store its own columns.
     """
 
-    part: BatchPart
+    records: BatchSlice
     changes: pa.Table | None
     erased: pa.Table | None
     table: StoredTable
-    before_erasure: StoredTable | None
     before_expiry: EventTable | None
     refused_rows: I64
     store_changes: Callable[[], Segment] | None = None
+
+    def concerns(self, schedule: RefreshSchedule) -> bool:
+        """Return whether the view with this schedule has anything to do."""
+        return self.changes is not None or self.before_expiry is not None or schedule in self.records.refreshes
 
 
 def open_table(table: SqlTable, workspace: Workspace, partition: int) -> StoredTable:
@@ -66,23 +74,37 @@ def read_as_declared(table: StoredTable, flow: Flow, rows: I64) -> tuple[pa.Tabl
     return events_to_arrow(table.declared, flow.batch.events, rows, table.schema), flow.batch.offset[rows]
 
 
-def apply_parts(
-    table: StoredTable, flow: Flow, parts: Iterable[BatchPart], read_events: ReadEvents = read_as_declared
+def apply_slices(
+    table: StoredTable, flow: Flow, slices: Iterable[BatchSlice], read_events: ReadEvents = read_as_declared
 ) -> Iterator[TableUpdate]:
-    """Apply the parts of ``flow.batch``, and yield the outcome of each."""
+    """Apply the slices of ``flow.batch``, and yield the outcome of each."""
     fork = None
-    for part in (_rename_erased_column(table, one) for one in parts):
-        rows, refused_rows = _divide_at_horizon(table, flow, part.event_rows)
+    for batch_slice in (_rename_erased_column(table, one) for one in slices):
+        rows, refused_rows = _divide_at_horizon(table, flow, batch_slice.event_rows)
         changes = _apply_events(table, flow, rows, read_events) if len(rows) else None
-        before_erasure = None if part.erasure is None or part.erasure.is_for_all_views else table.fork()
-        erased = None if part.erasure is None else erase_rows(table, part.erasure)
+        erased = None if batch_slice.erasure is None else erase_rows(table, batch_slice.erasure)
         before_expiry = None
-        if isinstance(table, EventTable) and part.horizon_ms > table.history.horizon_ms:
+        if isinstance(table, EventTable) and batch_slice.horizon_ms > table.history.horizon_ms:
             before_expiry = table.fork()
-            table.expire(part.horizon_ms)
+            table.expire(batch_slice.horizon_ms)
         if fork is None or changes is not None or erased is not None or before_expiry is not None:
             fork = table.fork()
-        yield TableUpdate(part, changes, erased, fork, before_erasure, before_expiry, refused_rows)
+        yield TableUpdate(batch_slice, changes, erased, fork, before_expiry, refused_rows)
+        flow.report_progress()
+
+
+def share_changes(update: TableUpdate, views: Iterable[PlannedView], workspace: Workspace) -> TableUpdate:
+    """Let some views keep a large update in one segment. In a backlog, a copy for each would flood the cache."""
+    if update.changes is None or len(update.changes) < SHARED_ROWS:
+        return update
+    fields = {field for view in views for field in view.fields_of(update.table.declared.name)}
+    changes = update.changes.select([ID, SIGN, RECORD_OFFSET, RECORD_TIME, *sorted(fields)])
+
+    @cache
+    def store_changes() -> Segment:
+        return Segment(workspace, serialize_rows(changes), is_brief=True)
+
+    return replace(update, store_changes=store_changes)
 
 
 def reject_expired(flow: Flow, update: TableUpdate, operator_name: str) -> None:
@@ -100,11 +122,13 @@ def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:
     return table.erase(lambda rows: mark.matches(rows[mark.column].combine_chunks()))
 
 
-def _rename_erased_column(table: StoredTable, part: BatchPart) -> BatchPart:
+def _rename_erased_column(table: StoredTable, batch_slice: BatchSlice) -> BatchSlice:
     """A mark has the name that its column had when it was written."""
-    if part.erasure is None or part.erasure.column not in table.declared.new_names:
-        return part
-    return replace(part, erasure=replace(part.erasure, column=table.declared.new_names[part.erasure.column]))
+    if batch_slice.erasure is None or batch_slice.erasure.column not in table.declared.new_names:
+        return batch_slice
+    return replace(
+        batch_slice, erasure=replace(batch_slice.erasure, column=table.declared.new_names[batch_slice.erasure.column])
+    )
 
 
 def _divide_at_horizon(table: StoredTable, flow: Flow, rows: I64) -> tuple[I64, I64]:

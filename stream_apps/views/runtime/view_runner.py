@@ -1,9 +1,18 @@
-"""One part of a view in one partition: takes its input record by record, and refreshes where the log says so."""
+"""Runs the plan of one view in one partition, and refreshes it at offsets that the log decides.
+
+    records ─► EpochInput ─► Dataflow ─┬─► Outbox ─► published rows, and the views that read it
+                                       └─► messages for the shuffle topic
+
+If a clock decided, a worker could publish a row that its successor never computes, and so never deletes. Instead, a worker with
+dirty rows writes a *mark* into its partition, and whoever reads that mark refreshes there. In a backlog, the size of the records
+since the last refresh decides. So all workers publish the same changes with the same versions.
+"""
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple, Self
 
 import numpy as np
 import pyarrow as pa
@@ -11,10 +20,10 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64, Column
 from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
-from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, OperatorContext
-from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, serialize_for_scan
-from fluvial.stream_apps.views.epochs.flow import EpochFlow, EpochStep
+from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, Refreshed, RefreshRequest, serialize_for_scan
+from fluvial.stream_apps.views.epochs.input import EpochInput
+from fluvial.stream_apps.views.epochs.outbox import Outbox
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import (
     LOCAL_EPOCH,
@@ -23,319 +32,444 @@ from fluvial.stream_apps.views.messages.marks import (
     EpochMark,
     read_memory_limit,
 )
-from fluvial.stream_apps.views.messages.shuffle import Receiver, Stream
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
+from fluvial.stream_apps.views.messages.shuffle import (
+    Barrier,
+    Changes,
+    Message,
+    Purge,
+    Receiver,
+    Sender,
+    partition_changes,
+)
+from fluvial.stream_apps.views.plan.graph import Vertex
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
 from fluvial.stream_apps.views.runtime.schedule import RefreshCause, RefreshSchedule, list_refreshes, sum_offsets
 from fluvial.stream_apps.views.runtime.shuffle_checksums import ShuffleChecksums
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, open_table
+from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, Failure, numbers_of, with_sign
+from fluvial.stream_apps.views.storage.file_format import deserialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
-# The shares of its time that a partition spends on the statements of one part: while records keep arriving, and afterwards.
-# So an expensive view is refreshed less often, and leaves the threads to the others.
-BUSY_SHARE = 0.1
-IDLE_SHARE = 0.5
+# Once this share of the changes of a refresh are removals, the rows of a backlog wait for its end.
+HELD_REMOVAL_SHARE = 0.1
 _MAX_GENERATION = 1 << 62
 
 
-@dataclass(frozen=True, slots=True)
-class PartRefresh:
-    """A refresh at a record. ``ended_epoch`` is the one that it has finished for the readers of the part, or 0.
-
-    ``horizons`` has those of that epoch, or of the one whose barriers it sends, by table. ``checksums`` has those that
-    these barriers carry, by exchange.
-    """
-
-    step: EpochStep
-    offset: int
-    time_ms: int
-    ended_epoch: int
-    horizons: Mapping[str, int]
-    checksums: Mapping[int, Sequence[int]]
-
-
-@dataclass(slots=True, eq=False)
-class PartOutcome:
-    """What a part has made of a batch.
+@dataclass(slots=True)
+class Refresh:
+    """What a view publishes at one record, whose offset is the version of that output.
 
     Attributes:
-        refreshes: by the row of their record. Its offset is the version of the output, so a record causes at most one.
-        repeated_records: how many shuffled records it had read before.
-        erasures: see `Operator.erasures`.
-        has_new_progress: False if the batch has at most added to the changes that wait for an epoch.
-        recipients: the views that have added it to the output.
+        changes: those of its rows.
+        messages: by exchange, each after its receiver.
+        finished_before: if it has finished an epoch, the offset before which that has all records.
+        ended_epoch: that epoch, if it is one of all partitions; otherwise 0.
+        ends_purge: whether that epoch has had an erasure.
+        horizons: those of that epoch, or of the one whose barriers it sends, by table.
     """
 
-    refreshes: dict[int, PartRefresh] = field(default_factory=dict)
+    offset: int
+    time_ms: int
+    changes: pa.Table | None = None
+    messages: Mapping[int, Sequence[tuple[int, Message]]] = field(default_factory=dict)
+    failures: Sequence[Failure] = ()
+    finished_before: int | None = None
+    ended_epoch: int = 0
+    ends_purge: bool = False
+    horizons: Mapping[str, int] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Outcome:
+    """What a runner has made of a batch.
+
+    Attributes:
+        refreshes: by the row of their record.
+        shuffled_records: how many were for it, and ``repeated_records`` how many of these it had read before.
+        erasures: see `Operator.erasures`.
+        has_new_progress: False if the batch has at most added to the changes that wait for an epoch.
+    """
+
+    refreshes: dict[int, Refresh] = field(default_factory=dict)
     alerts: list[Mapping[str, Column]] = field(default_factory=list)
+    shuffled_records: int = 0
     repeated_records: int = 0
     erasures: int = 0
     has_new_progress: bool = False
-    recipients: list[str] = field(default_factory=list)
 
 
-class ViewPart:
-    """Unless it has alerts, its state does not depend on which view runs it.
+class StoredPosition(NamedTuple):
+    """The array ``part``."""
+
+    unrefreshed_bytes: int
+    lineage: int
+
+
+class ViewRunner:
+    """One vertex of the `ViewGraph`. Its state and output follow from its log, whichever views it runs for.
 
     Attributes:
-        lineage: a checksum of its first rows, and of the offsets of its input and its refreshes.
-        holders: the recipients that run it.
+        lineage: a checksum of its first rows, and of the offsets of its input and refreshes. It proves that a copy is equal.
+        recipients: the names under which it sends and receives shuffled records; see `ViewGraph`.
         published_before: while it is dirty, all that follows from the records before this offset is published.
         awaits_mark: whether this process has written a mark for it, at the time ``marked_at``, and has not read it yet.
-        unrecorded_seconds: its CPU time, until one of its holders records it.
+        refreshes: how many it has had in this process. DuckDB has taken ``statement_seconds`` for the last.
+        has_sorted: whether the open epoch has sorted a backlog in this process. Many of its files end with that epoch.
     """
 
+    input_class: type[EpochInput] = EpochInput
+    #: Whether shuffled records for others bring its next refresh closer.
+    counts_all_records = False
+
     def __init__(
-        self, view: PlannedView, place: str, context: OperatorContext, workspace: Workspace, table: StoredTable | None
+        self, view: PlannedView, place: str, recipient: str, context: OperatorContext, workspace: Workspace
     ) -> None:
         self.view = view
+        self.vertex = Vertex.of(view)
         self._place = place
         self._context = context
         self._workspace = workspace
-        empty_table = None if table is None else open_table(table.declared, workspace, context.partition)
-        self.dataflow = Dataflow(view, place, context.partition, workspace, empty_table)
-        self.epochs = EpochFlow(view, place, self.dataflow, workspace, context.partitions)
-        self.epochs.table = table
+        # The plan of a former version may have an outdated declaration.
+        declared = next((step.table for step in context.plan.tables), view.tables.get(place))
+        table = None if declared is None else open_table(declared, workspace, context.partition)
+        self.dataflow = Dataflow(view, place, context.partition, workspace, table)
+        self.input = self.input_class(view, place, self.dataflow, workspace, context.partitions)
+        self._outbox = Outbox(workspace, view)
+        self._holds_output = view.has_transient_rows
         self._receiver = Receiver()
-        self._checksums = None
-        if view.stored_function_names and SHUFFLE in view.topics:
-            self._checksums = ShuffleChecksums(view, context.partitions)
+        self._checksums = ShuffleChecksums(view) if view.stored_function_names and SHUFFLE in view.topics else None
         self.alerts = None
         if view.declared.alert and place == SHUFFLE:
             rebuild = context.deployment.rebuilds.get(view.name)
             self.alerts = ViewAlerts(view, context.generation, context.partition, rebuild)
-        generations = range(context.generation, context.generation + 1)
-        if view.has_shared_shuffle:
-            generations = range(context.deployment.worker_generation, _MAX_GENERATION)
-        self.schedule = RefreshSchedule(REFRESH_HEADER + view.name, generations)
+        self.schedule = RefreshSchedule(REFRESH_HEADER + view.name, self._list_mark_generations())
         self.lineage = 0
+        self.recipients: tuple[str, ...] = (recipient,)
         # The rest is in no checkpoint.
-        self.holders: set[str] = set()
-        self.published_before = 0
-        self.dirty_since_ms: int | None = None
         self.awaits_mark = False
         self.marked_at = -math.inf
-        self.unrecorded_seconds = 0.0
-        self._statement_seconds = 0.0
+        self.statement_seconds = 0.0
+        self.published_before = 0
+        self.dirty_since_ms: int | None = None
+        self.refreshes = 0
+        self.has_sorted = False
 
-    def copy(self) -> "ViewPart":
-        """Return a part with the same state and files, which has no holder yet."""
-        part = ViewPart(self.view, self._place, self._context, self._workspace, self.epochs.table)
-        part.restore(arrays_of(self.state()))
-        part.published_before = self.published_before
-        part.dirty_since_ms = self.dirty_since_ms
-        return part
+    def _list_mark_generations(self) -> range:
+        """Marks count for all generations, because a reader may outlive the generation with which it began."""
+        return range(self._context.deployment.worker_generation, _MAX_GENERATION)
 
-    def begin_with(
-        self, table: StoredTable, scanned_rows: Mapping[str, Sequence[pa.Table]], frozen: Mapping[str, Arrays]
-    ) -> None:
-        """Begin with the rows of the table, and with those that some of the scanned views have published before."""
-        self.epochs.begin_with(table)
+    @property
+    def is_dirty(self) -> bool:
+        """Whether anything is not published yet, or not followed by its barrier."""
+        return self.input.is_dirty or bool(self._outbox)
+
+    @property
+    def can_be_shared(self) -> bool:
+        """Whether its output is the same for all generations."""
+        return self.alerts is None
+
+    @property
+    def _has_consistent_rows(self) -> bool:
+        return not self.is_dirty
+
+    def expect_mark(self, now: float) -> None:
+        """Note that a mark is on its way, so that its other readers write none."""
+        self.awaits_mark = True
+        self.marked_at = now
+
+    def take_over(self, copy: "ViewRunner") -> None:
+        """Send and receive for the recipients of an equal runner too, from now on."""
+        self.recipients = tuple(dict.fromkeys(self.recipients + copy.recipients))
+
+    def copy_for(self, recipients: Sequence[str]) -> Self:
+        """Return a runner with the same state and files."""
+        copy = type(self)(self.view, self._place, recipients[0], self._context, self._workspace)
+        copy.restore(arrays_of(self.state()))
+        copy.recipients = tuple(recipients)
+        copy.published_before = self.published_before
+        copy.dirty_since_ms = self.dirty_since_ms
+        return copy
+
+    # --- the first rows
+
+    def begin_with(self, table: StoredTable, frozen: Mapping[str, Arrays]) -> None:
+        """Begin with the rows of the table, and with the frozen states at its horizon."""
+        self.input.begin_with(table)
         digest = hashlib.blake2b(repr(table.history.to_json()).encode(), digest_size=7)
         if horizon_ms := table.history.horizon_ms:
-            self.epochs.horizons.add_mark(-1, horizon_ms)
+            self.input.horizons.add_mark(-1, horizon_ms)
             self.dataflow.inherit(horizon_ms, frozen)
             digest.update(repr([step in frozen for step in self.dataflow.describe_frozen()]).encode())
         for page in (page for run in table.store.runs for page in run.pages):
             digest.update(page.statistics)
-        for number, scan in self.epochs.view_scans.items():
-            for rows in scanned_rows.get(scan.view_name, ()):
+        self._extend_lineage(int.from_bytes(digest.digest()))
+
+    def add_first_rows(self, running: Mapping[str, "ViewRunner"], table: StoredTable | None) -> None:
+        """Begin with the rows that some of the views which it reads have published so far. ``running`` is by name."""
+        for number, scan in self.input.view_scans.items():
+            for rows in running[scan.view_name].read_published(running, table) if scan.view_name in running else ():
                 stream = serialize_for_scan(scan, rows)
-                digest.update(stream)
-                self.epochs.receive((number, 0), stream)
-        self.lineage = int.from_bytes(digest.digest())
+                self._extend_lineage(int.from_bytes(hashlib.blake2b(stream, digest_size=7).digest()))
+                self.input.receive(Sender(number), Changes(stream))
+
+    def read_published(self, running: Mapping[str, "ViewRunner"], table: StoredTable | None) -> Iterator[pa.Table]:
+        """Yield the rows that it has published in this partition. Its plan must satisfy `can_read_output`.
+
+        The nodes can only list their rows when they have no work left. So a copy finishes that, and what it changes is undone.
+        """
+
+        def read_scanned(number: int) -> Iterator[pa.Table]:
+            scan = self.input.view_scans[number]
+            published = running[scan.view_name].read_published(running, table)
+            return (deserialize_rows(serialize_for_scan(scan, rows)) for rows in published)
+
+        copy = self.copy_for(self.recipients)
+        unpublished = Outbox(self._workspace, self.view)
+        while copy._outbox:
+            unpublished.hold(copy._outbox.release(None))
+        for _ in copy.input.admit_everything():
+            request = RefreshRequest(is_backlog=False, table=table, is_table_ahead=copy.input.is_table_ahead)
+            unpublished.hold(copy.dataflow.refresh(request).last_changes)
+        final_rows = copy.dataflow.read_output(table, read_scanned)
+        if not unpublished:
+            yield from final_rows
+            return
+        # Without the final rows, the net effect of the unpublished changes is the removal of all published rows.
+        for rows in final_rows:
+            unpublished.hold(with_sign(rows, REMOVED))
+        while unpublished:
+            if (removals := unpublished.release(None)) is not None:
+                yield with_sign(removals, ADDED)
 
     # --- batches
 
-    def process_updates(
-        self, flow: Flow, updates: Sequence[TableUpdate], scanned: Mapping[str, PartOutcome]
-    ) -> PartOutcome:
-        """Process a batch of a table. ``scanned`` has what the views that it scans have made of the same batch."""
-        outcome = PartOutcome(has_new_progress=self.dirty_since_ms is None)
+    def process_updates(self, flow: Flow, updates: Sequence[TableUpdate], scanned: Mapping[str, Outcome]) -> Outcome:
+        """Process a batch of a table. ``scanned`` has what the views that it reads have made of the same batch."""
+        outcome = Outcome()
         for update in updates:
-            self.epochs.table = update.table
+            records = update.records
             if update.changes is not None:
-                self._extend_lineage(update.part.checksum)
-                self.epochs.receive_rows(update.changes, update.store_changes)
-            if update.erased is not None and update.part.erasure is not None:
-                self.dataflow.erase_frozen(update.part.erasure, update.erased, update.table)
-                self.epochs.receive_erasure(update.erased)
-            record_row = update.part.last_record
+                self._extend_lineage(records.checksum)
+                self.input.receive_rows(update.changes, update.store_changes)
+            if update.erased is not None and records.erasure is not None:
+                self.dataflow.erase_frozen(records.erasure, update.erased, update.table)
+                self.input.receive_erasure(update.erased, update.table)
+            row = records.last_record
             if update.before_expiry is not None:
-                self.dataflow.freeze(update.before_expiry, update.part.horizon_ms, flow.report_progress)
-                self.epochs.horizons.add_mark(int(flow.records.offset[record_row]), update.part.horizon_ms)
+                self.dataflow.freeze(update.before_expiry, records.horizon_ms, flow.report_progress)
+                self.input.horizons.add_mark(int(flow.records.offset[row]), records.horizon_ms)
                 outcome.has_new_progress = True
-            trigger = RefreshCause.BARRIER if self._receive_scanned(scanned, record_row) else None
-            self._note_dirty(flow, update.part.first_record)
-            self._follow_cause(flow, record_row, update.part.refreshes.get(self.schedule, trigger), outcome)
+            trigger = RefreshCause.BARRIER if self._receive_scanned(scanned, row) else None
+            self._note_dirty(flow, records.first_record, outcome)
+            if cause := records.refreshes.get(self.schedule, trigger):
+                self._refresh_at(flow, row, cause, update.table, outcome)
         return outcome
 
-    def process_shuffled(self, flow: Flow, rows: I64, scanned: Mapping[str, PartOutcome]) -> PartOutcome:
+    def process_shuffled(self, flow: Flow, rows: I64, scanned: Mapping[str, Outcome]) -> Outcome:
         """Like `process_updates`, for a batch of a shuffle topic in which some rows are its own."""
         batch = flow.batch
-        outcome = PartOutcome()
-        causes = {}
-        streams = {}
-        if len(rows) or not self.view.has_shared_shuffle or (batch.kind != EVENT).any():
-            causes = list_refreshes(flow, self.schedule, rows if self.view.has_shared_shuffle else None)
-            received, outcome.repeated_records = self._receiver.receive(batch.events, rows)
-            offsets = batch.offset[[stream.row for stream in received]]
-            streams = dict(zip(flow.records.offset.searchsorted(offsets).tolist(), received, strict=True))
-            self._extend_lineage(sum_offsets(batch.offset[rows]))
-        scanned_rows = (row for scan in self.epochs.view_scans.values() for row in scanned[scan.view_name].refreshes)
-        for record_row in sorted({*causes, *streams, *scanned_rows}):
+        causes = list_refreshes(flow, self.schedule, None if self.counts_all_records else rows)
+        received, repeated = self._receiver.receive(batch.events, rows)
+        outcome = Outcome(shuffled_records=len(rows), repeated_records=repeated)
+        self._extend_lineage(sum_offsets(batch.offset[rows]))
+        record_rows = flow.records.offset.searchsorted(batch.offset[list(received)])
+        messages = dict(zip(record_rows.tolist(), received.values(), strict=True))
+        scanned_rows = (row for scan in self.input.view_scans.values() for row in scanned[scan.view_name].refreshes)
+        for row in sorted({*causes, *messages, *scanned_rows}):
             outcome.has_new_progress = True
-            is_triggered = self._receive_scanned(scanned, record_row)
-            if record_row in streams:
-                is_triggered |= self._receive_stream(streams[record_row], int(flow.records.offset[record_row]))
-            self._note_dirty(flow, record_row)
-            trigger = RefreshCause.BARRIER if is_triggered else None
-            self._follow_cause(flow, record_row, causes.get(record_row, trigger), outcome)
+            is_triggered = self._receive_scanned(scanned, row)
+            if row in messages:
+                sender, message = messages[row]
+                is_triggered |= self._receive_message(sender, message, int(flow.records.offset[row]))
+            self._note_dirty(flow, row, outcome)
+            if cause := causes.get(row, RefreshCause.BARRIER if is_triggered else None):
+                self._refresh_at(flow, row, cause, None, outcome)
         return outcome
 
-    def _receive_stream(self, stream: Stream, offset: int) -> bool:
+    def _receive_message(self, sender: Sender, message: Message, offset: int) -> bool:
         """Return whether it is a barrier that makes a refresh due."""
-        lane = (stream.exchange, stream.sender)
         if self._checksums is not None:
-            self._checksums.check(stream)
-        if stream.epoch is not None:
-            self.epochs.horizons.add_barrier(lane, stream.epoch, stream.horizon_ms)
-            return self.epochs.receive_barrier(lane, stream.epoch, offset)
-        self.epochs.receive(lane, stream.content)
-        return False
+            self._checksums.check(sender, message)
+        match message:
+            case Barrier(epoch, horizon_ms):
+                self.input.horizons.add_barrier(sender, epoch, horizon_ms)
+                return self.input.receive_barrier(sender, epoch, offset)
+            case _:
+                self.input.receive(sender, message)
+                return False
 
-    def _receive_scanned(self, scanned: Mapping[str, PartOutcome], record_row: int) -> bool:
+    def _receive_scanned(self, scanned: Mapping[str, Outcome], row: int) -> bool:
         """Take what the scanned views have published at a record. Return whether that makes a refresh due."""
         is_triggered = False
-        for number, scan in self.epochs.view_scans.items():
-            if (refresh := scanned[scan.view_name].refreshes.get(record_row)) is None:
+        for number, scan in self.input.view_scans.items():
+            if (refresh := scanned[scan.view_name].refreshes.get(row)) is None:
                 continue
-            lane = (number, 0)
-            step = refresh.step
-            if step.refreshed.last_changes is not None:
-                self.epochs.receive(lane, serialize_for_scan(scan, step.refreshed.last_changes))
-            if step.ends_purge:
-                self.epochs.receive(lane, pa.py_buffer(b""))
-            if refresh.ended_epoch and step.finished_before is not None:
-                self.epochs.horizons.add_horizons(lane, refresh.ended_epoch, refresh.horizons)
-                is_triggered |= self.epochs.receive_barrier(lane, refresh.ended_epoch, step.finished_before - 1)
+            sender = Sender(number)
+            if refresh.changes is not None:
+                self.input.receive(sender, Changes(serialize_for_scan(scan, refresh.changes)))
+            if refresh.ends_purge:
+                self.input.receive(sender, Purge())
+            if refresh.ended_epoch and refresh.finished_before is not None:
+                self.input.horizons.add_horizons(sender, refresh.ended_epoch, refresh.horizons)
+                is_triggered |= self.input.receive_barrier(sender, refresh.ended_epoch, refresh.finished_before - 1)
         return is_triggered
 
     def _extend_lineage(self, checksum: int) -> None:
         self.lineage = (self.lineage + checksum) % (1 << 63)
 
-    def _note_dirty(self, flow: Flow, record_row: int) -> None:
-        if self.dirty_since_ms is None and self.epochs.is_dirty:
-            self.dirty_since_ms = int(flow.records.timestamp[record_row])
+    def _note_dirty(self, flow: Flow, row: int, outcome: Outcome) -> None:
+        if self.dirty_since_ms is None and self.is_dirty:
+            self.dirty_since_ms = int(flow.records.timestamp[row])
+            outcome.has_new_progress = True
 
-    def _follow_cause(self, flow: Flow, record_row: int, cause: RefreshCause | None, outcome: PartOutcome) -> None:
-        if cause is None:
-            return
-        if cause is RefreshCause.MARK:
-            self._follow_mark(flow, record_row, outcome)
-        else:
-            self._refresh(flow, record_row, outcome, is_backlog=cause is RefreshCause.BACKLOG)
+    # --- refreshes
+
+    def _refresh_at(
+        self, flow: Flow, row: int, cause: RefreshCause, table: StoredTable | None, outcome: Outcome
+    ) -> None:
+        refresh = outcome.refreshes[row] = Refresh(int(flow.records.offset[row]), int(flow.records.timestamp[row]))
+        alert_mark = self._read_mark(flow, row) if cause is RefreshCause.MARK else None
+        self._extend_lineage(sum_offsets(np.array([~refresh.offset], np.int64)))
+        started = self._workspace.cpu_seconds
+        self._compute(refresh, table, is_backlog=cause is RefreshCause.BACKLOG)
+        self.statement_seconds = self._workspace.cpu_seconds - started
+        if self.alerts is not None:
+            outcome.alerts += self._update_alerts(self.alerts, refresh, alert_mark)
+        self._note_published(refresh)
+        outcome.has_new_progress = True
+        outcome.erasures += self.input.has_purged or refresh.ends_purge
         flow.report_progress()
 
-    def _follow_mark(self, flow: Flow, record_row: int, outcome: PartOutcome) -> None:
-        records = flow.records
-        if (epoch_mark := EpochMark.read(records, record_row)) is not None:
-            self.epochs.receive_mark(epoch_mark)
+    def _read_mark(self, flow: Flow, row: int) -> AlertMark | None:
+        """Apply the epoch and the memory limit of a mark. Return what it says about alerts."""
+        if (epoch_mark := EpochMark.read(flow.records, row)) is not None:
+            self.input.receive_mark(epoch_mark)
         if epoch_mark is None or epoch_mark.epoch == LOCAL_EPOCH:
             self.awaits_mark = False
-        if memory_mb := read_memory_limit(records, record_row):
+        if memory_mb := read_memory_limit(flow.records, row):
             self.dataflow.set_memory(memory_mb)
-        self._refresh(flow, record_row, outcome, is_backlog=False)
-        if self.alerts is None:
-            return
-        if (mark := AlertMark.read(records, record_row, self.view.name, self._context.generation)) is not None:
-            self.alerts.apply_mark(mark)
-            if mark.through is not None and not (self.epochs.has_epochs and self.epochs.is_dirty):
-                self._update_alerts(outcome.refreshes[record_row], mark.through, outcome)
+        return AlertMark.read(flow.records, row, self.view.name, self._context.generation) if self.alerts else None
 
-    def _update_alerts(self, refresh: PartRefresh, through: int, outcome: PartOutcome) -> None:
-        if self.alerts is None:
-            return
-        if refresh.step.ends_purge:
-            self.alerts.drop_vanished_rows()
-        if not self.alerts.has_begun:
-            self.alerts.defer_rows()
-        elif alerts := self.alerts.update(through, refresh.offset, refresh.time_ms):
-            outcome.alerts.append(alerts)
+    def _compute(self, refresh: Refresh, table: StoredTable | None, *, is_backlog: bool) -> None:
+        """Run the nodes on a portion of the current epoch, and decide what may be published."""
+        is_due = self.input.admit_portion(is_backlog=is_backlog)
+        can_wait = is_backlog and not is_due
+        open_channels = self.input.list_open_channels()
+        computed = Refreshed()
+        if self.dataflow.is_dirty:
+            computed = self.dataflow.refresh(RefreshRequest(can_wait, open_channels, table, self.input.is_table_ahead))
+            self.has_sorted |= self.dataflow.is_sorting
+        barriers = self.input.end_exchanges(open_channels) if is_due else {}
 
-    def _refresh(self, flow: Flow, record_row: int, outcome: PartOutcome, *, is_backlog: bool) -> None:
-        epochs = self.epochs
-        offset = int(flow.records.offset[record_row])
-        time_ms = int(flow.records.timestamp[record_row])
-        self._extend_lineage(sum_offsets(np.array([~offset], np.int64)))
-        started = self._workspace.cpu_seconds
-        step = epochs.refresh(is_backlog=is_backlog)
-        self._statement_seconds = self._workspace.cpu_seconds - started
-        ended_epoch = 0 if step.finished_before is None or epochs.is_local else epochs.finished_epoch
-        horizons = epochs.horizons.advance_to(max(step.barriers.values(), default=epochs.finished_epoch))
-        if horizons and step.finished_before is not None:
-            self.dataflow.expire(horizons, time_of(epochs.finished_epoch), self._context.plan.views)
-        checksums = {}
-        if self._checksums is not None:
-            self._checksums.add_sent(step.refreshed.exchanged)
-            checksums = {number: self._checksums.list_sent(number) for number in step.barriers}
-        refresh = outcome.refreshes[record_row] = PartRefresh(step, offset, time_ms, ended_epoch, horizons, checksums)
-        outcome.has_new_progress = True
-        outcome.erasures += epochs.has_purged or step.ends_purge
-        if self.alerts is not None and step.refreshed.last_changes is not None:
-            self.alerts.observe(drop_frozen(self.view, step.refreshed.last_changes, self._context.deployment), offset)
-        if step.finished_before is not None:
-            self._update_alerts(refresh, MAX_OFFSET, outcome)
-            self.dirty_since_ms = time_ms
-            self.published_before = step.finished_before
-        if not epochs.is_dirty:
+        # Rows are consistent once the nodes have processed all input of the epoch. No others may leave the partition.
+        is_aligned = is_due and not open_channels
+        is_consistent = (is_aligned or self.input.is_local) and not self.dataflow.is_dirty
+        should_defer = can_wait and self._expects_replacement(computed.last_changes)
+        if is_consistent and not should_defer:
+            refresh.changes = self._outbox.release(computed.last_changes)
+        elif self._holds_output:
+            self._outbox.hold(computed.last_changes)
+        else:
+            refresh.changes = computed.last_changes
+
+        if is_aligned and is_consistent and not self._outbox:
+            refresh.ends_purge = self.input.has_purged
+            refresh.finished_before = self.input.finish_epoch()
+            refresh.ended_epoch = 0 if self.input.is_local else self.input.finished_epoch
+        refresh.horizons = self.input.horizons.advance_to(max(barriers.values(), default=self.input.finished_epoch))
+        if refresh.horizons and refresh.finished_before is not None:
+            self.dataflow.expire(refresh.horizons, time_of(self.input.finished_epoch), self._context.plan.views)
+        refresh.failures = computed.failures
+        refresh.messages = self._list_messages(computed, barriers, refresh.horizons.get(self._place, 0))
+
+    def _expects_replacement(self, changes: pa.Table | None) -> bool:
+        """Return whether the rest of a backlog will probably replace many of the rows that could be published now."""
+        if not self._holds_output or not self.view.batches_backlogs:
+            return False
+        if changes is None or self._outbox:
+            return True
+        return bool(np.count_nonzero(numbers_of(changes, SIGN) == REMOVED) >= HELD_REMOVAL_SHARE * len(changes))
+
+    def _list_messages(
+        self, computed: Refreshed, barriers: Mapping[int, int], horizon_ms: int
+    ) -> dict[int, list[tuple[int, Message]]]:
+        """Return `Refresh.messages`. ``barriers`` has the epochs that end after the changes, by exchange."""
+        by_exchange: dict[int, list[tuple[int, Message]]] = {}
+        for number in sorted({*computed.exchanged, *computed.purged, *barriers}):
+            partitions = self._context.partitions[self.view.shuffle_topic]
+            messages = by_exchange[number] = []
+            if (changes := computed.exchanged.get(number)) is not None:
+                messages += partition_changes(self.view.exchanges[number], changes, partitions)
+                if self._checksums is not None:
+                    self._checksums.add_sent(number, changes, partitions)
+            if number in computed.purged:
+                messages += [(partition, Purge()) for partition in range(partitions)]
+            for partition in range(partitions) if number in barriers else ():
+                checksum = None if self._checksums is None else self._checksums.find_sent(number, partition)
+                messages.append((partition, Barrier(barriers[number], horizon_ms, checksum)))
+        return by_exchange
+
+    def _update_alerts(
+        self, alerts: ViewAlerts, refresh: Refresh, mark: AlertMark | None
+    ) -> Iterator[Mapping[str, Column]]:
+        """Yield those that fire or resolve."""
+
+        def update_through(offset: int) -> Iterator[Mapping[str, Column]]:
+            if refresh.ends_purge:
+                alerts.drop_vanished_rows()
+            if not alerts.has_begun:
+                alerts.defer_rows()
+            elif columns := alerts.update(offset, refresh.offset, refresh.time_ms):
+                yield columns
+
+        if refresh.changes is not None:
+            alerts.observe(drop_frozen(self.view, refresh.changes, self._context.deployment), refresh.offset)
+        if refresh.finished_before is not None:
+            yield from update_through(MAX_OFFSET)
+        if mark is not None:
+            alerts.apply_mark(mark)
+            if mark.through is not None and self._has_consistent_rows:
+                yield from update_through(mark.through)
+
+    def _note_published(self, refresh: Refresh) -> None:
+        self.refreshes += 1
+        if refresh.finished_before is not None:
+            self.has_sorted = False
+            self.dirty_since_ms = refresh.time_ms
+            self.published_before = refresh.finished_before
+        if not self.is_dirty:
             self.dirty_since_ms = None
-            if not epochs.view_scans:  # these may still pass on what follows from earlier records
-                self.published_before = offset + 1
-
-    # --- marks
-
-    @property
-    def can_continue(self) -> bool:
-        """Whether a refresh gets it further, without a new epoch."""
-        return self.epochs.is_due or self.dataflow.is_behind or self.dataflow.needs_table
-
-    @property
-    def needs_memory_mark(self) -> bool:
-        """Whether this worker's memory limit cannot wait for its next mark. Barriers may be those of other workers."""
-        memory_mb = self._context.settings.view_memory_mb
-        if not self.epochs.is_local:
-            return memory_mb != self.dataflow.memory_mb
-        return memory_mb > self.dataflow.memory_mb and self.dataflow.needs_memory
-
-    @property
-    def rest_seconds(self) -> float:
-        """How far apart its refreshes should be, by the cost of the last."""
-        is_busy = self.schedule.unrefreshed_bytes and self.epochs.is_dirty and not self.epochs.is_due
-        return self._statement_seconds / (BUSY_SHARE if is_busy else IDLE_SHARE)
+            if not self.input.view_scans:  # these may still pass on what follows from earlier records
+                self.published_before = refresh.offset + 1
 
     # --- checkpoints
 
     def state(self) -> State:
         """Return the state. Its segments never change, so they are not copied."""
         return {
-            "part": np.array([self.schedule.unrefreshed_bytes, self.lineage], np.int64),
+            "part": np.array(StoredPosition(self.schedule.unrefreshed_bytes, self.lineage), np.int64),
+            "recipients": np.frombuffer(",".join(self.recipients).encode(), np.uint8),
             **(self.alerts.state() if self.alerts else {}),
-            **self.epochs.state(),
+            **with_prefix("epochs", self.input.state()),
+            **with_prefix("nodes", self.dataflow.state()),
+            **with_prefix("epochs.outbox", self._outbox.state()),
             **(with_prefix("checksums", self._checksums.state()) if self._checksums else {}),
             **(with_prefix("input", self._receiver.state()) if self._place == SHUFFLE else {}),
         }
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        if "part" in arrays:  # checkpoints of 0.3 lack it
-            self.schedule.unrefreshed_bytes, self.lineage = arrays["part"].tolist()
+        self.schedule.unrefreshed_bytes, self.lineage = StoredPosition(*arrays["part"].tolist())
+        self.recipients = tuple(arrays["recipients"].tobytes().decode().split(","))
         if self.alerts is not None:
             self.alerts.restore(arrays)
-        self.epochs.restore(arrays)
+        self.dataflow.restore(part_of("nodes", arrays))
+        self.input.restore(part_of("epochs", arrays))
+        self._outbox.restore(part_of("epochs.outbox", arrays))
         if self._checksums is not None:
             self._checksums.restore(part_of("checksums", arrays))
         if self._place == SHUFFLE:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from fluvial.declare.durations import DAY_MS
 from fluvial.stream_apps.operators.protocol import EncodedRecords
+from fluvial.stream_apps.shared_state import SOURCE_HISTORY
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER, compute_horizon
 from fluvial.stream_apps.views.tables.history import TableHistory, find_accepted_retention
@@ -67,7 +68,7 @@ class ExpiryPacer:
         """A view that misses a mark can only get the expired events from the log, which Kafka may delete."""
         from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 
-        if names := stage.list_stopped_views():
+        if names := _list_stopped_views(stage):
             remedy = f"these views run again, or `fluvial apply` removes them: {', '.join(names)}"
         elif any(operator.rescued_states for operator in stage.operators_of(TableOperator)):
             remedy = "`fluvial apply` has rebuilt the table or its views, whose checkpoints are lost"
@@ -84,3 +85,11 @@ def _is_importing(histories: Sequence[TableHistory], retention_ms: int, now_ms: 
     first_ms = min(history.periods[0].first_ms or 0 for history in histories if history.periods)
     last_ms = max(first_ms, *(history.imported_ms for history in histories))
     return now_ms < min(last_ms + min(retention_ms, IMPORT_PAUSE_MS), first_ms + MAX_IMPORT_MS)
+
+
+def _list_stopped_views(stage: PartitionStage) -> list[str]:
+    """Return the views of a table that are paused or left out, and that `fluvial apply` has not removed."""
+    removed = {name for name, rebuild in stage.rebuilds.deployment.rebuilds.items() if rebuild.status == "removed"}
+    left_out = {name for name, component in stage.codec.left_out.items() if SOURCE_HISTORY in component}
+    paused = {branch.head.name for branch in stage.branches if branch.pause}
+    return sorted(paused | (left_out - removed))

@@ -199,7 +199,7 @@ class RandomViews(SqlDeployment):
         for worker in (worker for process, _, worker in self._workers if process.alive):
             for tp, stage in worker.stages.items():
                 for operator in stage.operators_of(ViewOperator):
-                    if operator.fork is not None:
+                    if operator.table is not None and not operator.shares:
                         yield f"{operator.name} keeps its own copy of {tp.topic}[{tp.partition}]"
 
     def _require_equal_tables(self) -> None:

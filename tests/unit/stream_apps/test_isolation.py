@@ -19,6 +19,7 @@ from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.isolation import lane, slowness, supervisor
 from fluvial.stream_apps.isolation import suspended as suspended
 from fluvial.stream_apps.isolation.stopwatch import Stopwatch
+from fluvial.stream_apps.isolation.suspending import suspend
 from fluvial.stream_apps.operators.protocol import EncodedColumns
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
@@ -225,7 +226,7 @@ def test_a_stage_whose_views_are_all_suspended_keeps_its_offset():
     stages = Stages(Declaration.from_sql(SQL + "CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n FROM sales"))
     stage = stages.new(stages.deployment.catalog.views[-1].shuffle_topic)
     stage.stopwatch = Stopwatch(DEFAULT_CLIENTS)
-    stage.suspend(stage.branches)
+    suspend(stage, stage.branches)
     stage.process(replace(fetch(stage, []), next_offset=7))
     restarted = stages.restart(stage)
     assert (restarted.next_offset, restarted.live_offset) == (0, 7)
@@ -243,8 +244,9 @@ def test_compiling_a_kernel_is_not_slow():
 
 async def test_a_view_that_was_suspended_in_the_checkpoint_shares_its_table_again_without_a_batch(partition):
     state = partition.state
-    state.stage.suspend(state.stage.branches[1:])
-    state.stage = partition.stages.restart(state.stage)
+    suspend(state.stage, state.stage.branches[1:])
+    with mock.patch("fluvial.stream_apps.stage_state.are_equal", return_value=False):  # a lane writes other files
+        state.stage = partition.stages.restart(state.stage)
     assert not any(branch.head.shares for branch in state.stage.branches)
     await partition.worker.flusher.flush_if_due(state)
     assert all(branch.head.shares for branch in state.stage.branches[1:])

@@ -13,7 +13,7 @@ from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.views.declare.definitions import View
 from fluvial.stream_apps.views.declare.renames import resolve_renames
 from fluvial.stream_apps.views.plan.nodes import Recompute
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_SCHEMA, SHUFFLE_SCHEMA, PlannedView
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.rereads import describe_rereads, describe_unkeyed_steps
 
 if TYPE_CHECKING:
@@ -107,7 +107,6 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
             planned,
             event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},
         )
-        graph.schemas[planned.original.shuffle_topic] = SHUFFLE_SCHEMA
-        graph.schemas[planned.shuffle_topic] = SHARED_SHUFFLE_SCHEMA
+        graph.schemas |= {version.shuffle_topic: version.shuffle_schema for version in (planned.original, planned)}
 
     return add_view

@@ -165,7 +165,7 @@ def test_memory_limit_reaches_partitions_that_otherwise_only_read_barriers(monke
     cluster.order(1)
     cluster.run()
     operators = [one for stage in cluster._stages.values() for one in stage.operators_of(ViewOperator)]
-    assert {one.parts[-1].dataflow.memory_mb for one in operators if one.name == "total"} == {256}
+    assert {one.runners[-1].dataflow.memory_mb for one in operators if one.name == "total"} == {256}
 
 
 def begin_round(books):

@@ -7,7 +7,6 @@ import pytest
 from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
-from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from support.dataflows import assert_same_rows, declare, plan, random_records, rows_by_sql
 from support.epoch_cluster import Cluster
@@ -46,7 +45,7 @@ def check_views(cluster, records=RECORDS):
 
 def count_copies(cluster, name, topic):
     operators = cluster._stages[topic, 0].operators_of(ViewOperator)
-    return len({part for operator in operators for part in operator.parts if part.view.name == name})
+    return len({part for operator in operators for part in operator.runners if part.view.name == name})
 
 
 def test_plan_grows_with_its_text():
@@ -75,6 +74,8 @@ def test_each_view_runs_once_also_after_a_restart(cluster):
 def test_reader_that_gets_other_records_continues_with_its_own_copy(cluster):
     place = ("readings", 1)
     snapshot = cluster._stages[place].state()
+    for component in snapshot["components"].values():  # as 0.4 has stored them
+        component["arrays"] = {name: array for name, array in component["arrays"].items() if "recipients" not in name}
     snapshot["components"]["v"]["arrays"]["scanned1.part"][1] += 1  # the lineage of sites
     cluster._stages[place] = cluster._new_stage(*place)
     cluster._stages[place].restore(snapshot)
@@ -92,20 +93,6 @@ def test_erasure_purges_the_readers(cluster):
             assert not [key for key, array in component["arrays"].items() if b"north" in array.tobytes()], name
 
 
-def test_new_reader_continues_the_state_of_a_running_view(cluster):
-    cluster._views["meters"]._rows.clear()
-    for partition in range(3):
-        stage = cluster._stages["readings", partition]
-        [branch] = [branch for branch in stage.branches if branch.step.name == "meters"]
-        running = {"hours": stage.state()["components"]["hours"]["arrays"]}
-        branch.head.detach()
-        branch.head = stage._new_operator(branch.step, None)
-        branch.head.begin_with(stage.operators_of(TableOperator)[0].table, running)
-        assert not any(part.dataflow.is_backfilling for part in branch.head.parts)
-    finish_and_check(cluster)
-    assert count_copies(cluster, "hours", "readings") == 1
-
-
 def test_epoch_of_one_reader_starts_none_in_another(cluster):
     assert not cluster.ask_pacer(0.0)
     cluster._append_copies(cluster.prepare_barrier("large_sites"))
@@ -116,7 +103,7 @@ def test_epoch_of_one_reader_starts_none_in_another(cluster):
 
 
 def test_changes_wait_in_one_segment_for_all_views_also_when_a_barrier_cuts_it(cluster, monkeypatch):
-    monkeypatch.setattr("fluvial.stream_apps.views.runtime.table_operator.SHARED_ROWS", 1)
+    monkeypatch.setattr("fluvial.stream_apps.views.runtime.table_updates.SHARED_ROWS", 1)
     cluster.publish_events("readings", RECORDS["readings"][30:40])
     barrier = cluster.prepare_barrier("v")
     cluster.publish_events("readings", RECORDS["readings"][40:])
@@ -124,8 +111,8 @@ def test_changes_wait_in_one_segment_for_all_views_also_when_a_barrier_cuts_it(c
     cluster.read_logs()
     busiest = max((stage for stage in cluster._stages.values() if stage.plan.tables), key=lambda one: one.next_offset)
     operators = busiest.operators_of(ViewOperator)
-    assert any(operator.parts[-1].epochs._recent._taken_before for operator in operators)
-    waiting = [segment for operator in operators for segment in operator.parts[-1].epochs._recent._segments]
+    assert any(operator.runners[-1].input._recent._taken_before for operator in operators)
+    waiting = [segment for operator in operators for segment in operator.runners[-1].input._recent._batches]
     assert len(waiting) == len(operators)
     assert len(set(waiting)) == 1
     for place in cluster._stages:

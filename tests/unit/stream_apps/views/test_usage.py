@@ -17,9 +17,11 @@ from fluvial.settings import Settings
 from fluvial.stream_apps import spare_thread, usage
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
+from fluvial.stream_apps.isolation.suspending import resume, suspend
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.usage import USAGE, PartitionUsage, ViewMeter
-from fluvial.stream_apps.views.runtime.former_operator import FormerViewOperator
+from fluvial.stream_apps.views.deployment.former_views import FormerViewStep
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from support.view_runs import ViewRun
@@ -82,8 +84,8 @@ def test_shared_work_counts_once_for_the_step_that_does_it(catalog, clock):
     ] * 2
 
     for stage in 2 * list(run._stages.values()):
-        stage.suspend([branch for branch in stage.branches if branch.step.can_be_isolated])
-        stage.resume([branch for branch in stage.branches if branch.is_suspended])
+        suspend(stage, [branch for branch in stage.branches if branch.step.can_be_isolated])
+        resume(stage, [branch for branch in stage.branches if branch.is_suspended])
         worker_metrics.update(stage, StageOutput())
     assert worker_metrics._operator_counters[metrics.VIEW_CPU].counts[("roots",)] == pytest.approx(clock())
 
@@ -97,7 +99,8 @@ def test_one_reader_pays_for_a_view_that_is_left_out(catalog, clock):
 
 def test_the_former_version_of_a_view_does_not_use_the_meter_of_the_new_plan(catalog):
     branch = ViewRun(catalog)._new_stage("sales", 0).branches[-1]
-    assert FormerViewOperator.from_step(branch.step, branch.head._context)._meter is not branch.head._meter
+    former = FormerViewStep(branch.step.view, branch.step.place)
+    assert ViewOperator.from_step(former, branch.head._context)._meter is not branch.head._meter
 
 
 def test_explain_shows_no_figures_of_another_plan(catalog, monkeypatch):

@@ -12,7 +12,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Total, find_functions
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing import simulate
-from support.dataflows import START, declare, random_records, use_tiny_thresholds
+from support.dataflows import START, declare, list_node_stores, random_records, use_tiny_thresholds
 from support.expiring import ExpiringCluster, declare_expiring
 
 # A library's object, so that it is no part of the digests.
@@ -49,7 +49,7 @@ def with_functions(declaration):
 
 def list_stores(cluster):
     operators = [one for stage in cluster._stages.values() for one in stage.operators_of(ViewOperator)]
-    return [store for operator in operators for store in operator._list_stores(operator.parts)]
+    return [store for operator in operators for store in list_node_stores(operator)]
 
 
 BY_METER = "SELECT meter, sum(drift(amount)) AS total FROM orders GROUP BY meter"

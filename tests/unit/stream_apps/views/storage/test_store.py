@@ -220,10 +220,12 @@ def test_shuffled_rows_arrive_once_through_repetitions_and_restarts(rng, monkeyp
     monkeypatch.setattr(shuffle, "ROWS_PER_STREAM", 6)
     exchange = SimpleNamespace(key=("text",), columns=(SCOPE, POSITION, "text"))
     sent = [change_randomly(rng, {}) for _ in range(4)]
+    shuffled = shuffle.ShuffledRecords("topic", {})
+    for offset, changes in enumerate(sent):
+        shuffled.add(SimpleNamespace(offset=offset), shuffle.partition_changes(exchange, changes, 1))
     records = [
-        (piece.rows, {"sender_offset": offset, "sequence": sequence, "is_last": piece.is_last})
-        for offset, changes in enumerate(sent)
-        for sequence, piece in enumerate(shuffle.cut_pieces(exchange, changes, 1))
+        (piece.rows, {"sender_offset": sending.offset, "sequence": piece.sequence, "is_last": piece.is_last})
+        for sending, piece in shuffled._records
     ]
     # Each of two senders runs twice, as if beside a former owner.
     writers = [(sender, iter(records)) for sender in (0, 0, 1, 1)] * len(records)
@@ -240,8 +242,8 @@ def test_shuffled_rows_arrive_once_through_repetitions_and_restarts(rng, monkeyp
         receiver = shuffle.Receiver()
         receiver.restore(state)
         received[sender] += [
-            segments.deserialize_rows(stream.content).rename_columns([ID, SIGN, *exchange.columns])
-            for stream in receiver.receive(events, np.array([0]))[0]
+            segments.deserialize_rows(message.stream).rename_columns([ID, SIGN, *exchange.columns])
+            for _, message in receiver.receive(events, np.array([0]))[0].values()
         ]
         state = receiver.state()
     assert list_items(*received[0]) == list_items(*received[1]) == list_items(*sent)

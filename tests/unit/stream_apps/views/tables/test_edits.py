@@ -23,8 +23,8 @@ from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows
-from fluvial.stream_apps.views.runtime.schedule import BatchPart
-from fluvial.stream_apps.views.runtime.table_updates import apply_parts, open_table
+from fluvial.stream_apps.views.runtime.schedule import BatchSlice
+from fluvial.stream_apps.views.runtime.table_updates import apply_slices, open_table
 from fluvial.transport.deployment import DeploymentRecord, Rebuild, pack_deployment, unpack_deployment
 from support.table_edits import EditedTable, Loss
 from support.table_rows import records_of, workspace
@@ -238,6 +238,6 @@ def test_erasure_under_a_former_name_still_removes_rows():
     deployment.publish([{"id": 1, "buyer": "a"}, {"id": 2, "buyer": "b"}])
     deployment.edit("CREATE TABLE t (id INT, customer TEXT) WITH (renamed_from = {'customer': 'buyer'})")
     mark = ErasureMark.of("buyer", ["a"])
-    part = BatchPart(np.zeros(0, np.int64), 0, 0, 0, 0, first_record=0, last_record=0, erasure=mark, refreshes={})
-    list(apply_parts(deployment.partition.table, None, [part]))
+    part = BatchSlice(np.zeros(0, np.int64), 0, 0, 0, 0, first_record=0, last_record=0, erasure=mark, refreshes={})
+    list(apply_slices(deployment.partition.table, None, [part]))
     assert deployment.read() == [{"id": 2, "customer": "b"}]

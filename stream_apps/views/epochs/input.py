@@ -1,62 +1,57 @@
-"""Runs the nodes of one partition epoch by epoch. Like them, it follows from the log alone, and knows nothing of Kafka.
+"""Divides the input of a view into epochs. It follows from the log alone, and knows nothing of Kafka.
 
 The rows of a view without exchanges depend on one partition each. Its epochs are local: each mark ends one, named by its time.
 That changes for good at the first barrier that names it, because a view that reads it needs the same cut in all partitions.
 """
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.dataflow.dataflow import TABLE, Dataflow, Refreshed, RefreshRequest
+from fluvial.stream_apps.views.dataflow.dataflow import TABLE, Dataflow
 from fluvial.stream_apps.views.dataflow.graph import list_ancestors
-from fluvial.stream_apps.views.epochs.alignment import Aligner, Barrier, Lane
+from fluvial.stream_apps.views.epochs.alignment import Aligner, EpochEnd
 from fluvial.stream_apps.views.epochs.horizons import Horizons
-from fluvial.stream_apps.views.epochs.outbox import Outbox
 from fluvial.stream_apps.views.epochs.recent import RecentChanges
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import LOCAL_EPOCH, EpochMark
-from fluvial.stream_apps.views.plan.costs import name_stored_rows
-from fluvial.stream_apps.views.plan.expiry.first_steps import skip_maps
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN, Exchange, Node, ViewScan
+from fluvial.stream_apps.views.messages.shuffle import Changes, Purge, Sender
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage import portions
-from fluvial.stream_apps.views.storage.changes import REMOVED, numbers_of
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
-_TABLE_LANE = (TABLE, 0)
+_TABLE_SENDER = Sender(TABLE)
 # An exchange with barriers only. It brings a view's own epochs to the shuffle topic, if all rows get there in other views.
 EPOCH_CHANNEL = -2
-# A refresh adds at most one batch to the lane of a table, so with this number it catches up.
+# A refresh adds at most one batch to the queue of a table, so with this number it catches up.
 TABLE_BATCHES_PER_REFRESH = 2
 # Fewer changes stay in the table's own arrays, which all views share. Storing a batch has a fixed cost for each view.
 COLLECTED_ROWS = 1_000
-# Once this part of the changes of a refresh are removals, the rows of a backlog wait for its end.
-HELD_REMOVAL_SHARE = 0.1
 
 
-@dataclass(frozen=True, slots=True)
-class EpochStep:
-    """The outcome of a refresh.
+class _StoredProgress(NamedTuple):
+    """The start of the array ``progress``; see `EpochInput`. The numbers of the ended exchanges follow."""
 
-    Attributes:
-        refreshed: what to publish.
-        barriers: the epochs that end after these changes, by the number of the exchange.
-        finished_before: if the partition has finished an epoch, the offset before which that has all records.
-        ends_purge: whether that epoch has had an erasure.
-    """
+    has_epochs: int
+    is_epoch_open: int
+    skipped_epoch: int
 
-    refreshed: Refreshed
-    barriers: Mapping[int, int] = field(default_factory=dict)
-    finished_before: int | None = None
-    ends_purge: bool = False
+
+class _StoredFlags(NamedTuple):
+    """The array ``flags``."""
+
+    is_local: int
+    has_purged: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,33 +62,31 @@ class _Outlet:
     channels: frozenset[int]
 
 
-class EpochFlow:
-    """Decides which input the `Dataflow` gets, and when its output is published.
+class EpochInput:
+    """Holds the input of a view in one partition, and admits it to the `Dataflow` one epoch at a time.
 
     Attributes:
-        has_epochs: False for a view of 0.3 before its first barrier, which must repeat what 0.3 has published.
-        is_local: whether its epochs are.
-        left_out: the last epoch that this partition of a table could not cut out of its records.
-        refreshes: how many it has had in this process.
+        has_epochs: only `upgrade` turns this off.
+        is_local: whether this partition ends epochs without waiting for other partitions.
+        skipped_epoch: the last epoch that this partition of a table could not cut out of its records.
         last_barrier: the last one that this partition of a table has read in this process.
+        has_purged: whether the open epoch has had an erasure. Until its end, unpublished rows and alerts may have that id.
     """
+
+    has_epochs = True
 
     def __init__(
         self, view: PlannedView, place: str, dataflow: Dataflow, workspace: Workspace, partitions: Mapping[str, int]
     ) -> None:
         """``partitions`` has the number of partitions of the view's topics."""
         self._dataflow = dataflow
-        self._view = view
-        self._workspace = workspace
-        #: The table as of the last received change.
-        self.table: StoredTable | None = None
         self.is_local = not view.has_barriers
-        self._can_be_scanned = view.has_shared_shuffle
+        self._workspace = workspace
         self._is_shuffled = place == SHUFFLE
         senders = {TABLE: 1}
         self._table_channels = frozenset(senders)
         if self._is_shuffled:
-            sources = {number: node.inputs[0].traits.place for number, node in _list_exchanges(view).items()}
+            sources = {number: node.inputs[0].traits.place for number, node in view.exchanges.items()}
             senders = {number: partitions[view.topics[source]] for number, source in sources.items()}
             self._table_channels = frozenset(number for number, source in sources.items() if source != SHUFFLE)
             if _needs_epoch_channel(view):
@@ -101,7 +94,7 @@ class EpochFlow:
                 self._table_channels = frozenset([EPOCH_CHANNEL])
         self.view_scans = _list_view_scans(view, place)
         senders |= dict.fromkeys(self.view_scans, 1)
-        self._channels = frozenset(senders)
+        self.channels = frozenset(senders)
         self._outlets = _find_outlets(view, place, self._table_channels)
         if _needs_epoch_channel(view) and place == min(view.tables) and dataflow.partition == 0:
             self._outlets[EPOCH_CHANNEL] = _Outlet(frozenset(), self._table_channels)
@@ -109,43 +102,35 @@ class EpochFlow:
         self._aligner = Aligner(workspace, senders, frozenset(self.view_scans))
         self._recent = RecentChanges(workspace, sorted(view.fields_of(place)) if dataflow.reads_table else [])
         self._collected: list[pa.Table] = []
-        self._outbox = Outbox(workspace, view)
-        self._holds_output = view.has_transient_rows
-        self._holds_updates = view.has_transient_rows and view.batches_backlogs
-        self.has_epochs = view.begins_with_epochs
-        self.left_out = 0
-        self.refreshes = 0
+        self.skipped_epoch = 0
         self.last_barrier: EpochMark | None = None
+        self.has_purged = False
         # The exchanges that have got the barrier of the goal.
         self._ended: set[int] = set()
         # Whether the nodes have run since the last finished epoch.
-        self._has_begun_epoch = False
-        #: Until the end of its epoch, unpublished rows and alerts may have an erased id.
-        self.has_purged = False
-        #: Whether the present epoch has sorted a backlog in this process. Many of its files end with it.
-        self.has_sorted = False
+        self._is_epoch_open = False
 
     @property
     def is_dirty(self) -> bool:
-        """Whether anything is not published yet, or not followed by its barrier."""
-        is_waiting = bool(self._collected or self._recent or self._aligner or self._outbox)
-        return is_waiting or self.horizons.awaits_epoch or self._has_begun_epoch or self._dataflow.is_dirty
+        """Whether any input is not processed yet, or not followed by its barrier."""
+        is_waiting = bool(self._collected or self._recent or self._aligner)
+        return is_waiting or self.horizons.awaits_epoch or self._is_epoch_open or self._dataflow.is_dirty
 
     @property
     def is_due(self) -> bool:
         """Whether a refresh brings an epoch closer to its end, without further input."""
         aligner = self._aligner
-        if not self.has_epochs or aligner.newest <= aligner.finished:
+        if aligner.newest <= aligner.finished:
             return False
         goal = self._choose_goal()
         ended = self._ended if goal == aligner.goal else ()
         awaited = [outlet.channels for number, outlet in self._outlets.items() if number not in ended]
-        return any(aligner.find_reached(channels) >= goal for channels in (*awaited, self._channels))
+        return any(aligner.find_reached(channels) >= goal for channels in (*awaited, self.channels))
 
     @property
     def newest_epoch(self) -> int:
         """The latest epoch of which it knows."""
-        return max(self._aligner.newest, self.left_out)
+        return max(self._aligner.newest, self.skipped_epoch)
 
     @property
     def is_in_epoch(self) -> bool:
@@ -154,11 +139,11 @@ class EpochFlow:
 
     @property
     def failed_epoch(self) -> int:
-        """The last epoch that it cannot finish, because it or a scanned view has left that out."""
+        """The last epoch that it cannot finish, because it or a scanned view has skipped that."""
         aligner = self._aligner
         if self.view_scans and aligner.finished < aligner.newest < self._choose_goal():
             return self.newest_epoch
-        return self.left_out
+        return self.skipped_epoch
 
     @property
     def finished_epoch(self) -> int:
@@ -175,38 +160,32 @@ class EpochFlow:
         """See `RecentChanges`."""
         return self._recent.awaited_ms
 
-    def read_published(self, last_node: Node, max_bytes: int) -> Iterator[pa.Table] | None:
-        """Return the rows that it has published; see `Dataflow.read_output`."""
-        node = skip_maps(last_node)
-        number = self._view.nodes.index(node)
-        stores = self._dataflow.list_stores().get(number)
-        if self._outbox or not stores or "output" not in (name_stored_rows(node) or ""):
-            return None
-        if stores[-1].size_bytes > max_bytes or max(self._dataflow.list_busy_nodes(), default=0) > number:
-            return None
-        return self._dataflow.read_output(None, lambda _: ())
+    @property
+    def is_table_ahead(self) -> bool:
+        """Whether the table has changes that the nodes have not got."""
+        return bool(self._recent) or self._aligner.has_changes(_TABLE_SENDER)
 
     # --- input
 
     def begin_with(self, table: StoredTable) -> None:
         """See `Dataflow.begin_with`."""
         if self._dataflow.reads_table:
-            self.table = table
             self._dataflow.begin_with(table)
         else:
-            self._has_begun_epoch = True
+            self._is_epoch_open = True
 
     def receive_rows(self, changes: pa.Table, store_changes: Callable[[], Segment] | None = None) -> None:
         """Take changes of the table, with the offsets and times of their records; see `TableUpdate`."""
         if store_changes is not None:
-            self._store_collected()
+            self._queue_collected()
             self._keep_rows(changes, store_changes)
         elif len(changes):
             self._collected.append(changes)
         if sum(map(len, self._collected)) >= COLLECTED_ROWS:
-            self._store_collected()
+            self._queue_collected()
+            self._recent.store_last()
 
-    def _store_collected(self) -> None:
+    def _queue_collected(self) -> None:
         if not self._collected:
             return
         changes = pa.concat_tables(rows.select(self._recent.names) for rows in self._collected).combine_chunks()
@@ -215,7 +194,7 @@ class EpochFlow:
 
     def _keep_rows(self, changes: pa.Table, store_changes: Callable[[], Segment] | None) -> None:
         self._recent.note_arrived(changes)
-        if self.has_epochs and (not self.is_local or self._is_blocked(_TABLE_LANE) or self._recent):
+        if self._must_rows_wait():
             self._recent.append(store_changes() if store_changes else changes)
             return
         self._recent.note_taken(changes)
@@ -224,45 +203,51 @@ class EpochFlow:
         else:
             self._dataflow.receive_rows(changes)
 
-    def receive_erasure(self, removals: pa.Table) -> None:
+    def _must_rows_wait(self) -> bool:
+        return not self.is_local or self._is_blocked(_TABLE_SENDER) or bool(self._recent)
+
+    def receive_erasure(self, removals: pa.Table, table: StoredTable) -> None:
         """Take the rows that were erased from the table."""
-        self._store_collected()
+        self._queue_collected()
         self._pass_rows(self._recent.take_all())
         if not self._dataflow.reads_table:
-            self._has_begun_epoch = True
+            self._is_epoch_open = True
             return
-        assert self.table is not None
         if len(removals):
-            self.receive(_TABLE_LANE, serialize_rows(self._dataflow.projection.project_erasure(removals, self.table)))
-        self.receive(_TABLE_LANE, pa.py_buffer(b""))
+            inputs = self._dataflow.projection.project_erasure(removals, table)
+            self.receive(_TABLE_SENDER, Changes(serialize_rows(inputs)))
+        self.receive(_TABLE_SENDER, Purge())
 
-    def receive(self, lane: Lane, changes: pa.Buffer) -> None:
-        """Take serialized changes. No bytes mean a purge."""
+    def receive(self, sender: Sender, message: Changes | Purge) -> None:
+        """Take a message. It waits if it follows a barrier."""
+        entry = Segment(self._workspace, message.stream, is_brief=True) if isinstance(message, Changes) else message
         # No refresh limits how much a scanned view passes on, so that is always admitted in portions.
-        if lane[0] in self.view_scans or self._is_blocked(lane):
-            self._aligner.append(lane, changes)
-        elif changes.size:
-            self._dataflow.admit(lane[0], Segment(self._workspace, changes, is_brief=True))
+        if sender.channel in self.view_scans or self._is_blocked(sender):
+            self._aligner.append(sender, entry)
         else:
-            self._dataflow.purge(lane[0])
+            self._admit(sender.channel, entry)
 
-    def _is_blocked(self, lane: Lane) -> bool:
-        return self._aligner.is_blocked(lane) or (self.has_epochs and self._dataflow.is_backfilling)
+    def _admit(self, channel: int, entry: Segment | Purge) -> None:
+        if isinstance(entry, Purge):
+            self._dataflow.purge(channel)
+        else:
+            self._dataflow.admit(channel, entry)
 
-    def receive_barrier(self, lane: Lane, epoch: int, offset: int) -> bool:
+    def _is_blocked(self, sender: Sender) -> bool:
+        return self._aligner.is_blocked(sender) or self._dataflow.is_backfilling
+
+    def receive_barrier(self, sender: Sender, epoch: int, offset: int) -> bool:
         """Take the barrier of a sender. Return whether it was the last one for which some nodes have waited."""
-        self.has_epochs = True
-        reached = self._aligner.find_reached(lane[:1])
-        self._aligner.add_barrier(lane, Barrier(epoch, offset + 1))
-        return self._aligner.find_reached(lane[:1]) > reached and self.is_due
+        reached = self._aligner.find_reached([sender.channel])
+        self._aligner.add_barrier(sender, EpochEnd(epoch, offset + 1))
+        return self._aligner.find_reached([sender.channel]) > reached and self.is_due
 
     def receive_mark(self, mark: EpochMark) -> None:
         """Take a mark with the header of an epoch."""
-        self._store_collected()
-        self.has_epochs = True
+        self._queue_collected()
         if self._is_shuffled:
             return
-        if self.is_local and self._can_be_scanned and mark.epoch != LOCAL_EPOCH:
+        if self.is_local and mark.epoch != LOCAL_EPOCH:
             self._end_local_epochs()
         if self.is_local:
             if not self.is_due:
@@ -271,83 +256,67 @@ class EpochFlow:
             self.last_barrier = mark
             batches = self._recent.take_epoch(time_of(mark.epoch), mark.max_time_ms)
             if batches is None:
-                self.left_out = mark.epoch
+                self.skipped_epoch = mark.epoch
             else:
                 self._end_table_epoch(mark.epoch, batches, mark.offset)
 
     def _end_local_epochs(self) -> None:
         self.is_local = False
-        self._has_begun_epoch = True
-        self.left_out = self.newest_epoch
-        self._aligner.give_up()
+        self._is_epoch_open = True
+        self.skipped_epoch = self.newest_epoch
+        self._aligner.give_up(self._aligner.newest)
 
     def _end_table_epoch(self, epoch: int, batches: Sequence[pa.Table], offset: int) -> None:
         self._pass_rows(batches)
         next_offset = self._recent.first_offset if self._recent else offset + 1
-        self._aligner.add_barrier(_TABLE_LANE, Barrier(epoch, next_offset))
+        self._aligner.add_barrier(_TABLE_SENDER, EpochEnd(epoch, next_offset))
         self.horizons.end_table_epoch(epoch, next_offset)
 
     def _pass_rows(self, batches: Sequence[pa.Table]) -> None:
         if batches and not self._dataflow.reads_table:
-            self._has_begun_epoch = True
+            self._is_epoch_open = True
         elif batches:
             inputs = pa.concat_tables(map(self._dataflow.projection.project, batches))
-            self.receive(_TABLE_LANE, serialize_rows(inputs))
+            self.receive(_TABLE_SENDER, Changes(serialize_rows(inputs)))
 
     # --- refreshes
 
-    def refresh(self, *, is_backlog: bool) -> EpochStep:
-        """Give the nodes a portion of the current epoch, and run them."""
-        self._store_collected()
-        self.refreshes += 1
-        dataflow = self._dataflow
-        if not self.has_epochs:
-            return EpochStep(self._run_nodes(self._channels, is_backlog=is_backlog))
+    def admit_portion(self, *, is_backlog: bool) -> bool:
+        """Give the nodes a portion of the current epoch, before they run. Return whether it was `is_due`."""
+        self._queue_collected()
         if not self._is_shuffled:
             self._advance_table(is_backlog=is_backlog)
         is_due = self.is_due
-        self._admit_portion()
-        aligned = self._aligner.list_aligned()
-        refreshed = Refreshed()
-        if dataflow.is_dirty:
-            self._has_begun_epoch = not self.is_local
-            refreshed = self._run_nodes(aligned, is_backlog=is_backlog and not is_due)
-            self.has_sorted |= dataflow.is_sorting
-        barriers = self._end_exchanges(aligned) if is_due else {}
-        is_aligned = is_due and aligned == self._channels
-        is_exact = (is_aligned or self.is_local) and not dataflow.is_dirty
-        if is_exact and not (is_backlog and not is_due and self._expects_replacement(refreshed.last_changes)):
-            refreshed.last_changes = self._outbox.release(refreshed.last_changes)
-        elif self._holds_output:
-            self._outbox.hold(refreshed.last_changes)
-            refreshed.last_changes = None
-        if not is_aligned or not is_exact or self._outbox:
-            return EpochStep(refreshed, barriers)
-        self._has_begun_epoch = False
-        self.has_sorted = False
-        ends_purge = self.has_purged
-        self.has_purged = False
-        return EpochStep(refreshed, barriers, self._aligner.finish(), ends_purge)
-
-    def _expects_replacement(self, changes: pa.Table | None) -> bool:
-        """Return whether the rest of a backlog will probably replace many of the rows that could be published now."""
-        if not self._holds_updates:
-            return False
-        if changes is None or self._outbox:
-            return True
-        return bool(np.count_nonzero(numbers_of(changes, SIGN) == REMOVED) >= HELD_REMOVAL_SHARE * len(changes))
-
-    def _run_nodes(self, aligned: Set[int], *, is_backlog: bool) -> Refreshed:
+        self._admit_waiting()
         self.has_purged |= self._dataflow.has_pending_purge
-        is_table_ahead = self.has_epochs and (bool(self._recent) or self._aligner.has_changes(_TABLE_LANE))
-        request = RefreshRequest(is_backlog, self._channels - aligned, self.table, is_table_ahead, not self.has_epochs)
-        return self._dataflow.refresh(request)
+        if self._dataflow.is_dirty:
+            self._is_epoch_open = not self.is_local
+        return is_due
+
+    def list_open_channels(self) -> frozenset[int]:
+        """Return the channels of which the nodes have not got all changes of the current epoch."""
+        return self.channels - self._aligner.list_aligned()
+
+    def finish_epoch(self) -> int:
+        """Unblock the input of the next epoch. Return the offset before which the finished one has all records."""
+        self._is_epoch_open = False
+        self.has_purged = False
+        return self._aligner.finish()
+
+    def admit_everything(self) -> Iterator[None]:
+        """Ignore all barriers, and yield until the nodes have processed all input. Only for a copy that publishes nothing."""
+        self._queue_collected()
+        self._pass_rows(self._recent.take_all())
+        self._aligner.give_up(sys.maxsize)
+        while self._aligner or self._dataflow.is_dirty:
+            self._admit_waiting()
+            yield
 
     def _advance_table(self, *, is_backlog: bool) -> None:
         if self._dataflow.needs_table:
             # After an erasure, a node reads the present table again. So it first needs all changes up to that.
-            self.left_out = self.newest_epoch
-            self._aligner.give_up()
+            self.skipped_epoch = self.newest_epoch
+            self._aligner.give_up(self._aligner.newest)
             self._pass_rows(self._recent.take_all())
         elif is_backlog:
             self._pass_rows(self._recent.take_all() if self.is_local else self._recent.take_settled())
@@ -358,7 +327,7 @@ class EpochFlow:
         can_skip = self._is_shuffled and aligner.goal == aligner.finished
         return aligner.find_goal(aligner.find_reached(self._table_channels) if can_skip else 0)
 
-    def _admit_portion(self) -> None:
+    def _admit_waiting(self) -> None:
         aligner = self._aligner
         if aligner.newest > aligner.finished and (goal := self._choose_goal()) != aligner.goal:
             aligner.goal = goal
@@ -368,25 +337,24 @@ class EpochFlow:
             return
         admitted_bytes = 0
         table_batches = 0
-        for channel, segment in aligner.take_admitted():
-            if segment is None:
-                self._dataflow.purge(channel)
-            else:
-                self._dataflow.admit(channel, segment)
+        for channel, entry in aligner.take_admitted():
+            self._admit(channel, entry)
             if channel == TABLE:  # the sizes of its batches depend on how the log was fetched
                 table_batches += 1
-            elif segment is not None:
-                admitted_bytes += segment.size_bytes
+            elif isinstance(entry, Segment):
+                admitted_bytes += entry.size_bytes
             if table_batches >= TABLE_BATCHES_PER_REFRESH or admitted_bytes >= portions.BYTES_PER_REFRESH:
                 break
 
-    def _end_exchanges(self, aligned: Set[int]) -> dict[int, int]:
+    def end_exchanges(self, open_channels: Set[int]) -> dict[int, int]:
         """Return the barriers of the exchanges that have now got all changes of the goal."""
         busy_nodes = self._dataflow.list_busy_nodes()
         ending = [
             number
             for number, outlet in self._outlets.items()
-            if number not in self._ended and outlet.channels <= aligned and outlet.nodes.isdisjoint(busy_nodes)
+            if number not in self._ended
+            and outlet.channels.isdisjoint(open_channels)
+            and outlet.nodes.isdisjoint(busy_nodes)
         ]
         self._ended.update(ending)
         return dict.fromkeys(ending, self._aligner.goal)
@@ -394,43 +362,29 @@ class EpochFlow:
     # --- checkpoints
 
     def state(self) -> State:
-        """Return its state and that of the nodes, for a checkpoint."""
-        self._store_collected()
-        return with_prefix("nodes", self._dataflow.state()) | with_prefix("epochs", self._own_state())
-
-    def _own_state(self) -> State:
+        """Return the state, for a checkpoint. This may admit rows, so take the state of the nodes afterwards."""
+        self._queue_collected()
+        progress = _StoredProgress(self.has_epochs, self._is_epoch_open, self.skipped_epoch)
         return {
-            "progress": np.array(
-                [self.has_epochs, self._has_begun_epoch, self.left_out, *sorted(self._ended)], np.int64
-            ),
-            "flags": np.array([self.is_local, self.has_purged], np.int64),
+            "progress": np.array([*progress, *sorted(self._ended)], np.int64),
+            "flags": np.array(_StoredFlags(self.is_local, self.has_purged), np.int64),
             **with_prefix("lanes", self._aligner.state()),
             **with_prefix("recent", self._recent.state()),
-            **with_prefix("outbox", self._outbox.state()),
             **with_prefix("horizons", self.horizons.state()),
         }
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self._dataflow.restore(part_of("nodes", arrays))
-        arrays = part_of("epochs", arrays)
-        if not arrays:  # a checkpoint of 0.3
-            self.has_epochs = False
-            return
-        has_epochs, has_begun_epoch, self.left_out, *ended = arrays["progress"].tolist()
-        self.has_epochs = bool(has_epochs)
-        self._has_begun_epoch = bool(has_begun_epoch)
-        self._ended = set(ended)
-        if "flags" in arrays:
-            self.is_local, self.has_purged = map(bool, arrays["flags"])
+        fields, ended = np.split(arrays["progress"], [len(_StoredProgress._fields)])
+        progress = _StoredProgress(*fields.tolist())
+        self.has_epochs = bool(progress.has_epochs)
+        self._is_epoch_open = bool(progress.is_epoch_open)
+        self.skipped_epoch = progress.skipped_epoch
+        self._ended = set(ended.tolist())
+        self.is_local, self.has_purged = map(bool, _StoredFlags(*arrays["flags"]))
         self._aligner.restore(part_of("lanes", arrays))
         self._recent.restore(part_of("recent", arrays))
-        self._outbox.restore(part_of("outbox", arrays))
         self.horizons.restore(part_of("horizons", arrays))
-
-
-def _list_exchanges(view: PlannedView) -> dict[int, Exchange]:
-    return {number: node for number, node in enumerate(view.nodes) if isinstance(node, Exchange)}
 
 
 def _list_view_scans(view: PlannedView, place: str) -> dict[int, ViewScan]:
@@ -439,13 +393,13 @@ def _list_view_scans(view: PlannedView, place: str) -> dict[int, ViewScan]:
 
 
 def _needs_epoch_channel(view: PlannedView) -> bool:
-    senders = {node.inputs[0].traits.place for node in _list_exchanges(view).values()}
+    senders = {node.inputs[0].traits.place for node in view.exchanges.values()}
     return bool(_list_view_scans(view, SHUFFLE)) and senders <= {SHUFFLE}
 
 
 def _find_outlets(view: PlannedView, place: str, table_channels: frozenset[int]) -> dict[int, _Outlet]:
     """Return the exchanges to which a place sends. Each waits for all tables, so that one refresh serves as many as possible."""
-    exchanges = _list_exchanges(view)
+    exchanges = view.exchanges
     ancestors = dict(zip(view.nodes, list_ancestors(view), strict=True))
     sources = {number: node.inputs[0] for number, node in exchanges.items() if node.inputs[0].traits.place == place}
     return {
