@@ -1,10 +1,11 @@
 """What an engine adds to a worker besides its operators: timers, background services, and options of the clients."""
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from typing import NamedTuple
 
 from faust.types import TP
 
+from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.app import FetchOptions
@@ -48,6 +49,10 @@ class WorkerExtension:
     def choose_fetch_options(self) -> FetchOptions | None:
         """Return other options than the default ones. Called before the start, and again if the run becomes bounded."""
         return None
+
+    def collect_metrics(self) -> Iterable[MetricFamily]:
+        """Return its own metrics. Unlike the other hooks, it is called in any thread."""
+        return ()
 
     @property
     def waiting_in_catch_up(self) -> Set[TP]:

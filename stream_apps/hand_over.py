@@ -10,7 +10,8 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Sequence
-from typing import Any, Self
+from contextlib import AbstractAsyncContextManager
+from typing import Any
 
 from fluvial.errors import FluvialError, TransportError
 from fluvial.stream_apps.partition_state import PartitionState, start_task
@@ -30,7 +31,7 @@ class PartitionDroppedError(Exception):
     """Ends a long batch of a partition that the worker no longer has."""
 
 
-class HandOver:
+class HandOver(AbstractAsyncContextManager["HandOver"]):
     """The hand-overs of one worker. As an async context manager, it cancels their remaining work at the end."""
 
     def __init__(
@@ -46,9 +47,6 @@ class HandOver:
         self._stall_seconds = context.factory.settings.stall_seconds
         # Its own tasks, and those that it has left running.
         self._tasks: set[asyncio.Task[None]] = set()
-
-    async def __aenter__(self) -> Self:
-        return self
 
     async def __aexit__(self, *_: object) -> None:
         for task in self._tasks:

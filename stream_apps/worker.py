@@ -123,6 +123,7 @@ class Worker:
         if services.guard is not None:
             self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(context.stop_on_error, self._check_topics))
         context.extensions += [extend(self) for extend in services.extensions]
+        self.metrics.collectors += [extension.collect_metrics for extension in context.extensions]
         self._choose_fetch_options()
 
     def extension(self, kind: type[_Extension]) -> _Extension:

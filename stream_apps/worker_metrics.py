@@ -2,6 +2,7 @@
 
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING
 from faust.types import TP
 
 from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily
+from fluvial.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily, MetricSpec
 from fluvial.formats.columnar.records import Longs, Spans
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
@@ -29,6 +30,15 @@ OUTCOMES = {
     "filtered": "filtered",
 }
 REPAIR_OUTCOMES = ("repaired", "unrepairable")
+# Of these gauges, the worst partition counts. The others are added up.
+MAXIMA = (metrics.EVENT_TIME_LAG, metrics.CHECKPOINT_AGE, metrics.VIEW_LAG)
+# These are reported even without a sample.
+PARTITION_GAUGES = (
+    *MAXIMA,
+    *(metrics.WATERMARK, metrics.SKIPPED, metrics.LEDGER_DIFFERENCE, metrics.LEFT_OUT),
+    *(metrics.OPEN_WINDOWS, metrics.JOIN_EVENTS, metrics.REPAIR_PENDING),
+    *(metrics.VIEW_BYTES, metrics.TABLE_BYTES, metrics.VIEW_ISOLATED, metrics.VIEW_PAUSED),
+)
 
 
 @dataclass(slots=True)
@@ -38,11 +48,28 @@ class _PartitionStatus:
     ledger: dict[str, dict[str, int]]
     newest_ms: int | None
     skipped: int
-    gauges: list[tuple[metrics.MetricSpec, str, float]]
+    gauges: list[tuple[MetricSpec, str, float]]
     pending_corrections: int
     views_behind_since_ms: dict[str, int | None]
     view_cpu_seconds: dict[str, float]
     uncovered_since: float | None = None
+
+    def list_samples(self, tp: TP, now: float, clock: float) -> Iterator[tuple[MetricSpec, tuple[str, ...], float]]:
+        """Yield its gauges with their labels. ``now`` is in seconds since 1970, and ``clock`` is monotonic."""
+        if self.newest_ms is not None:
+            yield metrics.WATERMARK, (tp.topic, str(tp.partition)), self.newest_ms / 1000
+            yield metrics.EVENT_TIME_LAG, (tp.topic,), now - self.newest_ms / 1000
+        yield metrics.SKIPPED, (tp.topic,), self.skipped
+        yield metrics.CHECKPOINT_AGE, (tp.topic,), 0.0 if self.uncovered_since is None else clock - self.uncovered_since
+        for pipeline, counts in self.ledger.items():
+            difference = counts["records"] - sum(counts.get(name, 0) for name in OUTCOMES)
+            # Two partitions' differences must not cancel each other.
+            yield metrics.LEDGER_DIFFERENCE, (tp.topic, pipeline), abs(difference)
+            yield metrics.REPAIR_PENDING, (pipeline,), counts.get("repair_pending", 0)
+        for view, since_ms in self.views_behind_since_ms.items():
+            yield metrics.VIEW_LAG, (view,), 0.0 if since_ms is None else now - since_ms / 1000
+        for metric, owner, value in self.gauges:
+            yield metric, (owner.partition(":")[2] if metric is metrics.TABLE_BYTES else owner,), value
 
 
 @dataclass(slots=True)
@@ -51,8 +78,8 @@ class WorkerMetrics:
 
     wall: Callable[[], float] = time.time
     clock: Callable[[], float] = time.monotonic
-    split_keys: Callable[[], Iterable[MetricFamily]] = list
-    view_cache: Callable[[], Iterable[MetricFamily]] = list
+    #: Each returns further metrics.
+    collectors: list[Callable[[], Iterable[MetricFamily]]] = field(default_factory=list)
     batch_records: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_BATCH_RECORDS))
     batch_seconds: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_BATCH_SECONDS))
     publish_seconds: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_PUBLISH_SECONDS))
@@ -66,7 +93,7 @@ class WorkerMetrics:
     _bytes: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.CHECKPOINT_BYTES))
     _alerts: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.ALERTS))
     _repairs: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.REPAIRS))
-    _operator_counters: dict[metrics.MetricSpec, LabelledCounter] = field(
+    _operator_counters: dict[MetricSpec, LabelledCounter] = field(
         default_factory=lambda: {
             spec: LabelledCounter(spec) for spec in (metrics.VIEW_CPU, metrics.VIEW_CHANGES, metrics.VIEW_FAILURES)
         }
@@ -148,7 +175,7 @@ class WorkerMetrics:
                 for i in range(len(rules)):
                     self._alerts.add(1, (rules.bytes_at(i) or b"").decode(), (states.bytes_at(i) or b"").decode())
 
-    def _count(self, metric: metrics.MetricSpec, labels: tuple[str, ...], amount: float) -> None:
+    def _count(self, metric: MetricSpec, labels: tuple[str, ...], amount: float) -> None:
         self._operator_counters.setdefault(metric, LabelledCounter(metric)).add(amount, *labels)
 
     def repair(self, stage: PartitionStage, corrections: Sequence["Correction"]) -> None:
@@ -192,48 +219,14 @@ class WorkerMetrics:
                 yield tally.family()
         now = self.wall()
         clock = self.clock()
-        lags: dict[tuple[str, ...], float] = {}
-        skipped: dict[tuple[str, ...], float] = {}
-        ages: dict[tuple[str, ...], float] = {}
-        off: dict[tuple[str, ...], float] = {}
-        gauges: dict[metrics.MetricSpec, dict[tuple[str, ...], float]] = {
-            metrics.OPEN_WINDOWS: {},
-            metrics.JOIN_EVENTS: {},
-            metrics.VIEW_BYTES: {},
-            metrics.TABLE_BYTES: {},
-            metrics.LEFT_OUT: {},
-            metrics.VIEW_ISOLATED: {},
-            metrics.VIEW_PAUSED: {},
-        }
-        unrepaired: dict[tuple[str, ...], float] = {}
-        marks: dict[tuple[str, ...], float] = {}
-        for tp, s in seen.items():
-            topic = (tp.topic,)
-            if s.newest_ms is not None:
-                marks[tp.topic, str(tp.partition)] = s.newest_ms / 1000
-                lags[topic] = max(lags.get(topic, 0.0), now - s.newest_ms / 1000)
-            skipped[topic] = skipped.get(topic, 0) + s.skipped
-            age = 0.0 if s.uncovered_since is None else clock - s.uncovered_since
-            ages[topic] = max(ages.get(topic, 0.0), age)
-            for pipeline, counted in s.ledger.items():
-                apart = counted["records"] - sum(counted.get(name, 0) for name in OUTCOMES)
-                # Two partitions' differences must not cancel each other.
-                off[tp.topic, pipeline] = off.get((tp.topic, pipeline), 0) + abs(apart)
-                unrepaired[(pipeline,)] = unrepaired.get((pipeline,), 0) + counted.get("repair_pending", 0)
-            for metric, owner, value in s.gauges:
-                totals = gauges.setdefault(metric, {})
-                labels = (owner.partition(":")[2] if metric is metrics.TABLE_BYTES else owner,)
-                totals[labels] = totals.get(labels, 0) + value
-        yield MetricFamily(metrics.WATERMARK, marks)
-        yield MetricFamily(metrics.EVENT_TIME_LAG, lags)
-        yield MetricFamily(metrics.SKIPPED, skipped)
-        yield MetricFamily(metrics.CHECKPOINT_AGE, ages)
-        yield MetricFamily(metrics.LEDGER_DIFFERENCE, off)
-        yield _collect_view_lags(seen.values(), now)
-        yield from self.split_keys()
-        yield from self.view_cache()
-        yield from (MetricFamily(metric, totals) for metric, totals in gauges.items())
-        yield MetricFamily(metrics.REPAIR_PENDING, unrepaired)
+        gauges = {metric: defaultdict[tuple[str, ...], float](int) for metric in PARTITION_GAUGES}
+        for tp, status in seen.items():
+            for metric, labels, value in status.list_samples(tp, now, clock):
+                samples = gauges.setdefault(metric, defaultdict(int))
+                samples[labels] = max(samples[labels], value) if metric in MAXIMA else samples[labels] + value
+        for collect in self.collectors:
+            yield from collect()
+        yield from (MetricFamily(metric, dict(samples)) for metric, samples in gauges.items())
         yield MetricFamily(metrics.ALERT_CORRECTIONS, {(): sum(s.pending_corrections for s in seen.values())})
         yield MetricFamily(metrics.WORKER_UNFINISHED, {(): self.unfinished})
         yield MetricFamily(metrics.WORKER_BATCH_RECORDS, {(): self.batch_records})
@@ -258,7 +251,7 @@ def _partition_status(stage: PartitionStage) -> _PartitionStatus:
     )
 
 
-def _list_isolation_gauges(stage: PartitionStage) -> Iterator[tuple[metrics.MetricSpec, str, float]]:
+def _list_isolation_gauges(stage: PartitionStage) -> Iterator[tuple[MetricSpec, str, float]]:
     for branch in stage.branches:
         if branch.step.can_be_isolated:
             yield metrics.VIEW_ISOLATED, branch.step.owner, int(branch.is_suspended and branch.pause is None)
@@ -274,11 +267,3 @@ def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
             has_unread = stage.is_backlog or branch.next_offset < live_offset
             times[branch.step.owner] = branch.head.dirty_since_ms or (branch.newest_record_ms if has_unread else None)
     return times
-
-
-def _collect_view_lags(partitions: Iterable[_PartitionStatus], now: float) -> MetricFamily:
-    lags: dict[tuple[str, ...], float] = {}
-    for status in partitions:
-        for view, since_ms in status.views_behind_since_ms.items():
-            lags[(view,)] = max(lags.get((view,), 0.0), 0.0 if since_ms is None else now - since_ms / 1000)
-    return MetricFamily(metrics.VIEW_LAG, lags)

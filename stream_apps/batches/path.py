@@ -88,13 +88,10 @@ class BatchPath:
     async def process(self, stage: PartitionStage, batch: FetchedBatch, method: StageMethod) -> BatchOutput:
         """Parse, process and encode a batch in a thread. The caller has the partition's lock."""
         run_stage = partial(self._run_stage, stage, batch, method)
+        takes_turns = stage.plan.views and are_small_and_live(self._context, [batch])
         while True:
             try:
-                if (
-                    stage.plan.views
-                    and are_small_and_live(self._context, [batch])
-                    and not self._context.clients.is_simulated
-                ):
+                if takes_turns and not self._context.clients.is_simulated:
                     return await self.threads.run_alone(run_stage)
                 return await self.threads.run(run_stage)
             except RegistryUnavailableError as e:  # raised before the state changes

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from fluvial.errors import CheckpointError
-from fluvial.stream_apps.checkpoints.index import ReadTopic, RecordsByKey, StoredRecord
+from fluvial.stream_apps.checkpoints.index import ReadTopic, RecordsByKey
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, StoredManifest, group_by_place, read_snapshots
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
@@ -102,7 +102,7 @@ class ComponentFollower:
             if replaced := partition.records.pop(record.key, None):
                 buffered_bytes -= len(replaced.value or b"")
             if record.value is not None:
-                value = b"" if buffered_bytes > MAX_BUFFERED_BYTES and _is_chunk(record) else record.value
+                value = b"" if buffered_bytes > MAX_BUFFERED_BYTES and record.is_chunk else record.value
                 partition.records[record.key] = record._replace(value=value)
                 buffered_bytes += len(value)
 
@@ -137,7 +137,3 @@ def select_component(listed: StoredManifest, name: str) -> StoredManifest:
     manifest = listed.manifest
     values = {**manifest.values, "components": {name: manifest.values["components"][name]}}
     return replace(listed, manifest=replace(manifest, values=values, arrays={name: manifest.arrays[name]}))
-
-
-def _is_chunk(record: StoredRecord) -> bool:
-    return record.key.rpartition(b"|")[2].isdigit()

@@ -15,7 +15,7 @@ fails on such a body, before it uses or deletes anything:
 import hashlib
 import json
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import prod
 from typing import Any, NamedTuple
@@ -89,19 +89,14 @@ class Manifest:
         """Whether a pipeline has something to recompute."""
         return any(counts.get("repair_due") for counts in self.ledger.values())
 
-    def blocks(self) -> Iterator[StoredBlock]:
-        """Yield every block."""
-        for arrays in self.arrays.values():
-            for stored in arrays.values():
-                yield from stored.blocks
-
     def array_bytes(self) -> int:
         """Return the memory that its arrays take."""
         return sum(stored.bytes for arrays in self.arrays.values() for stored in arrays.values())
 
     def chunks(self) -> set[int]:
         """Return the numbers of all chunks that it needs."""
-        return {n for b in self.blocks() for n in b.chunks}
+        arrays = (stored for component in self.arrays.values() for stored in component.values())
+        return {number for stored in arrays for block in stored.blocks for number in block.chunks}
 
 
 def find_required_format(states: Iterable[Mapping[str, Any]]) -> int:
@@ -111,13 +106,8 @@ def find_required_format(states: Iterable[Mapping[str, Any]]) -> int:
 
 def pack_manifest(m: Manifest) -> bytes:
     """Return a manifest as bytes."""
-    components = {
-        name: {
-            n: [a.dtype, a.shape, a.shuffled, [(b.rows, b.chunk, b.pieces, b.digest) for b in a.blocks]]
-            for n, a in arrays.items()
-        }
-        for name, arrays in m.arrays.items()
-    }
+    # JSON stores a `StoredArray` and a `StoredBlock` as the list of its fields.
+    components = {name: dict(arrays) for name, arrays in m.arrays.items()}
     values = dict(m.values)
     is_beyond_0_3 = any(name.startswith("table:") or ":files" in arrays for name, arrays in m.arrays.items())
     if (is_beyond_0_3 or SHARES_BLOCKS in values) and "topic" in values:

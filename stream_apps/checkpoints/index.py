@@ -27,6 +27,11 @@ class StoredRecord(NamedTuple):
     key: bytes
     value: bytes | None
 
+    @property
+    def is_chunk(self) -> bool:
+        """Whether it has a `chunk_key`."""
+        return self.key.rpartition(b"|")[2].isdigit()
+
 
 # By partition: a first and a last offset (None: the end).
 OffsetSpans = Mapping[int, tuple[int, int | None]]
@@ -53,8 +58,7 @@ class _PartitionIndex:
             return
         self.records.pop(record.key, None)
         if record.value is not None:
-            is_chunk = record.key.rpartition(b"|")[2].isdigit()
-            self.records[record.key] = record._replace(value=b"") if is_chunk else record
+            self.records[record.key] = record._replace(value=b"") if record.is_chunk else record
 
     def require_known_formats(self) -> None:
         """Refuse a partition with any checkpoint of a newer release: it is unknown which records and files that needs."""

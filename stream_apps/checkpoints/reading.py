@@ -28,7 +28,7 @@ from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
 from fluvial.stream_apps.checkpoints.keys import MANIFEST, StateId, checkpoint_topic, chunk_key
 from fluvial.stream_apps.checkpoints.links import LINKS, link_key, released_link_key
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
-from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS, Immutable, SegmentGroup, StoredFile
+from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS
 from fluvial.transport.admin import count_partitions
 from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 
@@ -179,6 +179,11 @@ def group_by_place(records: Iterable[StoredRecord]) -> list[StoredCheckpoints]:
     return list(checkpoints.values())
 
 
+def select_newest(checkpoints: Iterable[StoredCheckpoints]) -> dict[StateId, Manifest]:
+    """Return the newest complete manifest of each place that has one."""
+    return {stored.place: newest.manifest for stored in checkpoints for newest in stored.complete()[:1]}
+
+
 def read_snapshots(
     read: ReadTopic,
     at: Mapping[StateId, int],
@@ -290,23 +295,10 @@ def _fill(
 
 
 def _add_segments(store: SegmentStore, partition: int, stored: StoredCheckpoints, assembly: _Assembly) -> None:
-    """Replace the directories of a snapshot by segments. Forks get the same segment for the same file."""
-    segments: dict[str, Immutable] = {}
-    groups: dict[tuple[str, str], SegmentGroup] = {}
-
-    def keep(file: StoredFile) -> Immutable:
-        if file.name not in segments:
-            segments[file.name] = store.keep(file)
-        return segments[file.name]
-
-    for arrays in assembly.arrays.values():
-        for name, file in store.pop_directory(arrays, partition).items():
-            arrays[name] = keep(file)
-        for name, group in store.pop_groups(arrays, partition).items():
-            arrays[name] = groups.setdefault((group.folder, group.name), group.with_segments(keep))
-    if LINKS not in assembly.listed.manifest.values:
+    names = store.restore(assembly.arrays.values(), partition)
+    if LINKS not in assembly.listed.manifest.values:  # 0.3 has a link for each file, and lists none
         owner = assembly.place.prefix + assembly.listed.writer
-        assembly.links = {released_link_key(owner, name) for name in segments}
+        assembly.links = {released_link_key(owner, name) for name in names}
         if not assembly.links <= stored.keys.keys():
             assembly.error = "links to its files are missing"
 
@@ -341,7 +333,7 @@ def read_all_checkpoints(settings: Settings) -> list[StoredCheckpoints]:
 def read_newest_manifests(settings: Settings) -> dict[StateId, Manifest]:
     """Return the newest complete manifests of the workers' generation; see `read_all_checkpoints`."""
     current = (one for one in read_all_checkpoints(settings) if one.place.generation == settings.worker.generation)
-    return {stored.place: newest.manifest for stored in current for newest in stored.complete()[:1]}
+    return select_newest(current)
 
 
 class CheckpointFollower:
@@ -371,8 +363,7 @@ class CheckpointFollower:
         """
         scan(self._read_new, self._at, self._by_place)
         if self._has_new_records:
-            complete = {place: stored.complete() for place, stored in self._by_place.items()}
-            self._newest = {place: manifests[0].manifest for place, manifests in complete.items() if manifests}
+            self._newest = select_newest(self._by_place.values())
             self._has_new_records = False
         return dict(self._newest)
 

@@ -234,28 +234,30 @@ class SegmentStore:
         uploads.names = FileNames.of(list(map(stored_form_of, folders)))
         uploads.is_moving = any(self._find_misplaced(uploads, _ungroup(folders)))
 
-    def pop_groups(self, arrays: dict[str, Any], partition: int) -> dict[str, StoredGroup]:
-        """Like `pop_directory`, for the groups."""
-        find_source = partial(self._find_source, partition=partition)
-        return {
-            name.removeprefix(GROUP_PREFIX): StoredGroup.from_array(arrays.pop(name), find_source)
-            for name in list(arrays)
-            if name.startswith(GROUP_PREFIX)
-        }
-
-    def pop_directory(self, arrays: dict[str, Any], partition: int) -> dict[str, StoredFile]:
-        """Remove the directory from the arrays of a component, and return its files by their names in the state.
+    def restore(self, components: Iterable[dict[str, Any]], partition: int) -> set[str]:
+        """Replace the directories and groups in the arrays of loaded components by segments. Return the names of their files.
 
         Raises:
-            StorageError: they are in a storage, and this process has none.
+            StorageError: these are in a storage, and this process has none.
         """
-        entries = json.loads(arrays.pop(DIRECTORY).tobytes()) if DIRECTORY in arrays else {}
-        if RELEASED_DIRECTORY in arrays:
-            for part, (name, checksum) in json.loads(arrays.pop(RELEASED_DIRECTORY).tobytes()).items():
-                entries[part] = name, checksum, size_of(name), size_of(name), None
-        return {
-            part: StoredFile._make((*entry, self._find_source(entry[0], partition))) for part, entry in entries.items()
-        }
+        find_source = partial(self._find_source, partition=partition)
+        # Forks get the same segment for the same file.
+        segments: dict[str, Immutable] = {}
+        groups: dict[tuple[str, str], SegmentGroup] = {}
+
+        def keep(file: StoredFile) -> Immutable:
+            if file.name not in segments:
+                segments[file.name] = self.keep(file)
+            return segments[file.name]
+
+        for arrays in components:
+            for name, entry in _pop_directory(arrays).items():
+                arrays[name] = keep(StoredFile._make((*entry, find_source(entry[0]))))
+            for name in [name for name in arrays if name.startswith(GROUP_PREFIX)]:
+                stored = StoredGroup.from_array(arrays.pop(name), find_source)
+                group = groups.setdefault((stored.folder, stored.name), stored.with_segments(keep))
+                arrays[name.removeprefix(GROUP_PREFIX)] = group
+        return set(segments)
 
     def _find_source(self, name: str, partition: int) -> FileSource:
         if is_in_kafka(name):
@@ -425,6 +427,15 @@ def with_directory(arrays: Mapping[str, Any]) -> Mapping[str, Any]:
         return arrays
     others = {name: part for name, part in arrays.items() if not isinstance(part, StoredFile | StoredGroup)}
     return others | groups | {DIRECTORY: np.frombuffer(json.dumps(entries).encode(), np.uint8)}
+
+
+def _pop_directory(arrays: dict[str, Any]) -> dict[str, Sequence[Any]]:
+    """Remove a directory, and return its entries: the fields of each `StoredFile` without its source."""
+    entries = json.loads(arrays.pop(DIRECTORY).tobytes()) if DIRECTORY in arrays else {}
+    if RELEASED_DIRECTORY in arrays:
+        for part, (name, checksum) in json.loads(arrays.pop(RELEASED_DIRECTORY).tobytes()).items():
+            entries[part] = name, checksum, size_of(name), size_of(name), None
+    return entries
 
 
 def _ungroup(folders: Mapping[_Part, str]) -> dict[Immutable, str]:

@@ -55,6 +55,7 @@ from fluvial.stream_apps.checkpoints.reading import (
     read_snapshots,
     read_topic,
     scan,
+    select_newest,
 )
 from fluvial.stream_apps.checkpoints.registration import register_storage, require_same_storage
 from fluvial.stream_apps.checkpoints.removal import FileRemover
@@ -479,9 +480,8 @@ class CheckpointStore:
             loaded |= read_snapshots(self._read, at, scanned, self.segments)
             failed_at = {
                 place: at[place]
-                for place, checkpoints in scanned.items()
-                for newest in checkpoints.complete()[:1]
-                if place not in loaded or loaded[place].manifest is not newest.manifest
+                for place, newest in select_newest(scanned.values()).items()
+                if place not in loaded or loaded[place].manifest is not newest
             }
             rescanned = scan(self._read, failed_at) if failed_at else {}
             scanned = {place: now for place, now in rescanned.items() if now.keys != stored[place].keys}
@@ -491,13 +491,11 @@ class CheckpointStore:
 
     def list_known_manifests(self) -> dict[StateId, Manifest]:
         """Return the newest manifests of all topics, in the partitions that loads have read. Blocking."""
-        checkpoints = group_by_place(self._index.list_known_records())
-        return {stored.place: newest.manifest for stored in checkpoints for newest in stored.complete()[:1]}
+        return select_newest(group_by_place(self._index.list_known_records()))
 
     def ledgers(self, places: Iterable[StateId]) -> dict[StateId, tuple[int, Mapping[str, Mapping[str, int]]]]:
         """Return the covered offset and the ledger of the newest checkpoint, by place. Blocking."""
-        found = scan(self._read, {place: self._at(place) for place in places})
-        newest = {place: f.complete()[0].manifest for place, f in found.items() if f.complete()}
+        newest = select_newest(scan(self._read, {place: self._at(place) for place in places}).values())
         return {place: (m.next_offset, m.ledger) for place, m in newest.items()}
 
     def _new_line(self, place: StateId) -> _WriterState:

@@ -1,10 +1,11 @@
 """What pipelines add to a worker: repairs, corrections of alerts, closing ticks, marks of lookups, and the pace of joins."""
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from functools import partial
 
 from faust.types import TP
 
+from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.evaluation import AlertHistory
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import AlertCorrector
@@ -50,7 +51,6 @@ class PipelineTasks(WorkerExtension):
         self._repairs = None if repair_log is None else RepairService(host, repair_log)
         self._is_repairing = False
         self.split_watch = SplitWatch(self._has_misplaced_events, find_split_keys)
-        worker.metrics.split_keys = self.split_watch.collect
         publisher = worker.publishers.ensure_side
         self._ticks = TickPublisher(int(factory.settings.silence_seconds * 1000), publisher, clock)
         self.lookup_marker = LookupMarker(factory.lookups, lambda: worker.stages.values(), publisher)
@@ -63,6 +63,9 @@ class PipelineTasks(WorkerExtension):
         if self._repairs is not None and not self._is_repairing:
             self._is_repairing = True
             await self._worker.app.add_async_context(self._repairs)
+
+    def collect_metrics(self) -> Iterable[MetricFamily]:
+        return self.split_watch.collect()
 
     def wake_for(self, stage: PartitionStage) -> None:
         for service in (self._repairs, self._alert_corrector):

@@ -3,8 +3,8 @@
 import asyncio
 import gc
 import logging
-from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
 from fluvial.diagnostics import metrics
@@ -48,7 +48,6 @@ class CacheTasks:
         self._packing_ahead = Housekeeping(log, "files of views are packed only when a batch needs their room")
         if settings.view_cache_dir:  # nobody expects rows to stay among the temporary files
             self._cache.folder.make_persistent()
-        worker.metrics.view_cache = self._collect_metrics
         if not worker.context.clients.is_simulated:
             worker.app.task(self._packing.serve)
         worker.app.task(self._checkpoint.serve)
@@ -59,17 +58,11 @@ class CacheTasks:
         if self._was_assigned:
             return
         self._was_assigned = True
-        await self._context.app.add_async_context(self._saving_files())
+        at_exit = await self._context.app.add_async_context(AsyncExitStack())
+        at_exit.callback(self._cache.save)
         self._cache.folder.release_leftovers()
         with self._cleaning.attempt():
             await asyncio.to_thread(self._remove_abandoned, 0.0)
-
-    @asynccontextmanager
-    async def _saving_files(self) -> AsyncIterator[None]:
-        try:
-            yield
-        finally:
-            self._cache.save()
 
     async def clean(self) -> None:
         """Drop the copies of removed segments, and the files of workers that have not come back."""
@@ -142,7 +135,8 @@ class CacheTasks:
             self._is_upload_failing = False
             self._offered_bytes = added_bytes
 
-    def _collect_metrics(self) -> Iterator[MetricFamily]:
+    def collect_metrics(self) -> Iterator[MetricFamily]:
+        """Yield the sizes and misses of the cache."""
         cache = self._cache
         sizes: dict[tuple[str, ...], float] = {
             ("decoded",): cache.recent.size_bytes + cache.frequent.size_bytes,

@@ -1,10 +1,12 @@
 """What views add to a worker: they write barriers and early marks, need quicker fetches, and have a disk cache."""
 
 import asyncio
+from collections.abc import Iterable
 from functools import partial
 
 from faust.types import TP
 
+from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import CorruptRecordBatchError
 from fluvial.stream_apps.batches.scheduler import FETCH_BYTES
 from fluvial.stream_apps.extensions import PublisherLimits, WorkerExtension
@@ -136,6 +138,9 @@ class ViewTasks(WorkerExtension):
 
     def _describe_commit(self, tp: TP, max_bytes: int) -> str:
         return self._positions[tp].encode(max_bytes) if tp in self._positions else ""
+
+    def collect_metrics(self) -> Iterable[MetricFamily]:
+        return () if self._cache_tasks is None else self._cache_tasks.collect_metrics()
 
     def adjust_publisher(self, limits: PublisherLimits) -> PublisherLimits:
         if self._cache_tasks is None:
