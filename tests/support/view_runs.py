@@ -65,7 +65,8 @@ class ViewRun(MemoryWorker):
     def _process(self, place):
         stage = self._stages[place]
         log = self._logs[place]
-        output = stage.process(columns_of(*place, log[stage.next_offset :], len(log)))
+        process = stage.catch_up if stage.is_catching_up else stage.process
+        output = process(columns_of(*place, log[stage.next_offset :], len(log)))
         self.failures += [letter.fields for letter in (*output.dead, *output.failures)]
         for changes in output.changes:
             with naming(changes.view):

@@ -1,4 +1,4 @@
-"""CONTRIBUTING.md names files that exist, and its tour shows what the code does."""
+"""CONTRIBUTING.md and the design page name files that exist, and show what the code does."""
 
 import re
 from pathlib import Path
@@ -6,36 +6,50 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
+from fluvial import Declaration
 from fluvial.formats.avro.schema import read_datum
 from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.plan.graph import Catalog
 from fluvial.sinks.tables import declared_target
+from fluvial.stream_apps.isolation.suspending import resume, suspend
 from fluvial.stream_apps.views.messages.marks import REFRESH_HEADER
 from fluvial.stream_apps.views.plan.costs import describe_node
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.results.rows import fields_to_cells
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.partitioner import partition_for
 from support.dataflows import find_stateful_runners
 from support.view_recordings import PARTITIONS, SCHEMA_ID_BYTES, ViewWorker, as_published
+from support.view_runs import ViewRun
 
 ROOT = Path(__file__).parents[3]
 GUIDE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
+DESIGN = (ROOT / "docs/design.md").read_text(encoding="utf-8")
 TOP_FOLDERS = ("deploy/", "docs/", "producers/", "schemas/", "sinks/", "src/", "stream_apps/", "tests/")
 
 
 def read_blocks(language):
-    return re.findall(rf"^```{language}\n(.*?)^```$", GUIDE, re.M | re.S)
+    return re.findall(rf"^```{language}\n(.*?)^```$", GUIDE + DESIGN, re.M | re.S)
 
 
 def test_named_paths_exist():
     """A section can say where its short paths are."""
     paths = []
-    for section in re.split(r"^#+ ", GUIDE, flags=re.M):
+    for section in (*re.split(r"^#+ ", GUIDE, flags=re.M), DESIGN):
         base = re.search(r"Short paths are in `(.+?)`", section)
         names = re.findall(r"`([\w/-]+(?:/|\.(?:py|md|sql|txt)))`", section)
         paths += [base[1] + name if base and not name.startswith(TOP_FOLDERS) else name for name in names]
     assert "stream_apps/views/dataflow/dataflow.py" in paths
     assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_classes_and_methods_of_the_design_page_exist():
+    sources = [path.read_text(encoding="utf-8") for path in (ROOT / "stream_apps").rglob("*.py")]
+    names = re.findall(r"`([A-Z][a-z]\w+)(?:\.(\w+))?`", DESIGN)
+    assert ("ViewGraph", "process") in names
+    for class_name, method in names:
+        assert any(f"class {class_name}" in source and f"def {method}" in source for source in sources), class_name
 
 
 def test_tree_has_paths_that_exist():
@@ -134,11 +148,40 @@ class Tour:
 
 @pytest.mark.slow
 def test_tour_shows_an_actual_run():
-    [sql] = read_blocks("sql")
+    sql, _ = read_blocks("sql")
     tour = Tour(sql)
     tour.send("customers", {"customer": "ada", "city": "Oslo"})
     tour.send("orders", {"id": 1, "customer": "ada", "amount": 30})
     tour.lines.clear()
     tour.describe_plan()
     tour.send("orders", {"id": 2, "customer": "ada", "amount": 12})
-    assert "".join(read_blocks("text")).split() == " ".join(tour.lines).split(), "\n".join(tour.lines)
+    assert "".join(read_blocks("text")[:-1]).split() == " ".join(tour.lines).split(), "\n".join(tour.lines)
+
+
+@pytest.mark.slow
+def test_catching_up_shows_an_actual_run():
+    run = ViewRun(Catalog([Declaration.from_sql("".join(read_blocks("sql")))]))
+    stages = run._stages.values()
+    lines = []
+
+    def describe(moment):
+        rows = [[format_change(1, row)[1:] for row in run.rows[name].values()] for name in ("sales", "big_cities")]
+        runners = max(len({view.runners[0] for view in stage.operators_of(ViewOperator)}) for stage in stages)
+        lines.extend([moment, *(" ".join(texts) or "no rows" for texts in rows), str(runners)])
+
+    run.publish_events("customers", [{"customer": "ada", "city": "Oslo"}])
+    run.publish_events("orders", [{"id": 1, "customer": "ada", "amount": 42}])
+    run.catch_up()
+    for stage in stages:
+        suspend(stage, stage.branches[-1:])
+    run.publish_events("orders", [{"id": 3, "customer": "ada", "amount": 60}])
+    for _ in range(5):
+        run._mark_views()
+        run.read_once(run._stages)
+    describe("suspended")
+    for stage in stages:
+        resume(stage, stage.branches[-1:])
+    describe("catching up")
+    run.catch_up()
+    describe("joined")
+    assert read_blocks("text")[-1].partition("\n")[2].split() == " ".join(lines).split()
