@@ -14,10 +14,12 @@ from fluvial import Declaration
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.views.declare.definitions import View
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.plan.readable import can_read_output
 from fluvial.stream_apps.views.runtime import schedule
 from fluvial.testing.memory import Deployment, MemoryWorker
 from fluvial.transport.messages import columns_of
 from support.dataflows import PARTITIONS, TABLES, assert_same_rows, compute_rows, open_reference, random_records
+from support.read_outputs import OutputReader
 
 BROKER_TIME_MS = 1_900_000_000_000
 # A few records.
@@ -130,8 +132,12 @@ def run_views(catalog, records, views=None):
     """Return the rows of some views of a catalog, by name. The views that they scan run too, and so are shared."""
     parts = {part.name for view in views or catalog.views for part in view.parts}
     run = ViewRun(catalog._with_views(tuple(view for view in catalog.views if view.name in parts)))
-    run.feed(records)
+    with OutputReader().watch() as reader:
+        run.feed(records)
     assert not run.failures, run.failures[0]
+    for view in filter(can_read_output, views or catalog.views):
+        with naming(view):
+            reader.check(view, run.rows[view.name])
     return {name: list(run.rows[name].values()) for name in parts}
 
 
