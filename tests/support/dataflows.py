@@ -82,7 +82,7 @@ TINY_THRESHOLDS = {
     "runtime.schedule.REFRESH_BYTES": 800,
     "runtime.table_updates.SHARED_ROWS": 3,
     "storage.portions.ROWS_PER_REFRESH": 15,
-    "storage.portions.MOST_DIRTY_REGIONS": 10,
+    "storage.portions.MAX_DIRTY_REGIONS": 10,
     "storage.store.MERGE_STEP_BYTES": 2_000,
     "tables.events.SEALED_BYTES": 1_000,
     "tables.packing.WAITING_BYTES": 800,

@@ -8,6 +8,7 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.nodes.buckets import compute_buckets, find_buckets
+from fluvial.stream_apps.views.nodes.copies import copy_columns, find_copies
 from fluvial.stream_apps.views.plan.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Map, Node, Scan, columns_in
 from fluvial.stream_apps.views.storage.changes import (
@@ -45,6 +46,7 @@ class Mapper:
         outcome = f"CASE WHEN {where} THEN hash({', '.join([ID, *self._computed.values()])}) ELSE 0 END"
         self._failing_query = f"SELECT {ID} FROM {node.source} WHERE try({outcome}) IS NULL"
         self._empty = workspace.find_empty_table(workspace.schema_of([ID, *self._computed], types))
+        self._copies = find_copies(node, self._computed, types)
         self._buckets = find_buckets(node, types)
         others = {column: text for column, text in node.computed.items() if column not in self._buckets}
         self._after_buckets = Mapper(replace(node, computed=others), types, workspace) if self._buckets else None
@@ -58,16 +60,21 @@ class Mapper:
         if self._after_buckets is not None and (buckets := compute_buckets(changes, self._buckets)):
             return self._after_buckets.apply(with_columns(changes, buckets), failures, limits)
         node = self._node
+        copied = copy_columns(changes, self._copies, self._empty.schema)
+        if copied:  # the limits apply as they would to the result of the statement
+            limits.check_result_rows(len(changes))
+            limits.check_result_bytes(8 * len(changes) * self._empty.num_columns)
+        names = [ID, SIGN, *node.columns]
+        if copied or not (self._computed or node.where):
+            sources = [self._renamed.get(name, name) for name in names]
+            return with_columns(changes, copied).select(sources).rename_columns(names)
         changes = with_columns(changes, {column: changes[source] for column, source in self._renamed.items()})
-        if self._computed or node.where:
-            # In the statement, the id is the number of the change.
-            numbered = with_columns(changes.select(self._reads), {ID: np.arange(len(changes))})
-            errors: dict[int, str] = {}
-            computed = self._compute(numbered, errors, limits)
-            output = self._attach(changes, computed, limits)
-            failures += self._describe_failures(changes, errors)
-            changes = output
-        return changes.select([ID, SIGN, *node.columns])
+        # In the statement, the id is the number of the change.
+        numbered = with_columns(changes.select(self._reads), {ID: np.arange(len(changes))})
+        errors: dict[int, str] = {}
+        output = self._attach(changes, self._compute(numbered, errors, limits), limits)
+        failures += self._describe_failures(changes, errors)
+        return output.select(names)
 
     def apply_in_parts(self, changes: pa.Table, failures: list[Failure]) -> pa.Table:
         """Like `apply`, but divide the changes as needed, and leave out each row that exceeds a limit alone."""

@@ -2,12 +2,21 @@
 
 from collections.abc import Mapping, Sequence
 
+import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.views.nodes.partials import fold_partial
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Merge
-from fluvial.stream_apps.views.storage.changes import consolidate, find_difference, numbers_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.changes import (
+    REMOVED,
+    consolidate,
+    drop_unchanged,
+    numbers_of,
+    take_rows,
+    with_columns,
+    with_sign,
+)
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import fingerprint_rows, mix, positions_of, scopes_of
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -35,7 +44,7 @@ class MergeRunner(NodeRunner):
         old = store.read(Regions.of_rows(scopes, positions))
         changes = store.write(with_columns(changes, {SCOPE: scopes, POSITION: positions}))
         new = consolidate(pa.concat_tables([old, changes])) if len(old) else changes
-        return find_difference(self._fold(old), self._fold(new), self._node.columns)
+        return drop_unchanged(self._fold(pa.concat_tables([with_sign(old, REMOVED), new]).combine_chunks()))
 
     def read_output(self, inputs: Sequence[Rows]) -> Rows:
         del inputs
@@ -50,9 +59,11 @@ class MergeRunner(NodeRunner):
         yield self._fold(last_scope)
 
     def _fold(self, rows: pa.Table) -> pa.Table:
+        """Return one row for each group and sign."""
         node = self._node
         if len(rows):
-            index = group_equal_rows(rows.select(node.groups), numbers_of(rows, SCOPE), numbers_of(rows, POSITION))
+            signs = numbers_of(rows, SIGN).astype(np.int64)
+            index = group_equal_rows(rows.select(node.groups), numbers_of(rows, SCOPE), signs)
             groups = take_rows(rows.select([SCOPE, SIGN, *node.groups]), index.first_rows)
             hashes = mix(fingerprint_rows(groups, node.groups), numbers_of(groups, SCOPE))
             columns = {ID: mix(hashes, self._partition)}

@@ -43,7 +43,7 @@ from fluvial.stream_apps.views.storage.changes import (
 from fluvial.stream_apps.views.storage.hashing import hash_contents, hash_rows, mix, positions_of
 from fluvial.stream_apps.views.storage.portions import (
     INITIAL_MEMORY_MB,
-    MOST_DIRTY_REGIONS,
+    MAX_DIRTY_REGIONS,
     STATEMENTS_PER_REFRESH,
     count_changes,
     count_portion_rows,
@@ -154,7 +154,7 @@ class RecomputeRunner(NodeRunner):
 
     def _take_growing(self, affected: Regions) -> Regions:
         """Remove and return the dirty groups that have just got rows. The next records of a backlog will add more."""
-        if not self._awaits_complete_groups or not len(affected) or len(self.dirty) > MOST_DIRTY_REGIONS:
+        if not self._awaits_complete_groups or not len(affected) or len(self.dirty) > MAX_DIRTY_REGIONS:
             return NO_REGIONS
         is_growing = affected.merged().contain(self.dirty.scopes, self.dirty.firsts)
         growing = self.dirty[is_growing]
@@ -210,7 +210,7 @@ class RecomputeRunner(NodeRunner):
 
     def _recompute_dirty(self, max_rows: int, context: RefreshContext) -> pa.Table:
         needed, costs = self._plan_reads()
-        if context.is_backlog and costs.sum() > self._credit and len(self.dirty) <= MOST_DIRTY_REGIONS:
+        if context.is_backlog and costs.sum() > self._credit and len(self.dirty) <= MAX_DIRTY_REGIONS:
             return self._output.empty
         if self._multiplies:  # the rows to replace may be many times those that it reads
             costs = np.maximum(costs, self._output.count(self.dirty))

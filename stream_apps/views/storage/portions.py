@@ -19,7 +19,7 @@ BYTES_PER_REFRESH = 16 << 20
 # The search for failing rows continues in the next refresh, so that many of them do not stall the worker.
 STATEMENTS_PER_REFRESH = 200
 # A node with more dirty regions postpones none, and keeps only one for each scope.
-MOST_DIRTY_REGIONS = 200_000
+MAX_DIRTY_REGIONS = 200_000
 # The memory limit of a view until a mark in its log sets another.
 INITIAL_MEMORY_MB = 1024
 
@@ -56,7 +56,7 @@ def split_region(stores: Sequence[Store], region: Regions, rows: int) -> tuple[R
 
 def limit_regions(dirty: Regions) -> Regions:
     """Return merged regions; if they are too many, one for each scope that covers them."""
-    if len(dirty) <= MOST_DIRTY_REGIONS:
+    if len(dirty) <= MAX_DIRTY_REGIONS:
         return dirty
     is_first = starts_of(dirty.scopes)
     return Regions(dirty.scopes[is_first], dirty.firsts[is_first], dirty.lasts[ends_of(is_first)])

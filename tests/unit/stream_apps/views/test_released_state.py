@@ -45,7 +45,7 @@ THRESHOLDS = {
     "runtime.schedule.REFRESH_BYTES": 8 << 20,
     "tables.packing.WAITING_BYTES": 6 << 20,
     "storage.portions.BYTES_PER_REFRESH": 16 << 20,
-    "storage.portions.MOST_DIRTY_REGIONS": 200_000,
+    "storage.portions.MAX_DIRTY_REGIONS": 200_000,
     "storage.portions.ROWS_PER_REFRESH": 400_000,
     "nodes.recomputing.READS_PER_CHANGE": 4,
     "nodes.recomputing.STATEMENTS_PER_REFRESH": 200,

@@ -2,17 +2,21 @@
 
 import random
 from datetime import UTC, datetime
+from decimal import Decimal
+from unittest import mock
 
 import pyarrow as pa
 import pytest
 
-from fluvial.stream_apps.views.nodes import joining
+from fluvial.stream_apps.views.nodes import joining, mapping
 from fluvial.stream_apps.views.nodes.buckets import Bucket, compute_buckets
 from fluvial.stream_apps.views.nodes.neighbours import NeighbourStatement
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access
+from fluvial.stream_apps.views.plan.memory_meter import DEFAULT_LIMITS
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Map, Node, Traits
 from fluvial.stream_apps.views.storage.hashing import positions_of
+from fluvial.stream_apps.views.storage.segments import serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from support.dataflows import Partitions, assert_same_rows, plan, random_records, rows_by_sql
+from support.dataflows import Partitions, assert_same_rows, plan, random_records, rows_by_sql, shared_workspace
 
 RECORDS = random_records(random.Random(3))
 BY_METER = "OVER (PARTITION BY meter ORDER BY t)"
@@ -126,3 +130,37 @@ def test_keys_are_not_copied_for_each_pair(monkeypatch):
     monkeypatch.setattr(joining, "take_rows", record_texts)
     check_in_two_refreshes("SELECT a.t, b.t AS other FROM readings a JOIN readings b ON a.site = b.site")
     assert not taken_rows
+
+
+@pytest.mark.parametrize(
+    ("expression", "value_type", "result_type", "counter", "value", "is_copied"),
+    [
+        ("coalesce(__c1, 0)", "BIGINT", "BIGINT", 1, 5, True),
+        ("coalesce(__c1, 0)", "BIGINT", "BIGINT", 1, None, False),
+        ("CASE WHEN __c0 > 0 THEN __c1 END", "DOUBLE", "DOUBLE", 1, -0.0, True),
+        ("CASE WHEN __c0 > 0 THEN __c1 END", "DECIMAL(38,2)", "DECIMAL(38,2)", 1, Decimal("-0.25"), True),
+        ("CASE WHEN __c0 > 0 THEN __c1 END", "DOUBLE", "DOUBLE", 0, 0.0, False),
+        ("CASE WHEN __c0 > 0 THEN __c1 END", "DOUBLE", "DOUBLE", None, 0.0, False),
+        ("CAST(__c1 AS BIGINT)", "HUGEINT", "BIGINT", 1, -(1 << 63), True),
+        ("CAST(__c1 AS BIGINT)", "HUGEINT", "BIGINT", 1, 1 << 63, False),
+        ("CAST(__c1 AS BIGINT)", "DOUBLE", "DOUBLE", 1, 1.5, False),
+    ],
+)
+def test_copied_columns_have_the_bytes_of_the_statement(expression, value_type, result_type, counter, value, is_copied):
+    workspace = shared_workspace()
+    types = {ID: "BIGINT", SIGN: "TINYINT", "__c0": "BIGINT", "__c1": value_type, "__c2": result_type}
+    source = Node(columns=("__c0", "__c1"), traits=Traits("t"))
+    node = Map(inputs=(source,), columns=("__c2",), traits=source.traits, computed={"__c2": expression})
+    schema = workspace.schema_of([ID, SIGN, *source.columns], types)
+    changes = pa.table([[1, 2], [1, 1], [1, counter], [7, value]], schema=schema)
+
+    def map_changes():
+        failures = []
+        output = mapping.Mapper(node, types, workspace).apply(changes, failures, DEFAULT_LIMITS)
+        return serialize_rows(output).to_pybytes() if is_copied else output, failures
+
+    with mock.patch.object(mapping, "find_copies", return_value={}):
+        expected = map_changes()
+    with mock.patch.object(workspace, "run", wraps=workspace.run) as run:
+        assert map_changes() == expected
+    assert run.called != is_copied
