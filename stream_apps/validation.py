@@ -36,14 +36,14 @@ def validate_records(
         UnknownFormatError: a newer release has written a mark.
     """
     tick = null_value_longs(records, TICK_HEADER)
-    if tick.valid.any():
+    if np.count_nonzero(tick.valid):
         require_known_records(records, MARK, tick.valid)
     upstream = null_value_longs(records, UPSTREAM_HEADER)
     errors = list(events.errors)
     is_valid = events.ok | tick.valid
 
     def refuse(rows: Mask, error_type: str, message: str) -> None:
-        if rows.any():
+        if np.count_nonzero(rows):
             errors.extend(RowError(row, "validate", error_type, message) for row in np.flatnonzero(rows).tolist())
             is_valid[rows] = False
 

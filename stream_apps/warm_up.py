@@ -207,12 +207,11 @@ def compile_views(settings: WorkerSettings | None = None) -> None:
 
     Those of the user are not refreshed: between generated times, one that fills gaps would have billions of rows.
     """
-    from fluvial.formats.columnar.arrow_columns import spans_to_arrow  # loads Arrow
-    from fluvial.stream_apps.views.storage.changes import take_texts
+    from fluvial.stream_apps.views.storage.changes import compile_changes  # loads Arrow
     from fluvial.stream_apps.views.storage.lookups import compile_lookups
 
     compile_lookups()
-    take_texts(spans_to_arrow(repeat_text("x", 1)), np.zeros(1, np.int64))  # only large batches need it
+    compile_changes()
     catalog = Catalog([Declaration.from_sql(SAMPLE_VIEW)])
     plan = catalog.plans()["samples"]
     schema = catalog.schema_of(plan.topic)

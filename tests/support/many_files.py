@@ -11,7 +11,7 @@ from fluvial.stream_apps.checkpoints.table_lists import ListedTable, format_vers
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import run_list, sections
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.runs import KeyedRows, compute_statistics
+from fluvial.stream_apps.views.storage.runs import compute_statistics
 from fluvial.stream_apps.views.storage.store import SEALED_ROWS, Store
 from support.checkpoint_owners import HERE, Bucket, Kafka, Owner
 from support.dataflows import shared_workspace
@@ -34,7 +34,7 @@ def make_rows(scopes, positions):
 def describe_file(scope, position):
     """Return the statistics of a sealed file."""
     keys = tuple(np.array([[scope], [position], [position]]))
-    statistics = np.frombuffer(compute_statistics(KeyedRows(None, keys, np.ones(1)), FILE_BYTES), np.int64).copy()
+    statistics = np.frombuffer(compute_statistics(keys, 0, FILE_BYTES), np.int64).copy()
     statistics[0] = SEALED_ROWS
     return statistics
 

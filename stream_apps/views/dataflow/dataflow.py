@@ -21,6 +21,7 @@ from fluvial.stream_apps.views.plan.nodes import ID, SIGN, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import PLACE
 from fluvial.stream_apps.views.storage.changes import Failure, chain_changes, measure_rows, numbers_of, take_rows
+from fluvial.stream_apps.views.storage.file_format import serialize_taken
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -272,7 +273,7 @@ def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:
 def serialize_for_scan(scan: ViewScan, last_changes: pa.Table) -> pa.Buffer:
     """Return what a reader must `Dataflow.admit` for changes of a view. Its size follows from the rows alone."""
     changes = name_results(scan.view, last_changes).select([ID, SIGN, *(scan.fields[one] for one in scan.columns)])
-    return serialize_rows(changes.combine_chunks().take(np.arange(len(changes))))
+    return serialize_taken(changes, np.arange(len(changes)))
 
 
 def _can_add_passes(passes: list[Refreshed], count: int) -> bool:

@@ -22,8 +22,8 @@ from fluvial.stream_apps.usage import Usage
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT, ROW_ID, SHARD, ViewLayout
-from fluvial.stream_apps.views.results.rows import cells_to_fields, fields_to_cells, store_rows
-from fluvial.stream_apps.views.storage.changes import ADDED, group_versions, numbers_of, take_rows
+from fluvial.stream_apps.views.results.rows import cells_to_fields, compute_cells, fields_to_cells
+from fluvial.stream_apps.views.storage.changes import ADDED, are_distinct, filter_versions, numbers_of
 from fluvial.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_left_out_row
 from fluvial.transport.publisher import Publisher
 
@@ -57,10 +57,11 @@ class ViewChanges(ResultChanges):
         started = read_cpu_seconds()
         keys, values, is_deletion = encode_changes(self, encoders[topic], source_topic, failures)
         self.usage.cpu_seconds += read_cpu_seconds() - started
-        if is_deletion.any():
+        if np.count_nonzero(is_deletion):
             yield as_deletions(topic, keys.take(is_deletion), values.take(is_deletion))
-        if not is_deletion.all():
-            yield EncodedColumns(topic, keys.take(~is_deletion), values.take(~is_deletion))
+            keys, values = keys.take(~is_deletion), values.take(~is_deletion)
+        if len(keys):
+            yield EncodedColumns(topic, keys, values)
 
 
 def encode_changes(
@@ -72,9 +73,10 @@ def encode_changes(
     """
     records, is_deletion = changes_to_records(changes)
     values = encoder.encode(records.columns)
-    fits = records.keys.length + values.length <= np.where(is_deletion, MAX_DELETION_BYTES, MAX_RECORD_BYTES)
-    if fits.all():
+    sizes = records.keys.length + values.length
+    if not np.count_nonzero(sizes > MAX_RECORD_BYTES):
         return records.keys, values, is_deletion
+    fits = sizes <= np.where(is_deletion, MAX_DELETION_BYTES, MAX_RECORD_BYTES)
     too_large = np.flatnonzero(~fits & ~is_deletion)
     if not len(too_large):
         return records.keys.take(fits), values.take(fits), is_deletion[fits]
@@ -101,25 +103,28 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
     layout = changes.view.layout
     rows = _drop_replaced(layout, changes.rows)
     is_removal = rows[SIGN].to_numpy() < 0
-    if is_removal.any():
+    if has_removals := np.count_nonzero(is_removal):
         additions = pa.array(np.arange(len(rows)), mask=is_removal)
         primary_key = (ID, *layout.identifying_columns)
         rows = pa.table(
             {name: rows[name] if name in primary_key else rows[name].take(additions) for name in rows.schema.names}
         )
-    cells = store_rows(layout, rows, rows[ID].to_numpy(), changes.partition)
-    is_needed = ~_find_overwritten(layout, cells, is_removal)
-    if not is_needed.all():
-        cells = cells.filter(pa.array(is_needed))
-    return cells_to_records(changes.view, cells, changes.generation, changes.offset), is_removal[is_needed]
+    cells = compute_cells(layout, rows, numbers_of(rows, ID), changes.partition)
+    if has_removals and (is_overwritten := _find_overwritten(layout, cells, is_removal)).any():
+        needed_rows = np.flatnonzero(~is_overwritten)
+        cells = {name: column.take(needed_rows) for name, column in cells.items()}
+        is_removal = is_removal[needed_rows]
+    return cells_to_records(changes.view, cells, changes.generation, changes.offset), is_removal
 
 
-def cells_to_records(view: PlannedView, cells: pa.Table, generation: int | I64, offset: int | I64) -> TopicColumns:
+def cells_to_records(
+    view: PlannedView, cells: pa.Table | Mapping[str, Any], generation: int | I64, offset: int | I64
+) -> TopicColumns:
     """Return the records for rows of a view's table, with one version for all or for each."""
     layout = view.layout
     fields = cells_to_fields(layout, cells)
-    fields["generation"] = longs(np.full(len(cells), generation))
-    fields["source_offset"] = longs(np.full(len(cells), offset))
+    fields["generation"] = longs(np.full(len(cells[ROW_ID]), generation))
+    fields["source_offset"] = longs(np.full(len(cells[ROW_ID]), offset))
     key = [SHARD] if layout.shards else [layout.fields[name] for name in layout.key]
     printed = {
         layout.fields[name]: spans_from_arrow(cells[name].cast(pa.string()))
@@ -140,17 +145,16 @@ def _drop_replaced(layout: ViewLayout, rows: pa.Table) -> pa.Table:
         name in layout.key and layout.cql_types[name] == "text" and ("FLOAT" in kind or "DOUBLE" in kind)
         for name, kind in layout.columns
     )
-    if has_float_key or is_addition.all():
+    if has_float_key or np.count_nonzero(is_addition) == len(rows):
         return rows
-    groups = group_versions(rows, list(layout.identifying_columns)).numbers
-    return take_rows(rows, is_addition | (np.bincount(groups)[groups] == 1))
+    return filter_versions(rows, layout.identifying_columns, lambda keys: is_addition | (np.bincount(keys)[keys] == 1))
 
 
-def _find_overwritten(layout: ViewLayout, cells: pa.Table, is_removal: Mask) -> Mask:
+def _find_overwritten(layout: ViewLayout, cells: Mapping[str, Any], is_removal: Mask) -> Mask:
     """Return which rows are removals whose primary key is also added."""
-    if not is_removal.any():
-        return is_removal
-    ids = cells[ROW_ID].to_numpy()
+    ids = cells[ROW_ID]
+    if are_distinct(ids):
+        return np.zeros_like(is_removal)
     _, among_removals, among_additions = np.intersect1d(ids[is_removal], ids[~is_removal], return_indices=True)
     old = np.flatnonzero(is_removal)[among_removals]
     new = np.flatnonzero(~is_removal)[among_additions]
@@ -162,7 +166,7 @@ def _find_overwritten(layout: ViewLayout, cells: pa.Table, is_removal: Mask) -> 
         is_equal = pc.equal(old_cells, new_cells)
         if pa.types.is_floating(old_cells.type):
             is_equal = pc.or_(is_equal, pc.and_(pc.is_nan(old_cells), pc.is_nan(new_cells)))
-        is_overwritten[old] &= is_equal.to_numpy()
+        is_overwritten[old] &= is_equal.to_numpy(zero_copy_only=False)
     return is_overwritten
 
 

@@ -20,7 +20,7 @@ from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows, part_of
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.operators.protocol import Arrays, CollectedRecords, TopicColumns
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
-from fluvial.stream_apps.views.storage.file_format import is_arrow_stream, serialize_rows
+from fluvial.stream_apps.views.storage.file_format import is_arrow_stream, serialize_taken
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 
 # Well below Kafka's limit for a record. A row may be larger than this.
@@ -129,7 +129,7 @@ def partition_changes(exchange: Exchange, changes: pa.Table, partitions: int) ->
     for partition in np.flatnonzero(np.bincount(targets)).tolist():
         numbers = np.flatnonzero(targets == partition)
         for first in range(0, len(numbers), ROWS_PER_STREAM):
-            yield partition, Changes(serialize_rows(changes.take(numbers[first : first + ROWS_PER_STREAM])))
+            yield partition, Changes(serialize_taken(changes, numbers[first : first + ROWS_PER_STREAM]))
 
 
 @dataclass

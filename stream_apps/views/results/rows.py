@@ -18,10 +18,17 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from numpy.typing import NDArray
 
 from fluvial.formats.columnar.arrow import KeyTextError, arrow_type
-from fluvial.formats.columnar.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
-from fluvial.formats.columnar.columns import doubles, longs
+from fluvial.formats.columnar.arrow_columns import (
+    as_array,
+    column_to_arrow,
+    find_valid,
+    spans_from_arrow,
+    spans_to_arrow,
+)
+from fluvial.formats.columnar.columns import doubles, longs, repeat_number
 from fluvial.formats.columnar.records import I64, Column, DoubleLists, Mask, Spans, StringLists
 from fluvial.formats.quoting import quote_text
 from fluvial.storage.duckdb_connections import connect_duckdb
@@ -42,7 +49,8 @@ from fluvial.stream_apps.views.results.layout import (
 )
 
 _PLAIN_TYPES = ("BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "FLOAT", "DOUBLE")
-_ALL_EXACT = pa.scalar(ALL_EXACT)
+_ALL_EXACT = pa.scalar(ALL_EXACT, pa.large_string())
+_SPAN_TYPES = frozenset(kind.id for kind in (pa.string(), pa.large_string(), pa.binary()))
 _DAY_MS = 86_400_000
 _threads = threading.local()
 
@@ -90,19 +98,30 @@ def _limit_years(cell: str, first: str, last: str) -> str:
 
 def store_rows(layout: ViewLayout, values: pa.Table, ids: I64, partition: int) -> pa.Table:
     """Return all cells of rows that a Kafka partition has computed. ``values`` include `PLACE` if the table has it."""
-    cells = _store_columns(layout, values.select([name for name, _ in layout.columns]))
+    cells = compute_cells(layout, values, ids, partition)
+    return _build_table(layout, cells).select(list(layout.cql_types))
+
+
+def _build_table(layout: ViewLayout, cells: Mapping[str, Any]) -> pa.Table:
+    arrays = {name: pa.array(column) if isinstance(column, np.ndarray) else column for name, column in cells.items()}
+    return pa.table({name: _as_cells(array, layout.cql_types[name]) for name, array in arrays.items()})
+
+
+def compute_cells(layout: ViewLayout, values: pa.Table, ids: I64, partition: int) -> dict[str, Any]:
+    """Like `store_rows`, but leave large strings and NumPy's arrays as they are. Fields need just these."""
+    cells = _store_columns(layout, values, [name for name, _ in layout.columns])
     if layout.placed_columns:
         cells[PLACE] = values[PLACE]
     if layout.time and layout.bucket and layout.bucket_column and not layout.has_own_bucket:
         starts = cells[layout.time].to_numpy(zero_copy_only=False).astype(BUCKET_DTYPES[layout.bucket])
-        cells[layout.bucket_column] = pa.array(starts.astype("datetime64[D]"))
+        cells[layout.bucket_column] = starts.astype("datetime64[D]")
     if layout.shards:
         # Fibonacci hashing, because the ids of events are not random.
         hashes = (ids.view(np.uint64) * np.uint64(0x9E3779B97F4A7C15)) >> np.uint64(33)
         cells[SHARD] = hashes.astype(np.int32) % layout.shards
-    cells[PARTITION] = np.full(len(ids), partition, np.int32)
+    cells[PARTITION] = repeat_number(partition, len(ids), np.int32)
     cells[ROW_ID] = ids
-    return pa.table(cells).select(list(layout.cql_types))
+    return cells
 
 
 def store_keys(layout: ViewLayout, keys: pa.Table) -> pa.Table:
@@ -112,40 +131,41 @@ def store_keys(layout: ViewLayout, keys: pa.Table) -> pa.Table:
         KeyTextError: a text is no value of its column.
     """
     try:
-        return pa.table(_store_columns(layout, keys)).drop_columns(EXACT)
+        return _build_table(layout, _store_columns(layout, keys, keys.schema.names)).drop_columns(EXACT)
     except (duckdb.ConversionException, duckdb.InvalidInputException) as error:
         reason = str(error).splitlines()[0].partition(" when casting from")[0]
         raise KeyTextError(f"{', '.join(keys.schema.names)}: {reason}", hint="correct the key") from None
 
 
-def _store_columns(layout: ViewLayout, values: pa.Table) -> dict[str, Any]:
-    cells = {name: _store_plain_values(layout, name, values[name]) for name in values.schema.names}
+def _store_columns(layout: ViewLayout, values: pa.Table, columns: Sequence[str]) -> dict[str, Any]:
+    cells = {name: _store_plain_values(layout, name, as_array(values.column(name))) for name in columns}
     names = [name for name, column in cells.items() if column is None]
     if not names:
         cells[EXACT] = pa.repeat(_ALL_EXACT, len(values))
-    elif all(_are_ordinary_times(layout, name, values[name]) for name in names):
+        return cells
+    if all(_are_ordinary_times(layout, name, as_array(values[name])) for name in names):
         cells |= _store_microseconds(layout, values.select(names))
     else:
         converted = run_query(_write_store_query(layout, tuple(names)), values.select(names).columns)
         cells |= zip([*names, EXACT], converted, strict=True)
-    return {name: _as_cells(column, layout.cql_types[name]) for name, column in cells.items()}
+    return cells | {name: _as_cells(cells[name], layout.cql_types[name]) for name in names}
 
 
-def _store_plain_values(layout: ViewLayout, name: str, values: pa.ChunkedArray) -> pa.ChunkedArray | None:
+def _store_plain_values(layout: ViewLayout, name: str, values: pa.Array) -> pa.Array | None:
     """Return the cells of a column if each has exactly its value, as most do; None if DuckDB must convert them."""
     sql_type = dict(layout.columns)[name]
     cql_type = layout.cql_types[name]
     is_in_key = name in layout.identifying_columns
     if is_in_key and (values.null_count or _has_ambiguous_floats(values)):
         return None
-    if sql_type == "VARCHAR" and values.type == pa.large_string():
+    if sql_type == "VARCHAR" and pa.types.is_large_string(values.type):
         fits = not is_in_key or _are_between(spans_from_arrow(values).length, 1, MAX_KEY_BYTES)
         return values if fits else None
     if _are_ordinary_times(layout, name, values):
-        return None if np.count_nonzero(_list_numbers(values) % 1000) else values
+        return None if np.count_nonzero(_list_numbers(values) % 1000) else _as_cells(values, cql_type)
     if cql_type in ("decimal", "varint") and pa.types.is_decimal(values.type):
         # Arrow prints smaller fractions with an exponent, and DuckDB leaves out the zero of a type without whole digits.
-        return values if values.type.scale <= min(6, values.type.precision - 1) else None
+        return _as_cells(values, cql_type) if values.type.scale <= min(6, values.type.precision - 1) else None
     if values.type != arrow_type(cql_type):
         return None
     if cql_type == "date":
@@ -153,7 +173,7 @@ def _store_plain_values(layout: ViewLayout, name: str, values: pa.ChunkedArray) 
     return values if sql_type in _PLAIN_TYPES and cql_type != "text" else None
 
 
-def _has_ambiguous_floats(values: pa.ChunkedArray) -> bool:
+def _has_ambiguous_floats(values: pa.Array) -> bool:
     """Return whether there is a NaN or a -0.0, which equal values with other bits."""
     if not pa.types.is_floating(values.type):
         return False
@@ -161,7 +181,7 @@ def _has_ambiguous_floats(values: pa.ChunkedArray) -> bool:
     return bool(np.any(np.isnan(numbers) | ((numbers == 0) & np.signbit(numbers))))
 
 
-def _are_ordinary_times(layout: ViewLayout, name: str, values: pa.ChunkedArray) -> bool:
+def _are_ordinary_times(layout: ViewLayout, name: str, values: pa.Array) -> bool:
     """Return whether values are timestamps whose cells lack at most the microseconds."""
     if layout.cql_types[name] != "timestamp" or not pa.types.is_timestamp(values.type) or values.type.unit != "us":
         return False
@@ -188,9 +208,9 @@ def _join_texts(*texts: pa.Array | str) -> pa.Array:
     return pc.binary_join_element_wise(*texts, "")
 
 
-def _list_numbers(times: pa.ChunkedArray) -> I64:
+def _list_numbers(times: pa.Array) -> I64:
     """Return the dates or timestamps that are not null, in their own unit."""
-    numbers: I64 = (times.drop_null() if times.null_count else times).to_numpy().view(np.int64)
+    numbers: I64 = (times.drop_null() if times.null_count else times).to_numpy(zero_copy_only=False).view(np.int64)
     return numbers
 
 
@@ -244,22 +264,25 @@ def _write_restore_query(layout: ViewLayout, names: tuple[str, ...]) -> str:
     return f"FROM (FROM input SELECT *, {members}) SELECT {', '.join(values)}"
 
 
-def cells_to_fields(layout: ViewLayout, cells: pa.Table) -> dict[str, Column]:
-    """Return the fields of some columns of the table."""
-    return {layout.fields[name]: _as_field(cells[name]) for name in cells.schema.names}
+def cells_to_fields(layout: ViewLayout, cells: pa.Table | Mapping[str, Any]) -> dict[str, Column]:
+    """Return the fields of some columns of the table, or of a result of `compute_cells`."""
+    names = cells.schema.names if isinstance(cells, pa.Table) else cells
+    return {layout.fields[name]: _as_field(cells[name]) for name in names}
 
 
-def _as_field(column: pa.ChunkedArray) -> Column:
-    cells = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
+def _as_field(column: pa.Array | pa.ChunkedArray | NDArray[Any]) -> Column:
+    if isinstance(column, np.ndarray):
+        return longs(column.astype(np.int64))
+    cells = as_array(column)
     kind = cells.type
-    if kind in (pa.string(), pa.binary()):
+    if kind.id in _SPAN_TYPES:
         return spans_from_arrow(cells)
     if pa.types.is_list(kind):
         offsets = np.append(0, np.cumsum(cells.value_lengths().fill_null(0).to_numpy(), dtype=np.int64))
         if kind.value_type == pa.float64():
             return DoubleLists(offsets, cells.flatten().to_numpy().copy())
         return StringLists(offsets, spans_from_arrow(cells.flatten()))
-    is_valid = cells.is_valid().to_numpy(zero_copy_only=False) if cells.null_count else None
+    is_valid = find_valid(cells) if cells.null_count else None
     if pa.types.is_floating(kind):
         return doubles(cells.to_numpy(zero_copy_only=False).astype(np.float64), is_valid)
     if cells.null_count:
@@ -276,8 +299,7 @@ def fields_to_cells(layout: ViewLayout, fields: Mapping[str, Column] | pa.Table)
             field: spans_to_arrow(column, pa.large_binary()) if isinstance(column, Spans) else column_to_arrow(column)
             for field, column in fields.items()
         }
-    present = {name: arrays[field] for name, field in layout.fields.items() if field in arrays}
-    return pa.table({name: _as_cells(array, layout.cql_types[name]) for name, array in present.items()})
+    return _build_table(layout, {name: arrays[field] for name, field in layout.fields.items() if field in arrays})
 
 
 def _as_cells(array: Any, cql_type: str) -> Any:

@@ -25,12 +25,7 @@ from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.bloom_filter import build_filter, may_contain
 from fluvial.stream_apps.views.storage.changes import keys_of, starts_of
 from fluvial.stream_apps.views.storage.copies import OpenFile
-from fluvial.stream_apps.views.storage.file_format import (
-    PARQUET_MAGIC,
-    is_parquet,
-    pack_rows,
-    unpack_rows,
-)
+from fluvial.stream_apps.views.storage.file_format import PARQUET_MAGIC, is_parquet, pack_rows, unpack_rows
 from fluvial.stream_apps.views.storage.parquet_pages import TAIL_BYTES, Footer, locate_footer
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows

@@ -92,6 +92,7 @@ class Budget:
     def __init__(self, most_bytes: int) -> None:
         self.most_bytes = most_bytes
         self.used_bytes = 0
+        self._reservations: dict[int, tuple[weakref.ref[object], int]] = {}
         # Reentrant, because the garbage collector may release bytes at any moment.
         self._lock = threading.RLock()
 
@@ -101,11 +102,13 @@ class Budget:
             if self.used_bytes + size > self.most_bytes:
                 return False
             self.used_bytes += size
-        weakref.finalize(owner, self._release, size)
+            reference = weakref.ref(owner, self._release)
+            self._reservations[id(reference)] = reference, size
         return True
 
-    def _release(self, size: int) -> None:
+    def _release(self, reference: weakref.ref[object]) -> None:
         with self._lock:
+            _, size = self._reservations.pop(id(reference))
             self.used_bytes -= size
 
 

@@ -4,7 +4,7 @@ An update is the removal of the old row, with all its values, followed by the ad
 and removals alternate.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,7 +12,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.columns import read_only
+from fluvial.formats.columnar.columns import read_only, repeat_number
+from fluvial.formats.columnar.flat_rows import flatten_table
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
@@ -84,7 +85,7 @@ def _to_arrow(values: Any) -> pa.Array:
 
 def with_sign(rows: pa.Table, sign: int) -> pa.Table:
     """Return rows as additions or as removals."""
-    return with_columns(rows, {SIGN: np.full(len(rows), sign, np.int8)})
+    return with_columns(rows, {SIGN: repeat_number(sign, len(rows), np.int8)})
 
 
 def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
@@ -261,13 +262,18 @@ def drop_unchanged(changes: pa.Table) -> pa.Table:
     if not has_removals(changes):
         return changes
     compared = [name for name in changes.schema.names if name not in (ID, SIGN)]
-    versions = group_versions(changes, compared).numbers
-    return take_rows(changes, np.bincount(versions)[versions] == 1)
+    return filter_versions(changes, compared, lambda versions: np.bincount(versions)[versions] == 1)
 
 
-def group_versions(changes: pa.Table, compared: Sequence[str]) -> PairIndex:
-    """Number the changes that agree in their ids and in some columns."""
-    return group_equal_rows(changes.select(compared), hash_contents(changes, compared), numbers_of(changes, ID))
+def filter_versions(changes: pa.Table, compared: Sequence[str], choose: Callable[[I64], Mask]) -> pa.Table:
+    """Return some changes. ``choose`` gets for each the first row that agrees with it in the id and in some columns."""
+    if flat := flatten_table(changes):
+        [rows] = choose(flat.find_first_equal([ID, *compared])).nonzero()
+        is_unchanged = len(rows) == len(changes) and changes.column(0).num_chunks == 1
+        return changes if is_unchanged else flat.take_table(rows)
+    changes = changes.combine_chunks()
+    index = group_equal_rows(changes.select(compared), hash_contents(changes, compared), numbers_of(changes, ID))
+    return take_rows(changes, choose(index.first_rows[index.numbers]))
 
 
 def are_distinct(numbers: I64) -> bool:
@@ -290,15 +296,14 @@ def find_difference(old: pa.Table, new: pa.Table, compared: Sequence[str]) -> pa
     """Return the changes that turn old rows into new ones. Rows that agree in their ids and in some columns stay."""
     if not len(old):
         return new
-    changes = pa.concat_tables([with_sign(old, REMOVED), new]).combine_chunks()
-    index = group_versions(changes, compared)
-    if len(index.first_rows) == len(changes):
-        return changes
-    # Both have an item for each distinct version of a row.
-    is_old = index.first_rows < len(old)
-    is_new = np.zeros(len(is_old), np.bool_)
-    is_new[index.numbers[len(old) :]] = True
-    return take_rows(changes, (is_old != is_new)[index.numbers])
+
+    def find_changed(versions: I64) -> Mask:
+        is_new = np.zeros(len(versions), np.bool_)
+        is_new[versions[len(old) :]] = True
+        is_changed: Mask = (versions < len(old)) != is_new[versions]
+        return is_changed
+
+    return filter_versions(pa.concat_tables([with_sign(old, REMOVED), new]), compared, find_changed)
 
 
 def is_among(numbers: I64, others: I64) -> Mask:
@@ -307,3 +312,11 @@ def is_among(numbers: I64, others: I64) -> Mask:
         return np.zeros(len(numbers), np.bool_)
     is_present: Mask = PairIndex(others, np.zeros_like(others)).find(numbers, np.zeros_like(numbers)) != ABSENT
     return is_present
+
+
+def compile_changes() -> None:
+    """Compile the kernels that only updates and large batches need."""
+    changes = pa.table({ID: [0], "text": pa.array(["x"], pa.large_string())})
+    drop_unchanged(with_sign(changes, REMOVED))
+    take_texts(as_array(changes["text"]), sort_keys(keys_of(changes)))
+    is_among(numbers_of(changes, ID), numbers_of(changes, ID))

@@ -15,7 +15,7 @@ def group_equal_rows(rows: pa.Table, hashes: I64, positions: I64) -> PairIndex:
     index = PairIndex(hashes, positions)
     while rows.num_columns and len(index.first_rows) < len(hashes):
         is_different = _differ_from_first(rows, index)
-        if not is_different.any():
+        if not np.count_nonzero(is_different):
             break
         index = PairIndex(index.numbers, is_different.astype(np.int64))
     return index
@@ -32,9 +32,10 @@ def make_distinct(ids: I64) -> I64:
 def _differ_from_first(rows: pa.Table, index: PairIndex) -> Mask:
     first_rows = index.first_rows[index.numbers]
     is_different = np.zeros(len(first_rows), np.bool_)
-    rows = rows.select([number for number, column in enumerate(rows.columns) if not _repeats(column, first_rows)])
-    if not rows.num_columns:
+    unchecked = [number for number, column in enumerate(rows.columns) if not _repeats(column, first_rows)]
+    if not unchecked:
         return is_different
+    rows = rows.select(unchecked)
     compared: slice | I64 = slice(None)
     own = rows
     if 2 * len(index.first_rows) > len(first_rows):  # most rows would be compared with themselves

@@ -23,6 +23,7 @@ import pyarrow as pa
 import pyarrow.ipc
 import pyarrow.parquet as pq
 
+from fluvial.formats.columnar.flat_rows import flatten_table
 from fluvial.formats.columnar.interval_structs import INTERVAL, intervals_to_structs, structs_to_intervals
 from fluvial.formats.columnar.records import F64, I64
 from fluvial.formats.versions import FORMAT_FIELD, ROW_FILE
@@ -77,13 +78,21 @@ def serialize_rows(rows: pa.Table) -> pa.Buffer:
     rows = rows.combine_chunks()
     if len(rows) > 0 and rows.get_total_buffer_size() <= _MAX_COPIED_BYTES:
         header = rows.schema.serialize().to_pybytes()
-        if _read_flat_schema(header) is not None:
+        if _read_schema(header) is not None:
             [batch] = rows.to_batches()
             return pa.py_buffer(b"".join((header, batch.serialize(), _END_OF_STREAM)))
     # A growing buffer would be copied several times, and be up to twice too large.
     content = pa.allocate_buffer(_write_rows(rows, pa.MockOutputStream()))
     _write_rows(rows, pa.FixedSizeBufferWriter(content))
     return content
+
+
+def serialize_taken(rows: pa.Table, numbers: I64) -> pa.Buffer:
+    """Return the stream of some rows. Its bytes follow from their values alone, so it can be published."""
+    if len(numbers) and (flat := flatten_table(rows)):
+        stream, _ = flat.take(numbers)
+        return stream
+    return serialize_rows(rows.combine_chunks().take(numbers))
 
 
 def _write_rows(rows: pa.Table, sink: pa.NativeFile, options: pa.ipc.IpcWriteOptions | None = None) -> int:
@@ -97,13 +106,13 @@ def deserialize_rows(content: pa.Buffer) -> pa.Table:
     view = memoryview(content)
     header_bytes = _PREFIX_BYTES + int.from_bytes(view[_PREFIX_BYTES // 2 : _PREFIX_BYTES], "little")
     has_batch = header_bytes + len(_END_OF_STREAM) < len(view)
-    if has_batch and len(view) <= _MAX_COPIED_BYTES and (schema := _read_flat_schema(bytes(view[:header_bytes]))):
+    if has_batch and len(view) <= _MAX_COPIED_BYTES and (schema := _read_schema(bytes(view[:header_bytes]))):
         return pa.Table.from_batches([pa.ipc.read_record_batch(content[header_bytes:], schema)], schema)
     return pa.ipc.open_stream(content).read_all()
 
 
 @lru_cache(_CACHED_SCHEMAS)
-def _read_flat_schema(header: bytes) -> pa.Schema | None:
+def _read_schema(header: bytes) -> pa.Schema | None:
     """Return the schema in the first message of a stream; None if dictionaries follow it."""
     schema = pa.ipc.read_schema(pa.py_buffer(header))
     return None if any("dictionary<" in str(kind) for kind in schema.types) else schema

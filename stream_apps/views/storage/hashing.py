@@ -6,10 +6,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from fluvial.formats.columnar.arrow_columns import as_array as as_array
+from fluvial.formats.columnar.arrow_columns import find_valid as find_valid
 from fluvial.formats.columnar.arrow_columns import spans_from_arrow
-from fluvial.formats.columnar.columns import read_only
+from fluvial.formats.columnar.columns import read_only, repeat_number
 from fluvial.formats.columnar.hashing import hash_spans
-from fluvial.formats.columnar.records import F64, I64, U8, Mask, Spans
+from fluvial.formats.columnar.records import F64, I64, U8, Spans
 from fluvial.stream_apps.views.plan.nodes import ID, Access
 from fluvial.stream_apps.views.storage.kernels import mix_into, mix_strings_into
 
@@ -26,7 +28,7 @@ _STRING_TYPES = _LARGE_STRING_TYPES | {pa.string().id, pa.binary().id}
 
 def mix(hashes: I64, values: I64 | int) -> I64:
     """Return hashes that also cover further values."""
-    values = values if isinstance(values, np.ndarray) else np.full(len(hashes), values)
+    values = values if isinstance(values, np.ndarray) else repeat_number(values, len(hashes), np.int64)
     mixed = hashes.astype(np.int64)
     mix_into(mixed, read_only(values.astype(np.int64, copy=False)))
     return mixed
@@ -52,7 +54,7 @@ def fingerprint_rows(rows: pa.Table, columns: Sequence[str]) -> I64:
 
 
 def _hash_columns(rows: pa.Table, columns: Iterable[str], seed: int, zero: float) -> I64:
-    hashes = np.full(len(rows), seed, np.int64)
+    hashes = repeat_number(seed, len(rows), np.int64)
     for column in columns if len(rows) else ():
         values = as_array(rows.column(column))
         type_id = None if values.null_count else values.type.id
@@ -110,11 +112,6 @@ def positions_of(rows: pa.Table, access: Access) -> I64:
     return _with_nulls(values, positions, -LAST if access.has_nulls_first else LAST)
 
 
-def as_array(column: pa.ChunkedArray) -> pa.Array:
-    """Return a column in one piece, without a copy if it is."""
-    return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
-
-
 def as_integers(values: pa.Array) -> I64:
     """Return signed integers, dates or times, without a copy if they have 64 bits. A null may have any value."""
     width = values.type.byte_width
@@ -130,14 +127,6 @@ def as_double_bits(values: pa.Array, zero: float = 0.0) -> I64:
     doubles: F64 = values.to_numpy(zero_copy_only=False) + zero
     doubles[np.isnan(doubles)] = np.nan
     return doubles.view(np.int64)
-
-
-def find_valid(values: pa.Array) -> Mask:
-    """Return which values are not null."""
-    if not values.null_count:
-        return np.ones(len(values), np.bool_)
-    is_valid: Mask = values.is_valid().to_numpy(zero_copy_only=False)
-    return is_valid
 
 
 def _with_nulls(values: pa.Array, numbers: I64, of_null: int) -> I64:

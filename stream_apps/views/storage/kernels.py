@@ -52,8 +52,11 @@ def search_keys(keys: Keys, sought: Keys) -> I64:
 def sort_net_changes(keys: Keys, is_removal: Mask) -> I64:
     """Like `sort_keys`, but without the changes that cancel each other."""
     scopes, positions, ids = map(read_only, keys)
-    order = sort_keys(keys)
-    return order[: _drop_cancelled(scopes, positions, ids, is_removal, order)]
+    order: I64 | None = _merge_net_changes(scopes, positions, ids, is_removal)
+    if order is None:
+        order = sort_keys(keys)
+        order = order[: _drop_cancelled(scopes, positions, ids, is_removal, order)]
+    return order
 
 
 @inlined
@@ -65,17 +68,20 @@ def _is_less(scope: int, position: int, row_id: int, other_scope: int, other_pos
     return row_id < other_id
 
 
+@inlined
+def _has_many_stretches(scopes: I64, positions: I64, ids: I64) -> bool:
+    descents = 0
+    for row in range(len(ids) - 1 if len(ids) > _FEW_ROWS else 0):
+        descents += _is_less(scopes[row + 1], positions[row + 1], ids[row + 1], scopes[row], positions[row], ids[row])
+        if descents > _MOST_STRETCHES:
+            return True
+    return False
+
+
 @kernel
 def _prefix_keys(scopes: I64, positions: I64, ids: I64, row_bits: int, rows: I64) -> bool:
     """Put the high bits of the first key that varies before the number of each row, unless there are few sorted stretches."""
-    if len(rows) <= _FEW_ROWS:
-        return False
-    descents = 0
-    for row in range(len(rows) - 1):
-        descents += _is_less(scopes[row + 1], positions[row + 1], ids[row + 1], scopes[row], positions[row], ids[row])
-        if descents > _MOST_STRETCHES:
-            break
-    if descents <= _MOST_STRETCHES:
+    if not _has_many_stretches(scopes, positions, ids):
         return False
     for numbers in (scopes, positions, ids):
         least = greatest = numbers[0]
@@ -190,6 +196,27 @@ def _drop_cancelled(scopes: I64, positions: I64, ids: I64, is_removal: Mask, ord
     return count
 
 
+@allocating
+def _merge_net_changes(scopes: I64, positions: I64, ids: I64, is_removal: Mask) -> I64 | None:
+    """Do all of `sort_net_changes` in one call, unless NumPy would sort faster."""
+    if _has_many_stretches(scopes, positions, ids):
+        return None
+    order: I64 = _merge_sort(scopes, positions, ids, np.arange(len(ids)))
+    return order[: _drop_cancelled(scopes, positions, ids, is_removal, order)]
+
+
+@allocating
+def gather_keys(keys: I64, rows: I64) -> tuple[I64, int]:
+    """Return the keys of some rows as int64[3, rows], and their count of removals. ``keys`` also have the signs."""
+    gathered = np.empty((3, len(rows)), np.int64)
+    removals = 0
+    for number in range(len(rows)):
+        for column in range(3):
+            gathered[column, number] = keys[column, rows[number]]
+        removals += keys[3, rows[number]] < 0
+    return gathered, removals
+
+
 @inlined
 def _count_less(scopes: I64, positions: I64, ids: I64, scope: int, position: int, row_id: int, low: int) -> int:
     """Return how many keys are smaller. Sought keys mostly ascend, so the search gallops on from the previous result."""
@@ -236,6 +263,30 @@ def locate_regions(scopes: I64, positions: I64, regions: I64) -> tuple[I64, I64]
         begins[number] = begin
         ends[number] = end
     return begins, ends
+
+
+@allocating
+def find_net_rows(keys: I64, page_bounds: I64, regions: I64) -> I64 | None:
+    """Return the rows that remain in regions, or None if these overlap. ``keys`` are those of consecutive pages, with signs."""
+    scopes, positions, ids, signs = keys[0], keys[1], keys[2], keys[3]
+    rows = np.empty(len(ids), np.int64)
+    is_removal = np.zeros(len(ids), np.bool_)
+    count = 0
+    for page in range(len(page_bounds) - 1):
+        first, end = page_bounds[page], page_bounds[page + 1]
+        begins, ends = locate_regions(scopes[first:end], positions[first:end], regions)
+        for row in expand_ranges(begins, ends):
+            if count and first + row <= rows[count - 1]:
+                return None
+            rows[count] = first + row
+            is_removal[first + row] = signs[first + row] < 0
+            count += 1
+    order: I64 = _merge_sort(scopes, positions, ids, rows[:count])
+    count = 0
+    for row in order[: _drop_cancelled(scopes, positions, ids, is_removal, order)]:
+        order[count] = row
+        count += not is_removal[row]
+    return order[:count]
 
 
 @inlined
@@ -366,7 +417,8 @@ def _probe(slots: NDArray[np.int32], hashes: I64, times: I64, hashed: int, time:
 
 @allocating
 def insert_pairs(slots: NDArray[np.int32], hashes: I64, times: I64, numbers: I64) -> I64:
-    """Fill the empty slots and the numbers of a `PairIndex`, and return its first rows."""
+    """Fill the slots and the numbers of a `PairIndex`, and return its first rows."""
+    slots[:] = -1
     first_rows = np.empty(len(hashes), np.int64)
     count = 0
     for row in range(len(hashes)):

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 import pyarrow as pa
 
+from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.block_reader import ALL_ROWS, Edges
@@ -19,12 +20,14 @@ from fluvial.stream_apps.views.storage.kernels import (
     expand_ranges,
     find_few_hits,
     find_many_hits,
+    find_net_rows,
     list_hit_rows,
     narrow_regions,
     sort_net_changes,
 )
+from fluvial.stream_apps.views.storage.page_format import KEY_COLUMNS
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.runs import Page
+from fluvial.stream_apps.views.storage.runs import Page, are_few_and_small
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
 # So many slices of a page cost as much as taking their rows by number.
@@ -160,10 +163,23 @@ def read_net_changes(pages: Sequence[Page], regions: Regions) -> pa.Table | None
 
 def read_rows(pages: Sequence[Page], regions: Regions, columns: Sequence[str] | None) -> pa.Table | None:
     """See `Store.read`; None if no page has any."""
+    if (rows := _read_small_pages(pages, regions)) is not None:
+        return rows.select(columns) if columns else rows
     if (selection := _find_net_changes(pages, regions, columns)) is None:
         return None
     changes, numbers = selection
     return take_rows(changes, numbers[numbers_of(changes, SIGN)[numbers] == ADDED])
+
+
+def _read_small_pages(pages: Sequence[Page], regions: Regions) -> pa.Table | None:
+    """Search all pages at once, if they are flat and in memory."""
+    if not pages or not (schema := pages[0].format.flat) or not are_few_and_small(pages):
+        return None
+    streams = [page.find_stream() for page in pages]
+    if not all(streams) or not (changes := schema.open_streams(streams)):
+        return None
+    rows = find_net_rows(changes.read_integers(len(KEY_COLUMNS)), changes.bounds, regions.as_array())
+    return None if rows is None else changes.take_table(rows)
 
 
 def read_changes(pages: Sequence[Page], regions: Regions, columns: Sequence[str]) -> Iterator[pa.Table]:
@@ -210,6 +226,7 @@ def compile_lookups() -> None:
     narrow_regions(regions, 0, 0, 0, 0)
     for find in (find_few_hits, find_many_hits):
         find(rows.scopes, rows.positions, regions, (0, 1, 0, 0), hits)
+    find_net_rows(read_only(np.zeros((len(KEY_COLUMNS), 1), np.int64)), numbers, regions)
     list_hit_rows(hits, numbers)
     add_hit_counts(hits, numbers)
     cut_long_hits(hits, rows.positions, 1, 1, numbers)

@@ -4,9 +4,13 @@ from collections.abc import Callable
 
 import pyarrow as pa
 
+from fluvial.formats.columnar.flat_rows import find_flat_schema
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import find_variable_columns, measure_rows
 from fluvial.stream_apps.views.storage.file_format import deserialize_rows
 
+# Every stored row begins with these.
+KEY_COLUMNS = (SCOPE, POSITION, ID, SIGN)
 # Gives stored rows the current schema of their store.
 Adapt = Callable[[pa.Table, pa.Schema], pa.Table]
 
@@ -23,6 +27,7 @@ class PageFormat:
         self.schema = schema
         self.names: list[str] = schema.names
         self.adapt = adapt
+        self.flat = find_flat_schema(schema) if tuple(self.names[: len(KEY_COLUMNS)]) == KEY_COLUMNS else None
         self._variable_columns = find_variable_columns(schema)
 
     def measure(self, rows: pa.Table) -> int:

@@ -3,23 +3,12 @@
 from dataclasses import dataclass
 
 import numpy as np
-import pyarrow as pa
 
-from fluvial.stream_apps.views.plan.nodes import SCOPE
 from fluvial.stream_apps.views.storage import segments
-from fluvial.stream_apps.views.storage.changes import (
-    numbers_of,
-    starts_of,
-)
-from fluvial.stream_apps.views.storage.page_format import PageFormat
-from fluvial.stream_apps.views.storage.runs import (
-    KeyedRows,
-    Page,
-    choose_block_rows,
-    compute_statistics,
-)
-from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
-from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
+from fluvial.stream_apps.views.storage.changes import starts_of
+from fluvial.stream_apps.views.storage.net_changes import NetChanges
+from fluvial.stream_apps.views.storage.runs import Page, choose_block_rows, compute_statistics
+from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
 # A brief page needs no file if it has at most so many times the size of a small segment.
@@ -35,31 +24,26 @@ class PageWriter:
     """Creates the pages of one store."""
 
     workspace: Workspace
-    page_format: PageFormat
     is_by_time: bool
     is_only_scanned: bool
     packs_series_whole: bool
 
-    def create_page(self, rows: pa.Table, value_bytes: int, *, is_brief: bool, is_cold: bool, is_large: bool) -> Page:
+    def create_page(self, changes: NetChanges, *, is_brief: bool, is_cold: bool, is_large: bool) -> Page:
         """Store sorted changes. The next write replaces brief ones, and no batch reads cold ones."""
-        content = serialize_rows(rows)
+        content = changes.as_stream()
         is_brief = is_brief and content.size <= BRIEF_PAGE_SCALE * segments.MOST_BYTES_IN_MEMORY
-        block_rows = self._choose_block_rows(rows, content.size)
+        block_rows = self._choose_block_rows(changes, content.size)
         is_sealed = self.is_by_time and is_large
         segment = Segment(
             self.workspace, content, is_brief=is_brief, is_cold=is_cold, is_sealed=is_sealed, block_rows=block_rows
         )
-        # Rows that stay open must use the memory of the segment, and no further buffers.
-        changes = KeyedRows.of(self.page_format.deserialize(content) if segment.is_in_memory else rows)
-        page = Page(segment, compute_statistics(changes, value_bytes), self.page_format, self.workspace.page_memory)
-        if segment.is_in_memory:
-            page.keep_open(SortedRows(changes.rows))
-        return page
+        statistics = compute_statistics(changes.keys, changes.removals, changes.value_bytes)
+        return Page(segment, statistics, changes.format, self.workspace.page_memory)
 
-    def _choose_block_rows(self, rows: pa.Table, size_bytes: int) -> int | None:
-        block_rows = choose_block_rows(len(rows), size_bytes)
+    def _choose_block_rows(self, changes: NetChanges, size_bytes: int) -> int | None:
+        block_rows = choose_block_rows(changes.rows, size_bytes)
         if block_rows is None or self.is_only_scanned:
             return None
-        if self.is_by_time and SERIES_ROWS * np.count_nonzero(starts_of(numbers_of(rows, SCOPE))) <= len(rows):
+        if self.is_by_time and SERIES_ROWS * np.count_nonzero(starts_of(changes.keys[0])) <= changes.rows:
             return None if self.packs_series_whole else SERIES_BLOCK_SCALE * block_rows
         return block_rows

@@ -19,7 +19,7 @@ class PairIndex:
 
     def __init__(self, hashes: I64, times: I64) -> None:
         self._pairs = (read_only(hashes), read_only(times))
-        self._slots = np.full(2 << len(hashes).bit_length(), ABSENT, np.int32)
+        self._slots = np.empty(2 << len(hashes).bit_length(), np.int32)
         self.numbers: I64 = np.empty(len(hashes), np.int64)
         self.first_rows: I64 = insert_pairs(self._slots, *self._pairs, self.numbers)
 

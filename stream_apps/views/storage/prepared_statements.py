@@ -7,6 +7,7 @@ database, or a function that depends on the time zone.
 
 import re
 from collections import OrderedDict
+from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import count
@@ -78,11 +79,13 @@ class PreparedStatements:
                     self._deallocate(statement)
             raise
 
-    def release_memory(self, statement: str, processed_bytes: int) -> None:
+    def release_memory(self, statement: str, processed: Sequence[pa.Table]) -> None:
         """Free the state of a plan by executing it again. Its inputs must be empty now."""
         state_size = self._plans[statement].state_size
-        is_small = state_size is _StateSize.LIKE_INPUT and processed_bytes <= SMALL_EXECUTION_BYTES
-        if state_size is not _StateSize.NONE and not is_small:
+        if state_size is _StateSize.NONE:
+            return
+        processed_bytes = sum(rows.get_total_buffer_size() for rows in processed)
+        if state_size is _StateSize.UNKNOWN or processed_bytes > SMALL_EXECUTION_BYTES:
             with suppress(duckdb.Error):
                 self.execute(statement, _NOTHING_METERED, 0)
 

@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from itertools import accumulate, takewhile
 from math import inf
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,21 +17,15 @@ from numpy.typing import NDArray
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, State, part_of
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.storage import sections
+from fluvial.stream_apps.views.storage.net_changes import NetChanges
 from fluvial.stream_apps.views.storage.page_bounds import BoundsSearch
 from fluvial.stream_apps.views.storage.page_format import PageFormat
 from fluvial.stream_apps.views.storage.page_groups import PageGroup
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.runs import (
-    KeyedRows,
-    Page,
-    compute_statistics,
-    find_extent,
-)
+from fluvial.stream_apps.views.storage.runs import Page, compute_statistics, find_extent
 from fluvial.stream_apps.views.storage.sections import Run, RunTotals, Section, SectionList, list_pages
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
-
-__all__ = ["Run", "RunList", "RunSize", "list_pages"]
 
 # The array with the statistics of the recent pages. Checkpoints of 0.3 lack it.
 STATISTICS = "statistics"
@@ -44,15 +38,6 @@ LONG_RUN_PAGES = 16
 
 _T = TypeVar("_T")
 _NO_SECTIONS = SectionList()
-
-
-class RunSize(NamedTuple):
-    """What decides the merges of changes that are no `Run` yet."""
-
-    rows: int
-    removals: int
-    value_bytes: int
-    least_scope: int
 
 
 class _JoinedSequence(Sequence[_T]):
@@ -231,6 +216,6 @@ class RunList:
     def _restore_page(self, state: NDArray[Any] | Immutable, statistics: bytes | None) -> Page:
         segment = Segment.of_state(self._workspace, state)
         if statistics is None:
-            rows = self._format.deserialize(segment.read())
-            statistics = compute_statistics(KeyedRows.of(rows), self._format.measure(rows))
+            changes = NetChanges.of_sorted(self._format, self._format.deserialize(segment.read()))
+            statistics = compute_statistics(changes.keys, changes.removals, changes.value_bytes)
         return Page(segment, statistics, self._format, self._workspace.page_memory)

@@ -15,7 +15,6 @@ from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage import segments
 from fluvial.stream_apps.views.storage.block_reader import Edges, NoBlocksError
 from fluvial.stream_apps.views.storage.cache import Budget
-from fluvial.stream_apps.views.storage.changes import REMOVED, keys_of, numbers_of
 from fluvial.stream_apps.views.storage.kernels import Keys, mark_slots
 from fluvial.stream_apps.views.storage.page_format import PageFormat, match_positions
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -30,8 +29,8 @@ KeyRange = tuple[Key | None, Key | None]
 # If positions are times, a slot has about a minute, and the slots repeat after three days.
 _SLOT_BITS = 26
 _SLOTS = 4096
-# In checkpoints: rows, value bytes, removals, least and greatest position, first and last key, and the slots.
-_STATISTICS = struct.Struct(f"<11q{_SLOTS // 8}s")
+_KEY = struct.Struct("<3q")
+_STATISTICS = struct.Struct(f"<5q{_KEY.size}s{_KEY.size}s{_SLOTS // 8}s")
 SORT_COLUMNS = (SCOPE, POSITION, ID)
 # A page that is looked up gets a copy in memory if it has at most so many times the size of a small segment.
 COPIED_PAGE_SCALE = 8
@@ -41,19 +40,8 @@ MIN_BLOCKED_BYTES = 512 << 10
 BLOCK_BYTES = 24 << 10
 # About what Arrow's and NumPy's objects take for each column of an open page.
 _OPEN_COLUMN_BYTES = 640
-
-
-class KeyedRows(NamedTuple):
-    """Stored changes, and their keys and signs as arrays."""
-
-    rows: pa.Table
-    keys: Keys
-    signs: I64
-
-    @classmethod
-    def of(cls, rows: pa.Table) -> "KeyedRows":
-        """Return rows with their arrays."""
-        return cls(rows, keys_of(rows), numbers_of(rows, SIGN))
+_FEW_PAGES = 16
+_FEW_PAGES_BYTES = 768 << 10
 
 
 class Extent(NamedTuple):
@@ -64,20 +52,28 @@ class Extent(NamedTuple):
     slots: int
 
 
-def compute_statistics(changes: KeyedRows, value_bytes: int) -> bytes:
+class _Statistics(NamedTuple):
+    """What a checkpoint has about a page, packed by `_STATISTICS`. The keys are packed by `_KEY`."""
+
+    rows: int
+    value_bytes: int
+    removals: int
+    least_position: int
+    greatest_position: int
+    first_key: bytes
+    last_key: bytes
+    slots: bytes
+
+
+def compute_statistics(keys: Keys, removals: int, value_bytes: int) -> bytes:
     """Return what a `Page` knows about its rows."""
-    scopes, positions, ids = changes.keys
+    scopes, positions, ids = keys
     extent = find_extent(positions, positions)
-    return _STATISTICS.pack(
-        len(ids),
-        value_bytes,
-        np.count_nonzero(changes.signs == REMOVED),
-        extent.least,
-        extent.greatest,
-        *(scopes[0], positions[0], ids[0]),
-        *(scopes[-1], positions[-1], ids[-1]),
-        extent.slots.to_bytes(_SLOTS // 8, "little"),
-    )
+    first_key = _KEY.pack(scopes[0], positions[0], ids[0])
+    last_key = _KEY.pack(scopes[-1], positions[-1], ids[-1])
+    slots = extent.slots.to_bytes(_SLOTS // 8, "little")
+    fields = _Statistics(len(ids), value_bytes, removals, extent.least, extent.greatest, first_key, last_key, slots)
+    return _STATISTICS.pack(*fields)
 
 
 def choose_block_rows(rows: int, size_bytes: int) -> int | None:
@@ -97,14 +93,18 @@ class Page:
         self.format = page_format
         self._memory = memory
         self._open_rows: SortedRows | None = None
-        *fields, slots = _STATISTICS.unpack(statistics)
-        numbers: list[int] = fields
-        self.rows, self.value_bytes, self.removals, self.least_position, self.greatest_position = numbers[:5]
-        self.first_key: Key = tuple(numbers[5:8])
-        self.last_key: Key = tuple(numbers[8:])
+        self._open_stream: pa.Buffer | None = None
+        fields = _Statistics(*_STATISTICS.unpack(statistics))
+        self.rows = fields.rows
+        self.value_bytes = fields.value_bytes
+        self.removals = fields.removals
+        self.least_position = fields.least_position
+        self.greatest_position = fields.greatest_position
+        self.first_key: Key = _KEY.unpack(fields.first_key)
+        self.last_key: Key = _KEY.unpack(fields.last_key)
         # The least and the greatest value of each column by which an expiry has read it.
         self.known_times: dict[str, tuple[int, int]] = {}
-        self.slots = int.from_bytes(slots, "little")
+        self.slots = int.from_bytes(fields.slots, "little")
         self._may_have_blocks = segment.size_bytes > MIN_BLOCKED_BYTES and not segment.is_in_memory
 
     def open(self, columns: Sequence[str] | None = None) -> pa.Table:
@@ -121,10 +121,9 @@ class Page:
         schema = pa.schema(field for field in self.format.schema if field.name in names)
         return adapt(self.segment.open_once(names), schema).select(columns)
 
-    def keep_open(self, changes: SortedRows, copied_bytes: int = 0) -> None:
-        """Keep its decoded rows if there is room. They must not refer to a file, which the cache could then not evict."""
-        if self._memory.reserve(copied_bytes + _OPEN_COLUMN_BYTES * len(self.format.names), self):
-            self._open_rows = changes
+    def find_stream(self) -> pa.Buffer | None:
+        """Return its Arrow stream if that is in memory."""
+        return self.segment.read() if self.segment.is_in_memory else self._open_stream
 
     def find_decoded(self) -> SortedRows | None:
         """Return its rows if they can be searched at once."""
@@ -144,10 +143,15 @@ class Page:
     def decode(self) -> SortedRows:
         """Return all its rows, and keep them at hand for further lookups."""
         content = self.segment.read_for_lookup()
-        is_copied = self._is_worth_copying
-        changes = SortedRows(deserialize_rows(pa.py_buffer(content.to_pybytes()) if is_copied else content))
-        if is_copied or self.segment.is_in_memory:
-            self.keep_open(changes, content.size if is_copied else 0)
+        open_bytes = _OPEN_COLUMN_BYTES * len(self.format.names)
+        # Open rows must not refer to a file, which the cache could then not evict.
+        if is_copied := self._is_worth_copying:
+            content = pa.py_buffer(content.to_pybytes())
+            open_bytes += content.size
+        changes = SortedRows(deserialize_rows(content))
+        if (is_copied or self.segment.is_in_memory) and self._memory.reserve(open_bytes, self):
+            self._open_rows = changes
+            self._open_stream = content
         return changes
 
     def look_up(self, regions: Regions, span: slice, edges: Edges) -> SortedRows | None:
@@ -177,6 +181,11 @@ class Page:
         """Return whether it may have keys of a range."""
         begin, end = keys
         return (begin is None or self.last_key >= begin) and (end is None or self.first_key < end)
+
+
+def are_few_and_small(pages: Sequence[Page]) -> bool:
+    """Return whether copying some pages whole costs less than visiting each."""
+    return len(pages) <= _FEW_PAGES and sum(page.segment.size_bytes for page in pages) <= _FEW_PAGES_BYTES
 
 
 def find_slots(firsts: I64, lasts: I64) -> int:

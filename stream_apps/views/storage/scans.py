@@ -6,20 +6,11 @@ from itertools import pairwise
 import numpy as np
 import pyarrow as pa
 
-from fluvial.stream_apps.views.storage.changes import (
-    consolidate,
-    keys_of,
-    take_rows,
-)
+from fluvial.stream_apps.views.storage.changes import consolidate, keys_of, take_rows
 from fluvial.stream_apps.views.storage.kernels import search_keys
 from fluvial.stream_apps.views.storage.lookups import count_changes, read_net_changes
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.runs import (
-    SORT_COLUMNS,
-    Key,
-    KeyRange,
-    Page,
-)
+from fluvial.stream_apps.views.storage.runs import SORT_COLUMNS, Key, KeyRange, Page
 
 LEAST_ID = -(1 << 63)
 

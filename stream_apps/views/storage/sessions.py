@@ -4,6 +4,7 @@ import logging
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
@@ -41,7 +42,8 @@ class _Slot:
         return self.rows.__arrow_c_stream__()
 
 
-class _Source(NamedTuple):
+@dataclass(frozen=True, slots=True, eq=False)
+class _Source:
     """A slot, and the query that reads it for as long as the relation exists."""
 
     slot: _Slot
@@ -65,6 +67,8 @@ class Session:
         self._cursor = cursor
         self._sources: dict[tuple[int, bytes], _Source] = {}
         self._bind = lru_cache(2 * capacity)(partial(_bind, cursor))
+        self._write_template = lru_cache(capacity)(_write_template)
+        self._insert_sources = lru_cache(2 * capacity)(_insert_sources)
         self._prepared = PreparedStatements(cursor, capacity)
 
     def run(self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits) -> pa.Table:
@@ -76,13 +80,9 @@ class Session:
         if limits.result_rows is not None:
             # Rounded up, so that there are few different statements.
             query = f"FROM ({query}) LIMIT {1 << limits.result_rows.bit_length()}"
-        sources = [self._find_source(number, rows.schema) for number, rows in enumerate(inputs)]
-        tables = []
-        for number, source in enumerate(sources):
-            columns = ", ".join(f"{name}::{types[name]} AS {name}" for name in source.columns)
-            tables.append(f"__input{number} AS (SELECT {columns} FROM __rows{number})")
-        statement = f"WITH {', '.join(tables)} {query}" if tables else query
-        statement = self._complete(statement, sources, inputs, limits)
+        sources = tuple(self._find_source(number, rows.schema) for number, rows in enumerate(inputs))
+        sql_types = tuple(types[name] for source in sources for name in source.columns)
+        statement = self._complete(self._write_template(query, sources, sql_types), sources, inputs, limits)
         result = self._execute(statement, [source.slot for source in sources], inputs, limits)
         limits.check_result_rows(len(result))
         return result
@@ -96,10 +96,10 @@ class Session:
             self._sources[key] = _Source(slot, schema.names, relation.sql_query(), relation)
         return self._sources[key]
 
-    def _complete(self, template: str, sources: Sequence[_Source], inputs: Sequence[pa.Table], limits: Limits) -> str:
+    def _complete(self, template: str, sources: tuple[_Source, ...], inputs: Sequence[pa.Table], limits: Limits) -> str:
         """Return a statement with its meters and sources. Sources have random names, so metering is cached without them."""
-        statement = _insert_sources(template, sources)
-        metered = _insert_sources(_meter_as_needed(template, inputs, limits), sources)
+        statement = self._insert_sources(template, sources)
+        metered = self._insert_sources(_meter_as_needed(template, inputs, limits), sources)
         if metered == statement and not _can_have_large_result(statement, inputs, limits):
             return statement
         # Apart from the execution, so that it does not matter whether the statement is in the cache.
@@ -116,8 +116,18 @@ class Session:
         finally:
             for slot in slots:
                 slot.rows = slot.empty
-        self._prepared.release_memory(statement, sum(rows.get_total_buffer_size() for rows in (*inputs, result)))
+        self._prepared.release_memory(statement, (*inputs, result))
         return result
+
+
+def _write_template(query: str, sources: Sequence[_Source], sql_types: Sequence[str]) -> str:
+    """Return a query with the definitions of its inputs. ``sql_types`` are those of all their columns."""
+    remaining_types = iter(sql_types)
+    tables = []
+    for number, source in enumerate(sources):
+        columns = ", ".join(f"{name}::{next(remaining_types)} AS {name}" for name in source.columns)
+        tables.append(f"__input{number} AS (SELECT {columns} FROM __rows{number})")
+    return f"WITH {', '.join(tables)} {query}" if tables else query
 
 
 def _insert_sources(template: str, sources: Sequence[_Source]) -> str:

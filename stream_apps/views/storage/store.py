@@ -9,6 +9,7 @@ import copy
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -17,35 +18,24 @@ from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.spare_thread import run_jobs
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
+from fluvial.stream_apps.views.plan.nodes import POSITION, SIGN, Access
 from fluvial.stream_apps.views.storage import lookups
 from fluvial.stream_apps.views.storage.age_layers import Expiry, expire_run
 from fluvial.stream_apps.views.storage.cache import FREQUENT_SHARE
-from fluvial.stream_apps.views.storage.changes import (
-    REMOVED,
-    consolidate,
-    keys_of,
-    numbers_of,
-    take_rows,
-)
+from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import hash_contents
-from fluvial.stream_apps.views.storage.kernels import sort_net_changes
+from fluvial.stream_apps.views.storage.net_changes import NetChanges
+from fluvial.stream_apps.views.storage.page_format import KEY_COLUMNS as KEY_COLUMNS
 from fluvial.stream_apps.views.storage.page_format import Adapt, PageFormat, match_positions
 from fluvial.stream_apps.views.storage.page_writer import PageWriter
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.run_list import Run, RunList, RunSize, list_pages
-from fluvial.stream_apps.views.storage.runs import (
-    Key,
-    KeyedRows,
-    KeyRange,
-    Page,
-)
+from fluvial.stream_apps.views.storage.run_list import RunList
+from fluvial.stream_apps.views.storage.runs import Key, KeyRange, Page
 from fluvial.stream_apps.views.storage.scans import LEAST_ID, divide_keys, merge_range, read_first_rows, scan_pages
+from fluvial.stream_apps.views.storage.sections import Run, list_pages
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
-# Every stored row begins with these.
-KEY_COLUMNS = (SCOPE, POSITION, ID, SIGN)
 SEGMENT_BYTES = 8 << 20
 # A run is merged with the newer ones when these have so many times its rows, or when all are small.
 MERGE_FACTOR = 3
@@ -104,6 +94,14 @@ FREQUENT_LOOKUPS = MergePolicy(sealed_scale=16)
 READ_ONCE = MergePolicy(large_merge_factor=96, max_removed_share=1.0, extends_runs=True)
 
 
+class _StoredMerge(NamedTuple):
+    """What a checkpoint has of a `_Merge`, as the int64 array ``merge``."""
+
+    first: int
+    end: int
+    steps: int
+
+
 @dataclass(slots=True)
 class _Merge:
     """Replaces the runs ``first`` to ``end`` − 1 after so many steps. Until then, reads and checkpoints use those."""
@@ -117,7 +115,10 @@ class _Merge:
 
 
 class Store:
-    """Not thread-safe. Which runs it has follows from the sequence of writes alone."""
+    """The sorted rows of a table or node in one partition. Not thread-safe.
+
+    Which runs it has follows from the sequence of writes alone.
+    """
 
     def __init__(
         self,
@@ -134,9 +135,7 @@ class Store:
         self._is_by_time = is_by_time
         self._policy = policy
         self._format = PageFormat(schema, adapt)
-        self._writer = PageWriter(
-            workspace, self._format, is_by_time, policy.is_only_scanned, policy.packs_series_whole
-        )
+        self._writer = PageWriter(workspace, is_by_time, policy.is_only_scanned, policy.packs_series_whole)
         self._list = RunList(workspace, self._format)
         self._long_merge: _Merge | None = None
 
@@ -171,16 +170,14 @@ class Store:
 
     def write(self, changes: pa.Table) -> pa.Table:
         """Apply changes, and return them consolidated."""
-        changes, keys, signs = KeyedRows.of(changes.select(self._format.names).combine_chunks())
-        is_removal = signs == REMOVED
-        order = sort_net_changes(keys, is_removal)
-        changes = take_rows(changes, order)
-        if len(changes):
-            removals = int(np.count_nonzero(is_removal[order]))
-            self._add_run(
-                changes, RunSize(len(changes), removals, self._format.measure(changes), int(keys[0][order[0]]))
-            )
-        return changes
+        if changes.schema.names != self._format.names:
+            changes = changes.select(self._format.names)
+        if not len(changes):
+            return changes
+        net_changes = NetChanges.of_unsorted(self._format, changes)
+        if net_changes.rows:
+            self._add_run(net_changes)
+        return net_changes.as_table()
 
     def read(self, regions: Regions, columns: Sequence[str] | None = None) -> pa.Table:
         """Return the rows in merged regions, in their order. ``columns`` include the keys and the sign."""
@@ -302,7 +299,7 @@ class Store:
         """Return the segments, for a checkpoint."""
         state = self._list.state()
         if (merge := self._long_merge) is not None:
-            state["merge"] = np.array([merge.first, merge.end, merge.steps], np.int64)
+            state["merge"] = np.array(_StoredMerge(merge.first, merge.end, merge.steps), np.int64)
             # A restored merge begins again. But the cache can only evict these once a checkpoint has uploaded them.
             files = [page.segment for page in merge.merged if not page.segment.is_small]
             state |= {f"merged{number}": segment for number, segment in enumerate(files)}
@@ -311,25 +308,24 @@ class Store:
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned. It opens no segment, unless the statistics are missing."""
         self._list.restore(arrays)
-        self._long_merge = _Merge(*arrays["merge"].tolist()) if "merge" in arrays else None
+        self._long_merge = _Merge(*_StoredMerge(*arrays["merge"].tolist())) if "merge" in arrays else None
 
     def _cut(self, rows: pa.Table, *, is_cold: bool = False) -> list[Page]:
-        if not len(rows):
-            return []
-        value_bytes = self._format.measure(rows)
-        count = round(value_bytes / SEGMENT_BYTES)
-        if count <= 1:
-            return [self._create_page(rows, value_bytes, is_cold=is_cold)]
-        size = -(-len(rows) // count)
-        parts = [rows.slice(first, size) for first in range(0, len(rows), size)]
-        return [self._create_page(part, self._format.measure(part), is_cold=is_cold) for part in parts]
+        return self._create_pages(NetChanges.of_sorted(self._format, rows), is_cold=is_cold)
 
-    def _create_page(self, rows: pa.Table, value_bytes: int, *, is_cold: bool) -> Page:
-        is_cold = (is_cold or self._policy.is_only_scanned) and self._policy.is_large(len(rows), value_bytes)
-        is_large = self._policy.is_large(len(rows), value_bytes) or 2 * value_bytes > SEGMENT_BYTES
-        return self._writer.create_page(
-            rows, value_bytes, is_brief=len(rows) < SMALL_ROWS, is_cold=is_cold, is_large=is_large
-        )
+    def _create_pages(self, changes: NetChanges, *, is_cold: bool = False) -> list[Page]:
+        parts = [changes] if changes.rows else []
+        if (count := round(changes.value_bytes / SEGMENT_BYTES)) > 1:
+            rows = changes.as_table()
+            size = -(-len(rows) // count)
+            parts = [NetChanges.of_sorted(self._format, rows.slice(first, size)) for first in range(0, len(rows), size)]
+        return [self._create_page(part, is_cold=is_cold) for part in parts]
+
+    def _create_page(self, changes: NetChanges, *, is_cold: bool) -> Page:
+        can_seal = self._policy.is_large(changes.rows, changes.value_bytes)
+        is_cold = (is_cold or self._policy.is_only_scanned) and can_seal
+        is_large = can_seal or 2 * changes.value_bytes > SEGMENT_BYTES
+        return self._writer.create_page(changes, is_brief=changes.rows < SMALL_ROWS, is_cold=is_cold, is_large=is_large)
 
     def _limit_fan_in(self, runs: Sequence[Run]) -> Sequence[Run]:
         """Return runs with the same changes, of which the cache can hold a page each, by merging neighbours.
@@ -359,28 +355,27 @@ class Store:
 
         return [page for merged in run_jobs([partial(merge, keys) for keys in ranges]) for page in merged]
 
-    def _add_run(self, changes: pa.Table, size: RunSize) -> None:
+    def _add_run(self, changes: NetChanges) -> None:
         """Add consolidated changes. If a small merge is due, they go into it without becoming a segment first."""
         end = len(self._list.runs)
-        if self._can_extend(changes, size):
-            self._extend_newest_run(changes)
+        if self._can_extend(changes):
+            self._extend_newest_run(changes.as_table())
             return
-        first = self._choose_merge(size)
-        merged_bytes = size.value_bytes + self._list.totals[end].value_bytes - self._list.totals[first].value_bytes
+        first = self._choose_merge(changes)
+        merged_bytes = changes.value_bytes + self._list.totals[end].value_bytes - self._list.totals[first].value_bytes
         if first < end and self._long_merge is None and 2 * merged_bytes <= min(SEGMENT_BYTES, MERGE_STEP_BYTES):
-            older = [page.open() for page in list_pages(self._list.runs[first:])]
-            pages = self._cut(consolidate(pa.concat_tables([self.empty, *older, changes])))
+            pages = self._create_pages(changes.merge_with(list_pages(self._list.runs[first:])))
             self._list.replace_runs(first, end, [Run(pages)] if pages else [])
         else:
-            self._list.replace_runs(end, end, [Run(self._cut(changes))])
+            self._list.replace_runs(end, end, [Run(self._create_pages(changes))])
             self._merge_from(first)
 
-    def _can_extend(self, changes: pa.Table, size: RunSize) -> bool:
-        if not self._policy.extends_runs or size.rows < SMALL_ROWS or not self.runs:
+    def _can_extend(self, changes: NetChanges) -> bool:
+        if not self._policy.extends_runs or changes.rows < SMALL_ROWS or not self.runs:
             return False
         if self._long_merge is not None and self._long_merge.end == len(self.runs):
             return False
-        return self.runs[-1].pages[-1].last_key < tuple(int(numbers[0]) for numbers in keys_of(changes))
+        return self.runs[-1].pages[-1].last_key < tuple(int(numbers[0]) for numbers in changes.keys)
 
     def _extend_newest_run(self, changes: pa.Table) -> None:
         pages = list(self.runs[-1].pages)
@@ -416,7 +411,7 @@ class Store:
         if not merge.steps:
             self._list.replace_runs(merge.first, merge.end, [Run(merge.merged)] if merge.merged else [])
 
-    def _choose_merge(self, newest: RunSize) -> int:
+    def _choose_merge(self, newest: NetChanges) -> int:
         """Return the oldest run that should be merged with all newer ones, once a further run is added."""
         runs = self._list.runs
         oldest = 0 if self._long_merge is None else self._long_merge.end
@@ -439,12 +434,12 @@ class Store:
             newer_rows += run.rows
         return first
 
-    def _is_sealed(self, run: Run | RunSize, newest: RunSize) -> bool:
+    def _is_sealed(self, run: Run | NetChanges, newest: NetChanges) -> bool:
         if 10 * run.removals >= run.rows:
             return False
         if self._is_by_time and self._policy.is_large(run.rows, run.value_bytes):
             return True
-        is_passed = isinstance(run, Run) and run.pages[-1].last_key[0] < newest.least_scope
+        is_passed = isinstance(run, Run) and run.pages[-1].last_key[0] < int(newest.keys[0][0])
         return self._policy.has_ordered_scopes and is_passed and run.value_bytes >= LARGE_BYTES
 
 

@@ -15,14 +15,7 @@ import pyarrow.compute as pc
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
 from fluvial.stream_apps.views.storage.age_layers import Expiry
-from fluvial.stream_apps.views.storage.changes import (
-    ADDED,
-    REMOVED,
-    numbers_of,
-    take_rows,
-    with_columns,
-    with_sign,
-)
+from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, numbers_of, take_rows, with_columns, with_sign
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, find_valid, hash_rows, positions_of
 from fluvial.stream_apps.views.storage.kernels import sort_keys

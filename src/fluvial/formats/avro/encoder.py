@@ -15,7 +15,7 @@ from fluvial.errors import SchemaError
 from fluvial.formats.avro.decode_kernel import FRAME
 from fluvial.formats.avro.schema import ColumnLayout, ColumnSpec, column_layout, parse_type
 from fluvial.formats.avro.sql_types import RECORD_TIME
-from fluvial.formats.columnar.columns import read_only, spans_from_strings
+from fluvial.formats.columnar.columns import read_only, repeat_number, spans_from_strings
 from fluvial.formats.columnar.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
@@ -207,7 +207,7 @@ def symbol_indices(buffer: U8, start: I64, length: I64, symbols: U8, symbol_star
 
 
 ROWS_AT_ONCE = 8192
-_INTS = np.iinfo(np.int32)
+_NUMBERS = (Longs, Doubles)
 _FORMS: dict[str, type] = {
     "long": Longs,
     "double": Doubles,
@@ -233,6 +233,7 @@ class Encoder:
                 raise SchemaError(
                     f"field {c.name} cannot be written from columns", hint="use a plain type, or it and null"
                 )
+        self._names = {c.name for c in self._layout.columns}
         self._symbols = {
             c.name: spans_from_strings(list(c.item.symbols)) for c in self._layout.columns if c.item.kind == "enum"
         }
@@ -249,14 +250,14 @@ class Encoder:
             SchemaError: a column is missing, unknown, of another kind or length, or has a value that its field does not allow.
         """
         n = self._check(columns)
-        size = np.full(n, FRAME, np.int64)
+        size = repeat_number(FRAME, n, np.int64)
         indices: dict[str, Longs] = {}
         for c in self._layout.columns:
             column = columns[c.name]
             if c.item.kind == "enum" and c.kind == "span":
                 indices[c.name] = column = self._indices(c, column)
             _add_size(c, column, size)
-        end = np.cumsum(size)
+        end = size.cumsum()
         start = end - size
         out = np.empty(int(end[-1]) if n else 0, np.uint8)
         cursor = start.copy()
@@ -269,7 +270,7 @@ class Encoder:
         return Spans(out, start, size)
 
     def _check(self, columns: Mapping[str, Column]) -> int:
-        names = {c.name for c in self._layout.columns}
+        names = self._names
         if names != set(columns) - {RECORD_TIME}:
             missing, unknown = sorted(names - set(columns)), sorted(set(columns) - names)
             raise SchemaError(f"columns {missing} are missing, {unknown} unknown", hint="give one column per field")
@@ -299,15 +300,14 @@ def _check_column(c: ColumnSpec, column: Column) -> None:
         raise SchemaError(
             f"field {c.name} takes {_FORMS[c.kind].__name__}, not {type(column).__name__}", hint="convert the column"
         )
-    null = _nulls(column)
-    if c.null_index < 0 and null is not None and null.any():
+    if c.null_index < 0 and (null := _nulls(column)) is not None and np.count_nonzero(null):
         raise SchemaError(
             f"field {c.name}, row {int(np.argmax(null))}: null, but the field is not nullable",
             hint="give a value or make the field nullable",
         )
     if c.item.kind == "int" and isinstance(column, Longs):
-        beyond = (column.values < _INTS.min) | (column.values > _INTS.max)
-        if beyond.any():
+        beyond = column.values != column.values.astype(np.int32).astype(np.int64)
+        if np.count_nonzero(beyond):
             row = int(np.argmax(beyond))
             raise SchemaError(f"field {c.name}, row {row}: {column.values[row]} is beyond an int", hint="use a long")
     if c.item.kind == "fixed" and isinstance(column, Spans):
@@ -320,7 +320,7 @@ def _check_column(c: ColumnSpec, column: Column) -> None:
 
 
 def _nulls(column: Column) -> Mask | None:
-    if isinstance(column, Longs | Doubles):
+    if isinstance(column, _NUMBERS):
         return ~column.valid
     if isinstance(column, Spans):
         return column.length < 0
@@ -330,6 +330,8 @@ def _nulls(column: Column) -> Mask | None:
 
 
 def _words(c: ColumnSpec, values: F64 | I64) -> U8:
+    if c.item.kind == "double":
+        return read_only(np.ascontiguousarray(values, "<f8").view(np.uint8))
     kind = {"float": "<f4", "boolean": "u1"}.get(c.item.kind, "<f8")
     # The values of nulls are arbitrary: those out of range for float32 would cause a warning.
     with np.errstate(over="ignore", invalid="ignore"):
@@ -344,7 +346,7 @@ def _column_width(c: ColumnSpec) -> int:
 def _add_size(c: ColumnSpec, column: Column, size: I64) -> None:
     if isinstance(column, Longs) and c.item.kind != "boolean":
         size_longs(column.values, column.valid, c.null_index, size)
-    elif isinstance(column, Longs | Doubles):
+    elif isinstance(column, _NUMBERS):
         size_words(column.valid, _column_width(c), c.null_index, size)
     elif isinstance(column, Spans) and c.item.kind == "fixed":
         size_words(column.length >= 0, c.item.size, c.null_index, size)
@@ -361,7 +363,7 @@ def _add_size(c: ColumnSpec, column: Column, size: I64) -> None:
 def _writer(c: ColumnSpec, column: Column) -> tuple[Any, tuple[Any, ...]]:
     if isinstance(column, Longs) and c.item.kind != "boolean":
         return put_longs, (column.values, column.valid, c.null_index)
-    if isinstance(column, Longs | Doubles):
+    if isinstance(column, _NUMBERS):
         return put_words, (_words(c, column.values), _column_width(c), column.valid, c.null_index)
     if isinstance(column, Spans):
         prefixed = int(c.item.kind != "fixed" and not c.is_nested)

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Sequence
 from datetime import date
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any, cast
 
 import numpy as np
@@ -81,6 +81,7 @@ class KeyTextError(FluvialError):
     """The text of a key does not match the type of its column."""
 
 
+@cache
 def arrow_type(cql_type: str) -> pa.DataType:
     """Return the Arrow type of a CQL type; types without one become text."""
     return _TYPES.get(_without_frozen(cql_type), pa.string())

@@ -3,7 +3,10 @@
 import numpy as np
 import pyarrow as pa
 
+from fluvial.formats.columnar.columns import repeat_number
 from fluvial.formats.columnar.records import U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
+
+_LARGE_TYPES = (pa.large_string().id, pa.large_binary().id)
 
 
 def column_to_arrow(column: Column) -> pa.Array:
@@ -49,7 +52,8 @@ def _drop_gaps(spans: Spans) -> U8:
     return np.frombuffer(with_gaps.take(np.arange(0, len(bounds), 2)).buffers()[2], np.uint8)
 
 
-def _one(array: pa.Array | pa.ChunkedArray) -> pa.Array:
+def as_array(array: pa.Array | pa.ChunkedArray) -> pa.Array:
+    """Return a column in one piece, without a copy if it is."""
     if isinstance(array, pa.ChunkedArray):
         return array.combine_chunks() if array.num_chunks != 1 else array.chunk(0)
     return array
@@ -57,21 +61,32 @@ def _one(array: pa.Array | pa.ChunkedArray) -> pa.Array:
 
 def spans_from_arrow(array: pa.Array | pa.ChunkedArray) -> Spans:
     """Return strings or bytes as spans. Large strings and binaries are not copied."""
-    array = _one(array)
-    if pa.types.is_dictionary(array.type):
-        array = array.dictionary_decode()
-    if not (pa.types.is_large_string(array.type) or pa.types.is_large_binary(array.type)):
+    array = as_array(array)
+    if array.type.id not in _LARGE_TYPES:
+        if pa.types.is_dictionary(array.type):
+            return spans_from_arrow(array.dictionary_decode())
         array = array.cast(pa.large_binary() if pa.types.is_binary(array.type) else pa.large_string())
     _, offsets_buffer, data = array.buffers()
     n = len(array)
     if n == 0:
         return Spans(np.zeros(0, np.uint8), np.zeros(0, np.int64), np.zeros(0, np.int64))
-    offsets = np.frombuffer(offsets_buffer, np.int64)[array.offset : array.offset + n + 1]
+    offsets = np.frombuffer(offsets_buffer, np.int64, n + 1, 8 * array.offset)
     buffer = np.frombuffer(data, np.uint8) if data is not None else np.zeros(0, np.uint8)
     length = offsets[1:] - offsets[:-1]
     if array.null_count:
-        length = np.where(mask_of(array.is_valid()), length, -1)
+        length = np.where(find_valid(array), length, -1)
     return Spans(buffer, offsets[:-1].copy(), length)
+
+
+def find_valid(values: pa.Array) -> Mask:
+    """Return which values are not null."""
+    if not values.null_count:
+        return repeat_number(True, len(values), np.bool_)
+    if (bitmap := values.buffers()[0]) is None:  # the type null
+        return np.zeros(len(values), np.bool_)
+    first_byte, first_bit = divmod(values.offset, 8)
+    content = np.frombuffer(bitmap, np.uint8, offset=first_byte)
+    return np.unpackbits(content, count=first_bit + len(values), bitorder="little")[first_bit:].view(np.bool_)
 
 
 def mask_of(array: pa.Array) -> Mask:

@@ -32,6 +32,13 @@ def read_only(buffer: NDArray[_Item]) -> NDArray[_Item]:
     return view
 
 
+def repeat_number(number: float, count: int, kind: type[_Item]) -> NDArray[_Item]:
+    """Like ``np.full``, which takes twice as long for a short array."""
+    numbers = np.empty(count, kind)
+    numbers.fill(number)
+    return numbers
+
+
 def spans_from_strings(strings: Sequence[str | bytes | None]) -> Spans:
     """Return strings (or bytes; None is null) as spans, in UTF-8."""
     parts = [None if s is None else s if isinstance(s, bytes) else s.encode() for s in strings]
@@ -92,14 +99,14 @@ def take_or_null(column: Column, rows: I64) -> Column:
 def doubles(values: ArrayLike, valid: Mask | None = None) -> Doubles:
     """Return doubles; ``valid`` defaults to all true."""
     numbers = np.ascontiguousarray(values, np.float64)
-    mask = np.ones(len(numbers), np.bool_) if valid is None else valid
+    mask = repeat_number(True, len(numbers), np.bool_) if valid is None else valid
     return Doubles(np.where(mask, numbers, 0.0), mask) if valid is not None else Doubles(numbers, mask)
 
 
 def longs(values: ArrayLike, valid: Mask | None = None) -> Longs:
     """Return longs; ``valid`` defaults to all true."""
     numbers = np.ascontiguousarray(values, np.int64)
-    mask = np.ones(len(numbers), np.bool_) if valid is None else valid
+    mask = repeat_number(True, len(numbers), np.bool_) if valid is None else valid
     return Longs(np.where(mask, numbers, 0), mask) if valid is not None else Longs(numbers, mask)
 
 

@@ -164,13 +164,13 @@ def send_rounds(partitions, describe):
 @pytest.mark.parametrize("name", ["fold", "extremes", "latest", "medians", "steps", "newest"])
 def test_each_stored_row_is_written_once(name, monkeypatch):
     written_rows = Counter()
-    cut = store.Store._cut
+    cut = store.Store._create_pages
 
-    def count_and_cut(self, rows, **options):
-        written_rows[self] += len(rows)
-        return cut(self, rows, **options)
+    def count_and_cut(self, changes, **options):
+        written_rows[self] += changes.rows
+        return cut(self, changes, **options)
 
-    monkeypatch.setattr(store.Store, "_cut", count_and_cut)
+    monkeypatch.setattr(store.Store, "_create_pages", count_and_cut)
     partitions = open_partitions(SELECTS[name])
     send_rounds(partitions, lambda second, key: {"meter": f"m{key}"})
     partitions.open_channels = set()

@@ -96,6 +96,31 @@ def test_store_equals_a_dict_and_restarts_change_no_count(rng, is_by_time):
     assert list_items(*(segment.open() for segment in straight.segments)) == sorted(model.items())
 
 
+def test_serialized_changes_give_the_same_rows_and_runs_as_tables(rng, monkeypatch):
+    flat = stores.Store(shared_workspace(), SCHEMA, is_by_time=False)
+    monkeypatch.setattr("fluvial.stream_apps.views.storage.page_format.find_flat_schema", lambda _: None)
+    general = stores.Store(shared_workspace(), SCHEMA, is_by_time=False)
+    model = {}
+    for _ in range(40):
+        changes = change_randomly(rng, model)
+        regions = draw_regions(rng).merged()
+        assert flat.write(changes) == general.write(changes)
+        assert flat.read(regions) == general.read(regions)
+        assert list_statistics(flat) == list_statistics(general)
+
+
+def list_statistics(store):
+    return [[(page.statistics, page.segment.size_bytes) for page in run.pages] for run in store.runs]
+
+
+def test_small_writes_and_reads_take_no_rows_with_arrow(tmp_path, monkeypatch):
+    monkeypatch.delattr("fluvial.stream_apps.views.storage.changes._TAKE")
+    store = stores.Store(Workspace(tmp_path, 1 << 30, 1 << 30), SCHEMA, is_by_time=False)
+    for position in range(3):
+        store.write(make_additions(range(400, 0, -1), [position] * 400))
+    assert store.read(Regions(*np.array([[7], [0], [9]])))[POSITION].to_pylist() == [0, 1, 2]
+
+
 def make_additions(scopes, positions, text="x" * 50):
     count = len(scopes)
     return pa.table([scopes, positions, [0] * count, [1] * count, [text] * count], SCHEMA.names).cast(SCHEMA)

@@ -1,0 +1,66 @@
+"""Sorts and merges the changes that a store writes. Small ones stay serialized; see `flat_rows`."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.columnar.flat_rows import FlatRows, flatten_table
+from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.views.storage.changes import REMOVED, consolidate, keys_of, numbers_of
+from fluvial.stream_apps.views.storage.file_format import serialize_rows
+from fluvial.stream_apps.views.storage.kernels import Keys, gather_keys, sort_net_changes
+from fluvial.stream_apps.views.storage.page_format import KEY_COLUMNS, PageFormat
+from fluvial.stream_apps.views.storage.runs import Page, are_few_and_small
+
+
+class NetChanges(NamedTuple):
+    """Consolidated changes that are no page yet. ``content`` is a table, or its Arrow stream."""
+
+    format: PageFormat
+    content: pa.Table | pa.Buffer
+    keys: Keys
+    rows: int
+    removals: int
+    value_bytes: int
+
+    @classmethod
+    def of_sorted(cls, page_format: PageFormat, changes: pa.Table) -> "NetChanges":
+        """Describe a result of `consolidate`."""
+        removals = int(np.count_nonzero(numbers_of(changes, SIGN) == REMOVED))
+        return cls(page_format, changes, keys_of(changes), len(changes), removals, page_format.measure(changes))
+
+    @classmethod
+    def of_unsorted(cls, page_format: PageFormat, changes: pa.Table) -> "NetChanges":
+        """Consolidate changes."""
+        if page_format.flat and (flat := flatten_table(changes)) and flat.schema.header == page_format.flat.header:
+            return cls._of_flat(page_format, flat)
+        return cls.of_sorted(page_format, consolidate(changes))
+
+    @classmethod
+    def _of_flat(cls, page_format: PageFormat, changes: FlatRows) -> "NetChanges":
+        keys = changes.read_integers(len(KEY_COLUMNS))
+        order = sort_net_changes((keys[0], keys[1], keys[2]), keys[3] == REMOVED)
+        keys, removals = gather_keys(keys, order)
+        stream, text_bytes = changes.take(order)
+        value_bytes = 8 * len(order) * len(page_format.names) + text_bytes
+        return cls(page_format, stream, (keys[0], keys[1], keys[2]), len(order), removals, value_bytes)
+
+    def merge_with(self, older: Sequence[Page]) -> "NetChanges":
+        """Return the net effect of some pages, and then of these changes."""
+        if self.format.flat and isinstance(self.content, pa.Buffer) and are_few_and_small(older):
+            streams = [page.find_stream() or page.segment.read() for page in older]
+            if flat := self.format.flat.open_streams([*streams, self.content]):
+                return self._of_flat(self.format, flat)
+        return self.of_sorted(self.format, consolidate(pa.concat_tables([*map(Page.open, older), self.as_table()])))
+
+    def as_table(self) -> pa.Table:
+        """Return the changes without copying them."""
+        if self.format.flat and isinstance(self.content, pa.Buffer):
+            return self.format.flat.read_table(self.content)
+        return self.content
+
+    def as_stream(self) -> pa.Buffer:
+        """Return the content of a segment."""
+        return self.content if isinstance(self.content, pa.Buffer) else serialize_rows(self.content)
