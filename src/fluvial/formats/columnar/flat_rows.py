@@ -42,10 +42,11 @@ class FlatSchema:
         """Return a copy of some streams with rows; None unless each has this schema, and one batch without compression."""
         header_bytes = len(self.header)
         messages = []
-        for stream in map(memoryview, streams):
-            if stream[:header_bytes].tobytes() != self.header:
+        for stream in streams:
+            content = memoryview(stream)
+            if content[:header_bytes].tobytes() != self.header:
                 return None
-            messages.append(stream[header_bytes:-PREFIX_BYTES])
+            messages.append(content[header_bytes:-PREFIX_BYTES])
         return self.open_messages(b"".join(messages), len(messages))
 
     def open_messages(self, messages: bytes | pa.Buffer, count: int) -> "FlatRows | None":
