@@ -240,7 +240,10 @@ def ends_of(is_start: Mask) -> Mask:
 def consolidate(changes: pa.Table) -> pa.Table:
     """Return the net effect of changes in the order of their keys: −a +b −b +c becomes −a +c, and +a −a nothing."""
     changes = changes.combine_chunks()
-    return take_rows(changes, sort_net_changes(keys_of(changes), numbers_of(changes, SIGN) == REMOVED))
+    keys = keys_of(changes)
+    if is_ascending(keys[0]):  # as new events are
+        return changes
+    return take_rows(changes, sort_net_changes(keys, numbers_of(changes, SIGN) == REMOVED))
 
 
 def has_removals(changes: pa.Table) -> bool:

@@ -47,6 +47,8 @@ SEALED_ROWS = 32_000
 MERGE_STEP_BYTES = 128 << 20
 # However small the cache is, one pass merges so many runs.
 MIN_FAN_IN = 8
+# The results of small merges get no files while segments use less than this share of their memory.
+MERGED_MEMORY_SHARE = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,19 +315,19 @@ class Store:
     def _cut(self, rows: pa.Table, *, is_cold: bool = False) -> list[Page]:
         return self._create_pages(NetChanges.of_sorted(self._format, rows), is_cold=is_cold)
 
-    def _create_pages(self, changes: NetChanges, *, is_cold: bool = False) -> list[Page]:
+    def _create_pages(self, changes: NetChanges, *, is_brief: bool = False, is_cold: bool = False) -> list[Page]:
         parts = [changes] if changes.rows else []
         if (count := round(changes.value_bytes / SEGMENT_BYTES)) > 1:
             rows = changes.as_table()
             size = -(-len(rows) // count)
             parts = [NetChanges.of_sorted(self._format, rows.slice(first, size)) for first in range(0, len(rows), size)]
-        return [self._create_page(part, is_cold=is_cold) for part in parts]
+        return [self._create_page(part, is_brief=is_brief or part.rows < SMALL_ROWS, is_cold=is_cold) for part in parts]
 
-    def _create_page(self, changes: NetChanges, *, is_cold: bool) -> Page:
+    def _create_page(self, changes: NetChanges, *, is_brief: bool, is_cold: bool) -> Page:
         can_seal = self._policy.is_large(changes.rows, changes.value_bytes)
         is_cold = (is_cold or self._policy.is_only_scanned) and can_seal
         is_large = can_seal or 2 * changes.value_bytes > SEGMENT_BYTES
-        return self._writer.create_page(changes, is_brief=changes.rows < SMALL_ROWS, is_cold=is_cold, is_large=is_large)
+        return self._writer.create_page(changes, is_brief=is_brief, is_cold=is_cold, is_large=is_large)
 
     def _limit_fan_in(self, runs: Sequence[Run]) -> Sequence[Run]:
         """Return runs with the same changes, of which the cache can hold a page each, by merging neighbours.
@@ -364,7 +366,10 @@ class Store:
         first = self._choose_merge(changes)
         merged_bytes = changes.value_bytes + self._list.totals[end].value_bytes - self._list.totals[first].value_bytes
         if first < end and self._long_merge is None and 2 * merged_bytes <= min(SEGMENT_BYTES, MERGE_STEP_BYTES):
-            pages = self._create_pages(changes.merge_with(list_pages(self._list.runs[first:])))
+            merged = changes.merge_with(list_pages(self._list.runs[first:]))
+            # Further writes will merge it again, so a file is only worth its cost when memory is scarce.
+            memory = self._workspace.segment_memory
+            pages = self._create_pages(merged, is_brief=memory.used_bytes < MERGED_MEMORY_SHARE * memory.most_bytes)
             self._list.replace_runs(first, end, [Run(pages)] if pages else [])
         else:
             self._list.replace_runs(end, end, [Run(self._create_pages(changes))])

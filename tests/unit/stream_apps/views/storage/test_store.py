@@ -142,6 +142,14 @@ def test_small_write_makes_one_segment_in_memory_and_reads_decode_nothing(tmp_pa
     assert store.read(regions)[POSITION].to_pylist() == [0, 1, 2]
 
 
+@pytest.mark.parametrize(("memory_bytes", "is_in_memory"), [(1 << 30, True), (8 << 20, False)])
+def test_small_merge_only_writes_a_file_if_memory_is_scarce(tmp_path, memory_bytes, is_in_memory):
+    store = stores.Store(Workspace(tmp_path, memory_bytes, 1 << 30), SCHEMA, is_by_time=False)
+    for position in range(4):
+        store.write(make_additions(range(600), [position] * 600))
+    assert [segment.is_in_memory for segment in store.segments] == [is_in_memory]
+
+
 @pytest.mark.parametrize("memory_bytes", [0, 1 << 20, 1 << 30])
 def test_open_pages_keep_their_budget_and_release_it(tmp_path, memory_bytes):
     workspace = Workspace(tmp_path, memory_bytes, 1 << 30)
