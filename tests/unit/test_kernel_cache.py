@@ -30,6 +30,9 @@ def names_in(nodes: list[ast.stmt] | list[ast.expr]) -> set[str]:
 def modules_compiled_into(source: str) -> set[str]:
     """Return the modules of this package whose values the kernels of a file use, directly or through constants."""
     tree = ast.parse(source)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.AnnAssign):  # like that of a parameter, the type of a variable is not compiled
+            node.annotation = ast.Constant(None)
     functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]
     used = names_in([line for f in functions if names_in(f.decorator_list) & DECORATORS for line in f.body])
     for node in reversed(tree.body):
@@ -53,7 +56,7 @@ def test_digest_covers_kernels_in_the_package_and_in_its_linked_folders() -> Non
 
 def test_constant_from_another_module_is_noticed() -> None:
     source = "from fluvial.formats.columnar.records import A\nfrom fluvial.errors import B\n"
-    source += "C = A + 1\n@kernel\ndef f(x: B): return C"
+    source += "C = A + 1\n@kernel\ndef f(x: B): y: B = C; return y"
     assert modules_compiled_into(source) == {"fluvial.formats.columnar.records"}
 
 
