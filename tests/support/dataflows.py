@@ -15,12 +15,12 @@ import pyarrow as pa
 from fluvial import Declaration
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.views.dataflow.dataflow import (
-    TABLE,
     Dataflow,
     RefreshRequest,
     name_results,
     serialize_for_scan,
 )
+from fluvial.stream_apps.views.dataflow.inbox import TABLE
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.messages.shuffle import partition_changes
@@ -163,12 +163,12 @@ def random_records(rng, count=60):
 
 
 def admit(flow, channel, stream):
-    flow.admit(channel, Segment(shared_workspace(), stream, is_brief=True))
+    flow.inbox.admit(channel, Segment(shared_workspace(), stream, is_brief=True))
 
 
 def erase(flow, table, mark):
     if len(removals := erase_rows(table, mark)):
-        admit(flow, TABLE, serialize_rows(flow.projection.project_erasure(removals, table)))
+        admit(flow, TABLE, serialize_rows(flow.inbox.projection.project_erasure(removals, table)))
     flow.purge(TABLE)
 
 
@@ -177,7 +177,7 @@ def list_node_stores(operator):
 
 
 def find_stateful_runners(flow):
-    return {number: runner.unwrap() for number, runner in flow._graph.runners.items() if runner.stores}
+    return {number: runner.unwrap() for number, runner in flow.runners.items() if runner.stores}
 
 
 class Partitions:
@@ -219,7 +219,7 @@ class Partitions:
             table = self._tables[name, partition]
             changes = table.apply(pa.Table.from_pylist(own, table.schema), self._offset + np.arange(len(own)))
             self._offset += len(own)
-            self.flows[name, partition].receive_rows(changes)
+            self.flows[name, partition].inbox.receive_rows(changes)
 
     def begin_with_tables(self):
         """Replace the view by a new one, which gets the stored rows."""
@@ -228,7 +228,7 @@ class Partitions:
         self.rows = {}
         self.flows = {place: self._new_flow(place) for place in self.flows}
         for place, table in self._tables.items():
-            self.flows[place].begin_with(table)
+            self.flows[place].inbox.begin_with(table)
 
     def restart(self):
         for place, flow in self.flows.items():

@@ -1,131 +1,240 @@
-"""Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka."""
+"""Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka.
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+Erased rows flow on as ordinary removals, which correct every derived row. But a store keeps a removed row until its segments are
+merged. So a *purge* follows the removals from node to node, and compacts the stores of each one as soon as it is not dirty.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.spare_thread import run_both
+from fluvial.stream_apps.spare_thread import read_cpu_seconds, run_both
 from fluvial.stream_apps.usage import Usage
-from fluvial.stream_apps.views.dataflow.expiry import ExpiredEvents
-from fluvial.stream_apps.views.dataflow.graph import NodeGraph, ReadScanned, Refreshed, RefreshRequest
-from fluvial.stream_apps.views.dataflow.inbox import Inbox
-from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.nodes.factory import TABLE
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, ViewScan
+from fluvial.stream_apps.views.dataflow.checkpoint import StoredLimits, decode_node, encode_node
+from fluvial.stream_apps.views.dataflow.inbox import TABLE, Inbox
+from fluvial.stream_apps.views.nodes.factory import open_runner
+from fluvial.stream_apps.views.nodes.runner import RefreshContext, Rows, Status
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange, Node, Scan, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.readable import trace_output
 from fluvial.stream_apps.views.results.layout import PLACE
 from fluvial.stream_apps.views.storage.changes import Failure, chain_changes, measure_rows, numbers_of, take_rows
 from fluvial.stream_apps.views.storage.file_format import serialize_taken
-from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
+from fluvial.stream_apps.views.storage.portions import INITIAL_MEMORY_MB
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.events import EventTable
 from fluvial.stream_apps.views.tables.stored import StoredTable
-
-__all__ = ["TABLE", "Dataflow", "RefreshRequest", "Refreshed", "name_results", "serialize_for_scan"]
 
 # While a node is behind, a refresh runs the nodes again: at most so often, and until it has so much to publish.
 PASSES_PER_REFRESH = 8
 OUTPUT_BYTES = 8 << 20
+# Returns the rows that a `ViewScan` has passed on, by its number: `ID`, `SIGN` and its columns in order, under any names.
+ReadScanned = Callable[[int], Iterable[pa.Table]]
+
+
+@dataclass(frozen=True, slots=True)
+class RefreshRequest:
+    """The circumstances of one refresh."""
+
+    is_backlog: bool  # whether nodes postpone the scopes that are expensive in relation to their changes
+    open_channels: Set[int] = frozenset()  # those on which further changes may arrive before the epoch ends
+    table: StoredTable | None = None  # as of the last received change,
+    is_table_ahead: bool = False  # unless it has changes that still wait
+    halves_subqueries: bool = False  # see `FailureIsolator.run`
+
+
+@dataclass(slots=True)
+class Refreshed:
+    """The outcome of a refresh.
+
+    Attributes:
+        exchanged: the changes to send, by the number of their exchange.
+        purged: the exchanges whose receivers must purge their stores after these changes.
+        last_changes: those of the last node. An id has at most one removal and then one addition.
+    """
+
+    exchanged: dict[int, pa.Table] = field(default_factory=dict)
+    failures: list[Failure] = field(default_factory=list)
+    purged: list[int] = field(default_factory=list)
+    last_changes: pa.Table | None = None
+
+
+class Edges(NamedTuple):
+    """The neighbours of a node, by their numbers."""
+
+    sources: tuple[int, ...]  # the channel that it reads, or else its inputs
+    readers: list[int]  # the nodes that take its output in the same pass
+    exchanges: list[int]  # those that send its output
 
 
 class Dataflow:
-    """Runs the nodes of a view in one partition: input waits in an `Inbox`, and a refresh passes it through a `NodeGraph`.
+    """Runs the nodes of a view in one partition. Its output follows from the changes, and from where refreshes are between them.
 
-    Its output follows from the changes, and from where the refreshes are between them.
+    Attributes:
+        inbox: the input for the next refresh.
+        runners: by the numbers of their nodes. Whoever changes one calls `update_statuses`.
+        status: that of all runners together.
+        reads_table: whether a node needs the table's rows. Otherwise, the view only reads them through other views.
+        memory_mb: the limit that decides which groups are too large. Only marks change it, so it follows from the log.
     """
 
     def __init__(
-        self, view: PlannedView, place: str, partition: int, workspace: Workspace, table: StoredTable | None
+        self,
+        view: PlannedView,
+        place: str,
+        partition: int,
+        workspace: Workspace,
+        table: StoredTable | None,
+        *,
+        is_append_only: bool = False,
     ) -> None:
-        """``table`` is an empty table of the place, unless that is the shuffle topic."""
+        """``table`` is an empty table of the place, if it may have to restore a backfill."""
         self._view = view
         self._place = place
-        self._workspace = workspace
-        self._graph = NodeGraph(view, place, partition, workspace)
-        self._inbox = Inbox(view, place, self._graph, workspace, table)
-        self._expired = ExpiredEvents(view, place, self._graph, workspace, table)
         self.partition = partition
-        self.projection = self._inbox.projection
-        #: Whether a node needs the table's rows. Otherwise, the view only reads them through other views.
-        self.reads_table = bool(self._graph.scans)
-
-    # --- input
-
-    def begin_with(self, table: StoredTable) -> None:
-        """Make the rows of a table the first input. It must not have received anything."""
-        self._inbox.backfill = table.fork()
-
-    def receive_rows(self, changes: pa.Table) -> None:
-        """Keep changes of the table for the next refresh."""
-        if len(changes):
-            self.admit(TABLE, Segment(self._workspace, serialize_rows(self.projection.project(changes)), is_brief=True))
-
-    def admit(self, channel: int, segment: Segment) -> None:
-        """Keep changes for the next refresh: those of an exchange, of another view, or the `projection` of the table's."""
-        self._inbox.changes.setdefault(channel, []).append(segment)
+        self.runners = {
+            number: open_runner(view, node, workspace, partition, is_append_only=is_append_only)
+            for number, node in enumerate(view.nodes)
+            if node.traits.place == place
+        }
+        self._edges = {number: edges for number, edges in enumerate(_list_edges(view)) if number in self.runners}
+        self._scans = [number for number, edges in self._edges.items() if TABLE in edges.sources]
+        self._last_readers = {source: number for number, edges in self._edges.items() for source in edges.sources}
+        self.inbox = Inbox(view, place, self.runners, workspace, table)
+        self.reads_table = bool(self._scans)
+        self._pending_purges: set[int] = set()  # the nodes that purges have reached
+        self.memory_mb = INITIAL_MEMORY_MB
+        self._untracked_oversized = 0
+        self._usage = defaultdict[int, Usage](Usage)
+        self.status = Status()
+        self._statuses = dict.fromkeys(self.runners, self.status)
+        self.update_statuses(self.runners)
 
     def purge(self, channel: int) -> None:
         """Let a purge follow the changes of a channel. An erasure needs it even without rows: old versions may have the id."""
-        self._graph.pending_purges.update(self._graph.scans if channel == TABLE else [channel])
+        self._pending_purges.update(self._scans if channel == TABLE else [channel])
 
     def set_clock(self, time_ms: int) -> None:
         """Set the value of ``now()``."""
-        if self.clock_due_ms < np.inf:
-            for runner in self._graph.runners.values():
-                runner.set_clock(time_ms)
-            self._graph.update_statuses(self._graph.runners)
+        if self.status.clock_due_ms < np.inf:
+            for runner in self.runners.values():
+                runner.unwrap().set_clock(time_ms)
+            self.update_statuses(self.runners)
 
     def set_memory(self, memory_mb: int) -> None:
         """Apply the memory limit of a mark."""
-        self._graph.set_memory(memory_mb)
+        self.memory_mb = memory_mb
+        for runner in self.runners.values():
+            runner.unwrap().set_memory(memory_mb)
+        self.update_statuses(self.runners)
 
-    # --- output
+    # --- refreshes
 
     def refresh(self, request: RefreshRequest) -> Refreshed:
         """Pass the waiting input through the nodes, or a portion of a backfill."""
-        graph = self._graph
-        inbox = self._inbox
+        inbox = self.inbox
         passes: list[Refreshed] = []
         blocking_fold = None
         if self.is_backfilling:
             arrived = inbox.take_backfill_portion()
-            while self.is_backfilling and inbox.reads_ahead and not graph.status.is_splitting:
+            while self.is_backfilling and inbox.reads_ahead and not self.status.is_splitting:
                 if not _can_add_passes(passes, 2):
                     break
-                compute = partial(graph.run, arrived, self._account_for_inbox(request))
+                compute = partial(self._run_pass, arrived, self._account_for_inbox(request))
                 refreshed, arrived = run_both(compute, inbox.take_backfill_portion)
                 passes.append(refreshed)
-        elif request.is_backlog and inbox.can_collect_more():
+        elif request.is_backlog and inbox.can_collect_more(self.status):
             return Refreshed()
         else:
             blocking_fold = inbox.find_blocking_fold()
             arrived = {} if blocking_fold else inbox.take_changes()
         request = self._account_for_inbox(request)
-        passes.append(graph.run(arrived, request, urgent=blocking_fold))
+        passes.append(self._run_pass(arrived, request, urgent=blocking_fold))
         # Joined rows are larger than their records, but later nodes often reduce them again.
-        while graph.status.is_behind and _can_add_passes(passes, 1):
-            passes.append(graph.run({}, request))
+        while self.status.is_behind and _can_add_passes(passes, 1):
+            passes.append(self._run_pass({}, request))
         refreshed = _chain_passes(passes)
         refreshed.failures = self._add_keys(refreshed.failures, request.table, arrived.get(TABLE))
         if self.has_pending_purge:
-            refreshed.purged = graph.advance_purges(self._list_unfinished_nodes())
+            refreshed.purged = self._advance_purges()
         return refreshed
 
     def _account_for_inbox(self, request: RefreshRequest) -> RefreshRequest:
         """For the nodes, the rows that stay in the inbox are yet to arrive."""
-        if not self._inbox.has_table_rows:
+        if not self.inbox.has_table_rows:
             return request
         is_backlog = request.is_backlog or self.is_backfilling
         return replace(
             request, is_backlog=is_backlog, open_channels={TABLE, *request.open_channels}, is_table_ahead=True
         )
+
+    def _run_pass(
+        self, arrived: Mapping[int, pa.Table], request: RefreshRequest, urgent: Node | None = None
+    ) -> Refreshed:
+        """Make one pass, in which each node with changes or work does a portion. An urgent node may not wait for more."""
+        refreshed = Refreshed()
+        failures = refreshed.failures
+        context = RefreshContext(
+            request.is_backlog,
+            request.halves_subqueries,
+            request.table,
+            failures,
+            can_wait=lambda node: node is not urgent and self._can_wait(request, node),
+            read_input=partial(self._read_input, request),
+        )
+        changes = {channel: rows for channel, rows in arrived.items() if len(rows)}
+        for number, edges in self._edges.items():
+            if changes.keys().isdisjoint(edges.sources) and not self._statuses[number].is_dirty:
+                continue
+            inputs = [changes.get(source) for source in edges.sources]
+            for source in edges.sources:
+                if self._last_readers[source] == number:  # free the memory early
+                    changes.pop(source, None)
+            runner = self.runners[number]
+            earlier_failures = len(failures)
+            started = read_cpu_seconds()
+            output = runner.refresh(inputs, context)
+            self._usage[number].cpu_seconds += read_cpu_seconds() - started
+            self.update_statuses([number])
+            if not runner.traits.tracks_oversized:
+                self._untracked_oversized += sum(failure.is_oversized for failure in failures[earlier_failures:])
+            if output is not None and len(output):
+                self._usage[number].changed_rows += len(output)
+                changes[number] = output
+                refreshed.exchanged |= dict.fromkeys(edges.exchanges, output)
+        refreshed.last_changes = changes.get(len(self._view.nodes) - 1)
+        return refreshed
+
+    def _can_wait(self, request: RefreshRequest, node: Node) -> bool:
+        if self._pending_purges or self.status.needs_table:
+            return False
+        unfinished = {*self._list_dirty_nodes(), *request.open_channels}
+        if TABLE in unfinished:
+            unfinished.update(self._scans)
+        number = self._view.nodes.index(node)
+        return not unfinished.isdisjoint(list_ancestors(self._view)[number] - {number})
+
+    def _advance_purges(self) -> list[int]:
+        """Compact what a refresh has left clean, and return the exchanges through which purges continue."""
+        unfinished = self._list_unfinished_nodes()
+        exchanges = []
+        for number, runner in self.runners.items():
+            runner.forget_keys()
+            if number in self._pending_purges and number not in unfinished:
+                for store in runner.stores:
+                    store.purge()
+                self._pending_purges.remove(number)
+                self._pending_purges.update(self._edges[number].readers)
+                exchanges += self._edges[number].exchanges
+        return sorted(exchanges)
 
     def _add_keys(
         self, failures: list[Failure], table: StoredTable | None, table_changes: pa.Table | None
@@ -145,6 +254,8 @@ class Dataflow:
                 break
         return [replace(one, values={**keys.get(one.table_row_id, {}), **one.values}) for one in failures]
 
+    # --- reading rows again
+
     def read_output(self, table: StoredTable | None, read_scanned: ReadScanned) -> Iterator[pa.Table]:
         """Return all rows that the last node has passed on in this partition, as additions, if `can_read_output`.
 
@@ -152,116 +263,132 @@ class Dataflow:
         received. The files may decide the order of the rows, and where their portions end.
         """
         last = len(self._view.nodes) - 1
-        return self._graph.read_output(last, table, read_scanned) if last in self._graph.runners else iter(())
+        return self._read_node(last, table, read_scanned) if last in self.runners else iter(())
 
-    # --- expiry
+    def _read_input(self, request: RefreshRequest, node: Node) -> Rows | None:
+        [source] = node.inputs
+        unfinished = self._list_dirty_nodes().union(self._scans if request.is_table_ahead else ())
+        if not unfinished.isdisjoint(map(self._view.nodes.index, trace_output(source))):
+            return None
+        return self._read_node(self._view.nodes.index(source), request.table, None)
 
-    def inherit(self, horizon_ms: int, states: Mapping[str, Arrays]) -> None:
-        """Let new nodes begin with the frozen states that there are at the table's horizon, by the digests of their steps."""
-        self._expired.inherit(horizon_ms, states)
+    def _read_node(self, number: int, table: StoredTable | None, read_scanned: ReadScanned | None) -> Rows:
+        """Return all rows that a node has passed on."""
 
-    def freeze(self, table: EventTable, horizon_ms: int, report_progress: Callable[[], None]) -> None:
-        """Add the events that a table is about to drop to the frozen states."""
-        self._expired.freeze(table, horizon_ms, report_progress)
+        def read_source(source: int) -> Rows:
+            if source == TABLE:
+                assert table is not None
+                yield from table.scan()
+            elif source == number:
+                node = self._view.nodes[number]
+                assert not node.inputs, "the rows of an exchange are not stored"
+                assert read_scanned is not None
+                yield from (rows.rename_columns([ID, SIGN, *node.columns]) for rows in read_scanned(number))
+            else:
+                yield from self._read_node(source, table, read_scanned)
 
-    def erase_frozen(self, mark: ErasureMark, removals: pa.Table, table: StoredTable) -> None:
-        """Apply an erasure, which has removed these rows from the table, to the frozen states."""
-        for frozen in self._expired.frozen.values():
-            frozen.erase(mark, removals, table)
-        self._graph.update_statuses(self._expired.frozen)
-
-    def expire(self, horizons: Mapping[str, int], clock_ms: int, declared_views: Sequence[PlannedView]) -> None:
-        """Drop what no later change can reach, at the end of an epoch. The declared views only matter to rebuilds."""
-        self._expired.expire(horizons, clock_ms, declared_views)
-
-    def describe_frozen(self) -> dict[str, State]:
-        """Return what each frozen state lacks, by the digest of its step, in the order of the nodes."""
-        return {one.step.digest: one.describe_completeness() for _, one in sorted(self._expired.frozen.items())}
+        inputs = list(map(read_source, self._edges[number].sources))
+        return filter(len, self.runners[number].unwrap().read_output(inputs))
 
     # --- status
+
+    def update_statuses(self, numbers: Iterable[int]) -> None:
+        """Note the statuses of some runners. They are read far more often than they change."""
+        for number in numbers:
+            if (status := self.runners[number].status) != self._statuses[number]:
+                self._statuses[number] = status
+                *flags, oversized, dirty_bytes, due_times = zip(*self._statuses.values(), strict=True)
+                self.status = Status._make([*map(any, flags), sum(oversized), sum(dirty_bytes), min(due_times)])
 
     @property
     def is_dirty(self) -> bool:
         """Whether a refresh has anything to do."""
-        return bool(self._inbox.changes) or self._graph.status.is_dirty or self.is_backfilling or self.has_pending_purge
+        return bool(self.inbox.changes) or self.status.is_dirty or self.is_backfilling or self.has_pending_purge
 
     @property
     def is_behind(self) -> bool:
         """Whether the last refresh has left work that waiting would not reduce."""
-        return self.is_backfilling or self._graph.status.is_behind or any(self._expired.inherited.values())
+        return self.is_backfilling or self.status.is_behind or self.status.is_inheriting
 
     @property
     def is_backfilling(self) -> bool:
         """Whether rows with which it has begun are still unread."""
-        return self._inbox.backfill is not None
-
-    @property
-    def is_sorting(self) -> bool:
-        """Whether the input of a node waits on disk."""
-        return self._graph.status.is_sorting
+        return self.inbox.backfill is not None
 
     @property
     def has_pending_purge(self) -> bool:
         """Whether a store may still have an erased id."""
-        return bool(self._graph.pending_purges)
-
-    @property
-    def needs_table(self) -> bool:
-        """Whether a node waits until it can read its input again."""
-        return self._graph.status.needs_table
-
-    @property
-    def needs_memory(self) -> bool:
-        """Whether it leaves out groups that a higher memory limit may bring back."""
-        return self._graph.status.needs_memory
-
-    @property
-    def memory_mb(self) -> int:
-        """The limit that decides which groups are too large."""
-        return self._graph.memory_mb
-
-    @property
-    def clock_due_ms(self) -> float:
-        """When a node wants the next epoch; infinite if none has a clock."""
-        return self._graph.status.clock_due_ms
+        return bool(self._pending_purges)
 
     def list_busy_nodes(self) -> set[int]:
         """Return the numbers of the nodes to which the last refresh has left work."""
-        return self._list_unfinished_nodes() | self._graph.pending_purges
+        return self._list_unfinished_nodes() | self._pending_purges
 
     def _list_unfinished_nodes(self) -> set[int]:
-        return self._graph.list_dirty_nodes().union(self._graph.scans if self._inbox.has_table_rows else ())
+        return self._list_dirty_nodes().union(self._scans if self.inbox.has_table_rows else ())
+
+    def _list_dirty_nodes(self) -> set[int]:
+        return {number for number, status in self._statuses.items() if status.is_dirty}
 
     def count_oversized(self) -> int:
         """Return how many rows and groups are left out because they exceed a limit."""
-        return self._graph.status.oversized + self._graph.untracked_oversized
+        return self.status.oversized + self._untracked_oversized
 
     def list_stores(self) -> dict[int, Sequence[Store]]:
         """Return the stores of the nodes that have any, with those of their frozen states."""
-        return {number: runner.list_stores() for number, runner in self._graph.runners.items() if runner.stores}
+        return {number: runner.list_stores() for number, runner in self.runners.items() if runner.stores}
 
     def state_bytes(self) -> int:
         """Return the size of what every checkpoint copies. Other threads may call it."""
         inline_bytes = sum(store.inline_bytes for stores in self.list_stores().values() for store in stores)
-        return self._graph.status.dirty_bytes + inline_bytes
+        return self.status.dirty_bytes + inline_bytes
 
     def take_usage(self) -> dict[int, Usage]:
         """Return what the nodes have done since the last call, by their numbers."""
-        usage = dict(self._graph.usage)
-        self._graph.usage.clear()
+        usage = dict(self._usage)
+        self._usage.clear()
         return usage
 
     # --- checkpoints
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        return self._inbox.state() | self._graph.state() | self._expired.state()
+        state: State = {"limits": np.array(StoredLimits(self.memory_mb, self._untracked_oversized), np.int64)}
+        for number, runner in self.runners.items():
+            state |= encode_node(number, runner.state())
+        return self.inbox.state() | state | {"purges": np.array(sorted(self._pending_purges), np.int64)}
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self._inbox.restore(arrays)
-        self._graph.restore(arrays)
-        self._expired.restore(arrays)
+        self.inbox.restore(arrays)
+        self._pending_purges = set(arrays["purges"].tolist())
+        limits = StoredLimits(*arrays["limits"].tolist())
+        self._untracked_oversized = limits.untracked_oversized
+        self.set_memory(limits.memory_mb)
+        for number, runner in self.runners.items():
+            runner.restore(decode_node(number, arrays))
+        self.update_statuses(self.runners)
+
+
+def _list_edges(view: PlannedView) -> list[Edges]:
+    numbers = {node: number for number, node in enumerate(view.nodes)}
+    edges: dict[Node, Edges] = {}
+    for node, number in numbers.items():
+        is_receiver = isinstance(node, Exchange | ViewScan)
+        sources = (number,) if is_receiver else tuple(numbers[source] for source in node.inputs)
+        edges[node] = Edges((TABLE,) if isinstance(node, Scan) else sources, [], [])
+        for source in node.inputs:
+            (edges[source].exchanges if is_receiver else edges[source].readers).append(number)
+    return list(edges.values())
+
+
+def list_ancestors(view: PlannedView) -> list[frozenset[int]]:
+    """Return for each node its own number, and those of the nodes that it depends on, as far as the nearest exchanges."""
+    ancestors: dict[Node, frozenset[int]] = {}
+    for number, node in enumerate(view.nodes):
+        inputs = () if isinstance(node, Exchange) else node.inputs
+        ancestors[node] = frozenset([number]).union(*(ancestors[one] for one in inputs))
+    return list(ancestors.values())
 
 
 def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:
@@ -271,7 +398,7 @@ def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:
 
 
 def serialize_for_scan(scan: ViewScan, last_changes: pa.Table) -> pa.Buffer:
-    """Return what a reader must `Dataflow.admit` for changes of a view. Its size follows from the rows alone."""
+    """Return what a reader must `Inbox.admit` for changes of a view. Its size follows from the rows alone."""
     changes = name_results(scan.view, last_changes).select([ID, SIGN, *(scan.fields[one] for one in scan.columns)])
     return serialize_taken(changes, np.arange(len(changes)))
 

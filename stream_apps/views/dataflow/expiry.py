@@ -11,8 +11,9 @@ from fluvial.declare.digest_suffixes import list_stored_forms
 from fluvial.stream_apps.checkpoints.frozen_states import FROZEN
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.dataflow.dataflow import Dataflow
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
-from fluvial.stream_apps.views.dataflow.graph import NodeGraph
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerWrapper, Status
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep, list_first_steps
@@ -25,29 +26,20 @@ from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.events import EventTable
-from fluvial.stream_apps.views.tables.stored import StoredTable
 
 
-class ExpiredEvents:
-    """Keeps the frozen states of a graph's first steps, and applies the horizons to all its nodes.
+class NodeExpiry:
+    """Keeps the frozen states of a dataflow's first steps, and applies the horizons to all its nodes."""
 
-    Attributes:
-        horizons: those that the nodes have applied, by table.
-        frozen: the frozen states, by the numbers of their nodes.
-        inherited: what a node that has begun with a frozen state has yet to pass on: those rows, and then their changes.
-    """
-
-    def __init__(
-        self, view: PlannedView, place: str, graph: NodeGraph, workspace: Workspace, table: StoredTable | None
-    ) -> None:
+    def __init__(self, view: PlannedView, place: str, dataflow: Dataflow, workspace: Workspace) -> None:
         self._view = view
         self._place = place
-        self._graph = graph
+        self._dataflow = dataflow
         self._workspace = workspace
-        self._empty_table = table
-        self.horizons: dict[str, int] = {}
-        self.frozen: dict[int, FrozenState] = {}
-        self.inherited: dict[int, ChangeQueue] = {}
+        self._horizons: dict[str, int] = {}  # those that the nodes have applied, by table
+        self._frozen: dict[int, FrozenState] = {}  # by the numbers of their nodes
+        # What a node that has begun with a frozen state has yet to pass on: those rows, and then their changes.
+        self._inherited: dict[int, ChangeQueue] = {}
 
     @cached_property
     def _first_steps(self) -> dict[int, FirstStep]:
@@ -55,16 +47,16 @@ class ExpiredEvents:
         return {self._view.nodes.index(step.node): step for step in steps if step.scan.table == self._place}
 
     def _open_frozen(self, number: int) -> FrozenState:
-        assert self._empty_table is not None
-        if number not in self.frozen:
+        if number not in self._frozen:
             step = self._first_steps[number]
-            frozen = self.frozen[number] = FrozenState(step, self._workspace, self._empty_table)
-            queue = self.inherited[number] = ChangeQueue(self._workspace, [ID, SIGN, *step.node.columns])
-            self._graph.runners[number] = FirstStepRunner(self._graph.runners[number], frozen, queue, self.horizons)
-        return self.frozen[number]
+            frozen = self._frozen[number] = FrozenState(step, self._workspace, self._dataflow.partition)
+            queue = self._inherited[number] = ChangeQueue(self._workspace, [ID, SIGN, *step.node.columns])
+            runners = self._dataflow.runners
+            runners[number] = FirstStepRunner(runners[number], frozen, queue, self._horizons)
+        return self._frozen[number]
 
     def inherit(self, horizon_ms: int, states: Mapping[str, Arrays]) -> None:
-        """See `Dataflow.inherit`."""
+        """Let new nodes begin with the frozen states that there are at the table's horizon, by the digests of their steps."""
         for number, step in self._first_steps.items():
             frozen = self._open_frozen(number)
             if step.digest not in states:
@@ -73,15 +65,15 @@ class ExpiredEvents:
                 frozen.began_late = frozen.complete_from is None
                 continue
             frozen.restore(states[step.digest])
-            self._graph.runners[number].restore(arrays_of(frozen.runner.state()))
-            queue = self.inherited[number]
+            self._dataflow.runners[number].restore(arrays_of(frozen.runner.state()))
+            queue = self._inherited[number]
             for rows in frozen.runner.stores[-1].scan():
                 queue.append(rows)
                 queue.spill()
-        self._graph.update_statuses(self.frozen)
+        self._dataflow.update_statuses(self._frozen)
 
     def freeze(self, table: EventTable, horizon_ms: int, report_progress: Callable[[], None]) -> None:
-        """See `Dataflow.freeze`."""
+        """Add the events that a table is about to drop to the frozen states."""
 
         def read_events() -> Iterator[pa.Table]:
             for events in table.scan_before(horizon_ms):
@@ -90,42 +82,52 @@ class ExpiredEvents:
 
         for number in self._first_steps:
             # A step whose checkpoint had no frozen state has missed events. A rebuild must not take it for complete.
-            if number in self.frozen or not table.history.horizon_ms:
-                self._open_frozen(number).add_events(read_events(), self._graph.memory_mb)
+            if number in self._frozen or not table.history.horizon_ms:
+                self._open_frozen(number).add_events(read_events(), self._dataflow.memory_mb)
+
+    def erase_frozen(self, mark: ErasureMark, removals: pa.Table) -> None:
+        """Apply an erasure, which has removed these rows from the table, to the frozen states."""
+        for frozen in self._frozen.values():
+            frozen.erase(mark, removals)
+        self._dataflow.update_statuses(self._frozen)
 
     def expire(self, horizons: Mapping[str, int], clock_ms: int, declared_views: Sequence[PlannedView]) -> None:
-        """See `Dataflow.expire`."""
-        if horizons == self.horizons:
+        """Drop what no later change can reach, at the end of an epoch. The declared views only matter to rebuilds."""
+        if horizons == self._horizons:
             return
-        self.horizons.clear()  # the runners of first steps share it
-        self.horizons.update(horizons)
+        self._horizons.clear()  # the runners of first steps share it
+        self._horizons.update(horizons)
         frontiers = Frontiers(self._view, horizons, clock_ms)
-        for runner in self._graph.runners.values():
+        for runner in self._dataflow.runners.values():
             runner.unwrap().expire(frontiers)
-        for frozen in self.frozen.values():
+        for frozen in self._frozen.values():
             if (cutoffs := frontiers.cutoffs.get(frozen.step.node)) is not None:
                 is_lasting = frozen.step.digest in list_lasting_totals(declared_views)
                 frozen.expire(replace(cutoffs, output=None) if is_lasting else cutoffs)
 
+    def describe_frozen(self) -> dict[str, State]:
+        """Return what each frozen state lacks, by the digest of its step, in the order of the nodes."""
+        return {one.step.digest: one.describe_completeness() for _, one in sorted(self._frozen.items())}
+
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        state: State = {f"horizon.{table}": np.array([time], np.int64) for table, time in self.horizons.items()}
-        for number, frozen in self.frozen.items():
+        state: State = {f"horizon.{table}": np.array([time], np.int64) for table, time in self._horizons.items()}
+        for number, frozen in self._frozen.items():
             state |= with_prefix(f"{FROZEN}.{number}.{frozen.step.digest}", frozen.state())
-            state |= with_prefix(f"inherited.{number}", self.inherited[number].state())
+            state |= with_prefix(f"inherited.{number}", self._inherited[number].state())
         return state
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self.horizons |= {table: int(times[0]) for table, times in part_of("horizon", arrays).items()}
+        self._horizons |= {table: int(times[0]) for table, times in part_of("horizon", arrays).items()}
         for number, step in self._first_steps.items() if part_of(FROZEN, arrays) else ():
             stored_states = (
                 part_of(f"{FROZEN}.{number}.{digest}", arrays) for digest in list_stored_forms(step.digest)
             )
             if frozen_arrays := next(filter(None, stored_states), None):
                 self._open_frozen(number).restore(frozen_arrays)
-                self.inherited[number].restore(part_of(f"inherited.{number}", arrays))
-        self._graph.update_statuses(self.frozen)
+                self._inherited[number].restore(part_of(f"inherited.{number}", arrays))
+        self._dataflow.update_statuses(self._frozen)
 
 
 class FirstStepRunner(RunnerWrapper):
@@ -155,9 +157,10 @@ class FirstStepRunner(RunnerWrapper):
 
     @property
     def status(self) -> Status:
+        status = self._inner.status
         if len(self._frozen.stale_scopes):
-            return self._inner.status._replace(is_dirty=True, needs_table=True)
-        return self._inner.status._replace(is_dirty=True) if self._inherited else self._inner.status
+            status = status._replace(is_dirty=True, needs_table=True)
+        return status._replace(is_dirty=True, is_inheriting=True) if self._inherited else status
 
     def list_stores(self) -> Sequence[Store]:
         return [*self._inner.list_stores(), *self._frozen.runner.stores]

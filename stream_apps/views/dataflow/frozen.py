@@ -12,10 +12,9 @@ from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.frozen_states import BEGAN_LATE, COMPLETE_FROM, read_complete_from
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.dataflow.graph import NodeGraph, RefreshRequest
+from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
-from fluvial.stream_apps.views.nodes.factory import TABLE
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
@@ -27,7 +26,6 @@ from fluvial.stream_apps.views.storage.portions import cut_portions
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.packing import open_projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 _NO_SCOPES = np.zeros(0, np.int64)
@@ -42,34 +40,33 @@ class FrozenState:
         stale_scopes: those in which the node needs `correct` after an erasure.
     """
 
-    def __init__(self, step: FirstStep, workspace: Workspace, table: StoredTable) -> None:
+    def __init__(self, step: FirstStep, workspace: Workspace, partition: int) -> None:
         self.step = step
         self._workspace = workspace
-        self._projection = open_projection(step.plan, step.scan.table)
-        self._graph, self.runner = self._open_copy(table)
+        self._partition = partition
+        self._dataflow, self.runner = self._open_copy()
         self.complete_from: int | None = None
         self.began_late = False
         self.stale_scopes: I64 = _NO_SCOPES
 
-    def _open_copy(self, table: StoredTable) -> tuple[NodeGraph, NodeRunner]:
+    def _open_copy(self) -> tuple[Dataflow, NodeRunner]:
         """Return empty copies of the nodes from the table to the step, and the runner of the last."""
-        graph = NodeGraph(self.step.plan, self.step.scan.table, table.partition, self._workspace, is_append_only=True)
-        return graph, graph.runners[max(graph.runners)].unwrap()
+        step = self.step
+        dataflow = Dataflow(step.plan, step.scan.table, self._partition, self._workspace, None, is_append_only=True)
+        return dataflow, dataflow.runners[max(dataflow.runners)].unwrap()
 
     def add_events(self, events: Iterable[pa.Table], memory_mb: int) -> None:
         """Add events that expire, in the order of their ids."""
-        self._feed(self._graph, events, memory_mb)
+        self._feed(self._dataflow, events, memory_mb)
 
-    def _feed(self, graph: NodeGraph, events: Iterable[pa.Table], memory_mb: int) -> None:
+    def _feed(self, dataflow: Dataflow, events: Iterable[pa.Table], memory_mb: int) -> None:
         """The node itself has reported the failures."""
-        graph.set_memory(memory_mb)
-        request = RefreshRequest(is_backlog=False)
+        dataflow.set_memory(memory_mb)
         names = [ID, SIGN, *self.step.plan.fields_of(self.step.scan.table)]
         for portion in cut_portions(rows.select(names) for rows in events):
-            if len(portion):
-                graph.run({TABLE: self._projection.consolidate(self._projection.project(portion))}, request)
-            while graph.status.is_dirty:
-                graph.run({}, request)
+            dataflow.inbox.receive_rows(portion)
+            while dataflow.is_dirty:
+                dataflow.refresh(RefreshRequest(is_backlog=False))
 
     def expire(self, cutoffs: NodeCutoffs) -> None:
         """Drop the rows that the node has dropped."""
@@ -79,14 +76,14 @@ class FrozenState:
 
     # --- erasures
 
-    def erase(self, mark: ErasureMark, removals: pa.Table, table: StoredTable) -> None:
+    def erase(self, mark: ErasureMark, removals: pa.Table) -> None:
         """Drop the groups and the leading rows of an id. Note where the node will miss that, or its expired events."""
         node = self.step.node
         columns = self.step.list_erasable_columns(mark.column)
         scopes = [self.stale_scopes, *(self._drop_id(mark, column) for column in columns)]
         if name_stored_rows(node) == "output":
-            graph, of_removals = self._open_copy(table)
-            self._feed(graph, [with_sign(removals, ADDED)], self._graph.memory_mb)
+            dataflow, of_removals = self._open_copy()
+            self._feed(dataflow, [with_sign(removals, ADDED)], self._dataflow.memory_mb)
             for rows in of_removals.stores[-1].scan():
                 frozen_rows = self.runner.stores[-1].read(_cover_scopes(np.unique(numbers_of(rows, SCOPE))))
                 scopes.append(numbers_of(frozen_rows, SCOPE))
@@ -111,9 +108,9 @@ class FrozenState:
 
     def correct(self, stores: Sequence[Store], table: StoredTable, horizons: Mapping[str, int]) -> pa.Table:
         """Compute the stale scopes of the node from this state and the table, and return the changes of its output."""
-        graph, exact = self._open_copy(table)
+        dataflow, exact = self._open_copy()
         exact.restore(arrays_of(self.runner.state()))
-        self._feed(graph, table.scan(), self._graph.memory_mb)
+        self._feed(dataflow, table.scan(), self._dataflow.memory_mb)
         exact.expire(Frontiers(self.step.plan, horizons, 0))
         regions = _cover_scopes(self.stale_scopes)
         self.stale_scopes = _NO_SCOPES
@@ -134,14 +131,18 @@ class FrozenState:
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        return {**self.describe_completeness(), "stale": self.stale_scopes, **with_prefix("nodes", self._graph.state())}
+        return {
+            **self.describe_completeness(),
+            "stale": self.stale_scopes,
+            **with_prefix("nodes", self._dataflow.state()),
+        }
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned, also for a step of another view with the same digest."""
         self.complete_from = read_complete_from(arrays)
         self.began_late = BEGAN_LATE in arrays
         self.stale_scopes = arrays["stale"].copy()
-        self._graph.restore(part_of("nodes", arrays))
+        self._dataflow.restore(part_of("nodes", arrays))
 
 
 def _cover_scopes(scopes: I64) -> Regions:

@@ -1,21 +1,25 @@
 """The input that the nodes of a view have not got yet."""
 
+from collections.abc import Mapping
+
 import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.dataflow.graph import NodeGraph
-from fluvial.stream_apps.views.nodes.factory import TABLE
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Node
+from fluvial.stream_apps.views.nodes.runner import NodeRunner, Status
+from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN, Map, Node
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import consolidate, has_removals, measure_rows
 from fluvial.stream_apps.views.storage.portions import can_grow
-from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.packing import can_wait, open_projection
 from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
+
+# The channel on which the changes of the table arrive. That of an exchange or another view is the number of its node.
+TABLE = -1
 
 
 class Inbox:
@@ -26,24 +30,45 @@ class Inbox:
     """
 
     def __init__(
-        self, view: PlannedView, place: str, graph: NodeGraph, workspace: Workspace, table: StoredTable | None
+        self,
+        view: PlannedView,
+        place: str,
+        runners: Mapping[int, NodeRunner],
+        workspace: Workspace,
+        table: StoredTable | None,
     ) -> None:
         self._view = view
-        self._graph = graph
+        self._runners = runners
         self._workspace = workspace
         self._empty_table = table
         self._fold = view.fold_of(place)
-        self.projection = Projection(()) if table is None else open_projection(view, place)
+        self.projection = Projection(()) if place == SHUFFLE else open_projection(view, place)
         self.changes: dict[int, list[Segment]] = {}
         self.backfill: StoredTable | None = None
         self._next_chunk = 0
+        consolidating = {view.nodes[number] for number, runner in runners.items() if runner.traits.consolidates}
+        # The nodes of whose changes a reader needs the net effect.
+        self._consolidated = {view.nodes[-1]}.union(*(node.inputs for node in view.nodes if node not in consolidating))
         # Each of these decides where portions end, so earlier plans must do without.
         self.reads_ahead = self._collects_events = self._reads_in_file_order = False
-        if view.batches_backlogs and table is not None:
-            traits = [runner.traits for runner in graph.runners.values() if runner.stores]
+        if view.batches_backlogs and place != SHUFFLE:
+            traits = [runner.traits for runner in runners.values() if runner.stores]
             self.reads_ahead = bool(traits) and all(one.is_aggregate for one in traits)
             self._collects_events = not view.tables[place].primary_key and not all(one.is_row_by_row for one in traits)
             self._reads_in_file_order = not any(one.needs_event_order for one in traits)
+
+    def begin_with(self, table: StoredTable) -> None:
+        """Make the rows of a table the first input. It must not have received anything."""
+        self.backfill = table.fork()
+
+    def receive_rows(self, changes: pa.Table) -> None:
+        """Keep changes of the table for the next refresh."""
+        if len(changes):
+            self.admit(TABLE, Segment(self._workspace, serialize_rows(self.projection.project(changes)), is_brief=True))
+
+    def admit(self, channel: int, segment: Segment) -> None:
+        """Keep changes for the next refresh: those of an exchange, of another view, or the `projection` of the table's."""
+        self.changes.setdefault(channel, []).append(segment)
 
     @property
     def has_table_rows(self) -> bool:
@@ -72,21 +97,23 @@ class Inbox:
         rows = pa.concat_tables(inputs)
         return {TABLE: rows.combine_chunks() if self._reads_in_file_order else self.projection.consolidate(rows)}
 
-    def can_collect_more(self) -> bool:
+    def can_collect_more(self, status: Status) -> bool:
         """Return whether a backlog should add changes of the table first. A view often reads only a few of their columns."""
         if TABLE not in self.changes:
             return False
         if self._fold:
             return can_wait(self._open_table_changes())
-        if not self._collects_events or self._graph.status.is_splitting or self._graph.status.is_behind:
+        if not self._collects_events or status.is_splitting or status.is_behind:
             return False
         changes = self._open_table_changes()
         return can_grow(len(changes), measure_rows(changes))
 
     def find_blocking_fold(self) -> Node | None:
         """Return the node that must apply its sorted packs before it can take the removals that wait here, if any."""
-        is_sorting = self._fold is not None and self._graph.statuses[self._view.nodes.index(self._fold)].is_sorting
-        return self._fold if is_sorting and TABLE in self.changes and has_removals(self._open_table_changes()) else None
+        if self._fold is None or TABLE not in self.changes:
+            return None
+        is_sorting = self._runners[self._view.nodes.index(self._fold)].status.is_sorting
+        return self._fold if is_sorting and has_removals(self._open_table_changes()) else None
 
     def take_changes(self) -> dict[int, pa.Table]:
         """Remove and return the changes of each channel."""
@@ -102,8 +129,7 @@ class Inbox:
             return self.projection.consolidate(self._open_table_changes())
         names = [ID, SIGN, *self._view.nodes[channel].columns]
         changes = pa.concat_tables(segment.open(names) for segment in self.changes[channel])
-        _, readers, exchanges = self._graph.edges[channel]
-        if readers and not exchanges and all(self._graph.runners[reader].traits.consolidates for reader in readers):
+        if self._view.nodes[channel] not in self._consolidated:
             return changes  # unlike that of a table's changes, their order follows from the log
         return consolidate(changes)
 
@@ -127,6 +153,5 @@ class Inbox:
             self.backfill = self._empty_table.fork()
             self.backfill.restore(part_of("backfill.fork", arrays))
         for channel, number in sorted(tuple(map(int, name.split("."))) for name in part_of("inbox", arrays)):
-            if channel == TABLE or channel in self._graph.edges[channel].sources:  # the others are queues of maps
-                segment = Segment.of_state(self._workspace, arrays[f"inbox.{channel}.{number}"])
-                self.changes.setdefault(channel, []).append(segment)
+            if channel == TABLE or not isinstance(self._view.nodes[channel], Map):  # a map restores its own queue
+                self.admit(channel, Segment.of_state(self._workspace, arrays[f"inbox.{channel}.{number}"]))

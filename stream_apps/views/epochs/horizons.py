@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.dataflow.dataflow import TABLE
+from fluvial.stream_apps.views.dataflow.inbox import TABLE
 from fluvial.stream_apps.views.messages.shuffle import Sender
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView

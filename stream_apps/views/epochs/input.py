@@ -14,8 +14,8 @@ import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.dataflow.dataflow import TABLE, Dataflow
-from fluvial.stream_apps.views.dataflow.graph import list_ancestors
+from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, list_ancestors
+from fluvial.stream_apps.views.dataflow.inbox import TABLE
 from fluvial.stream_apps.views.epochs.alignment import Aligner, EpochEnd
 from fluvial.stream_apps.views.epochs.horizons import Horizons
 from fluvial.stream_apps.views.epochs.recent import RecentChanges
@@ -168,9 +168,9 @@ class EpochInput:
     # --- input
 
     def begin_with(self, table: StoredTable) -> None:
-        """See `Dataflow.begin_with`."""
+        """See `Inbox.begin_with`."""
         if self._dataflow.reads_table:
-            self._dataflow.begin_with(table)
+            self._dataflow.inbox.begin_with(table)
         else:
             self._is_epoch_open = True
 
@@ -198,10 +198,10 @@ class EpochInput:
             self._recent.append(store_changes() if store_changes else changes)
             return
         self._recent.note_taken(changes)
-        if store_changes and self._dataflow.projection.only_selects:
-            self._dataflow.admit(TABLE, store_changes())
+        if store_changes and self._dataflow.inbox.projection.only_selects:
+            self._dataflow.inbox.admit(TABLE, store_changes())
         else:
-            self._dataflow.receive_rows(changes)
+            self._dataflow.inbox.receive_rows(changes)
 
     def _must_rows_wait(self) -> bool:
         return not self.is_local or self._is_blocked(_TABLE_SENDER) or bool(self._recent)
@@ -214,7 +214,7 @@ class EpochInput:
             self._is_epoch_open = True
             return
         if len(removals):
-            inputs = self._dataflow.projection.project_erasure(removals, table)
+            inputs = self._dataflow.inbox.projection.project_erasure(removals, table)
             self.receive(_TABLE_SENDER, Changes(serialize_rows(inputs)))
         self.receive(_TABLE_SENDER, Purge())
 
@@ -231,7 +231,7 @@ class EpochInput:
         if isinstance(entry, Purge):
             self._dataflow.purge(channel)
         else:
-            self._dataflow.admit(channel, entry)
+            self._dataflow.inbox.admit(channel, entry)
 
     def _is_blocked(self, sender: Sender) -> bool:
         return self._aligner.is_blocked(sender) or self._dataflow.is_backfilling
@@ -276,7 +276,7 @@ class EpochInput:
         if batches and not self._dataflow.reads_table:
             self._is_epoch_open = True
         elif batches:
-            inputs = pa.concat_tables(map(self._dataflow.projection.project, batches))
+            inputs = pa.concat_tables(map(self._dataflow.inbox.projection.project, batches))
             self.receive(_TABLE_SENDER, Changes(serialize_rows(inputs)))
 
     # --- refreshes
@@ -313,7 +313,7 @@ class EpochInput:
             yield
 
     def _advance_table(self, *, is_backlog: bool) -> None:
-        if self._dataflow.needs_table:
+        if self._dataflow.status.needs_table:
             # After an erasure, a node reads the present table again. So it first needs all changes up to that.
             self.skipped_epoch = self.newest_epoch
             self._aligner.give_up(self._aligner.newest)

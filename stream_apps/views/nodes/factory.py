@@ -1,4 +1,4 @@
-"""Chooses the runner of each node, and where its input comes from."""
+"""Chooses the runner of each node."""
 
 from collections.abc import Callable, Mapping
 
@@ -11,7 +11,7 @@ from fluvial.stream_apps.views.nodes.map_queue import MapRunner
 from fluvial.stream_apps.views.nodes.merging import MergeRunner
 from fluvial.stream_apps.views.nodes.outer_joining import OuterJoinRunner
 from fluvial.stream_apps.views.nodes.ranking import AppendOnlyTopNRunner
-from fluvial.stream_apps.views.nodes.recomputing import JoinRunner, RecomputeRunner
+from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.reducing import ReduceRunner
 from fluvial.stream_apps.views.nodes.remembering import FunctionMapRunner
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
@@ -24,8 +24,6 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.packing import Packer
 
-# The channel on which the changes of the table arrive. That of an exchange or another view is the number of its node.
-TABLE = -1
 _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
     nodes.Accumulate: AccumulateRunner,
     nodes.ClockFilter: ClockFilterRunner,
@@ -33,7 +31,7 @@ _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
     nodes.Distinct: AccumulateRunner,
     nodes.Exchange: ForwardRunner,
     nodes.Fold: WindowAggregateRunner,
-    nodes.Join: JoinRunner,
+    nodes.Join: RecomputeRunner,
     nodes.Leaders: AppendOnlyTopNRunner,
     nodes.Map: MapRunner,
     nodes.Merge: MergeRunner,
@@ -62,11 +60,3 @@ def open_runner(
     if not isinstance(node, nodes.Recompute) or isinstance(node, nodes.ClockFilter) or not can_sort(node, view.types):
         return runner
     return PackSorter(runner, Packer(view, node)) if isinstance(node, nodes.Fold) else BacklogSorter(runner)
-
-
-def list_sources(view: PlannedView, node: nodes.Node) -> tuple[int, ...]:
-    """Return the channel that a node reads, or else the numbers of its inputs."""
-    if isinstance(node, nodes.Scan):
-        return (TABLE,)
-    is_receiver = isinstance(node, nodes.Exchange | nodes.ViewScan)
-    return tuple(map(view.nodes.index, [node] if is_receiver else node.inputs))

@@ -25,7 +25,7 @@ from fluvial.stream_apps.views.plan.memory_meter import (
     LimitExceededError,
     Limits,
 )
-from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, UNLIMITED, Access, Recompute
+from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, UNLIMITED, Access, Join, Recompute
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     Failure,
@@ -77,11 +77,11 @@ class RecomputeRunner(NodeRunner):
 
     _node: Recompute
     traits = RunnerTraits(tracks_oversized=True)
-    # Whether its output can have many times the rows of its inputs.
-    _multiplies = False
 
     def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
         super().__init__(node, types, workspace, partition)
+        # Whether its output can have many times the rows of its inputs.
+        self._multiplies = isinstance(node, Join)
         self._identity = [column for column in node.select if column.startswith(IDENTITY)]
         self._values = [column for column in node.select if column in types and column not in KEY_COLUMNS]
         self._query = f"SELECT {select_list(node.select, types)} {node.clauses}"
@@ -385,9 +385,3 @@ class RecomputeRunner(NodeRunner):
         progress = _Progress(*arrays["progress"].tolist())
         self._credit = progress.credit
         self._last_scope = progress.last_scope
-
-
-class JoinRunner(RecomputeRunner):
-    """Runs the joins that are no `DeltaJoin`, such as ``ASOF``."""
-
-    _multiplies = True

@@ -33,6 +33,7 @@ class Status(NamedTuple):
     is_behind: bool = False  # waiting would not reduce that work
     is_sorting: bool = False  # its input waits on disk for the end of a backlog
     is_splitting: bool = False  # its input waits because it was too large for one statement
+    is_inheriting: bool = False  # it has yet to pass on rows of the frozen state with which it began
     needs_table: bool = False  # it waits until it can read its input again
     needs_memory: bool = False  # a higher limit may bring back what it has left out
     oversized: int = 0  # the rows and groups that are left out because they exceed a limit
@@ -136,7 +137,7 @@ class NodeRunner:
 
 
 class RunnerWrapper(NodeRunner):
-    """Stands in for a runner, in order to hold back its input or to add to its output."""
+    """Holds back a runner's input, or adds to its output. For anything but refreshes and state, callers `unwrap` it."""
 
     def __init__(self, inner: NodeRunner) -> None:
         super().__init__(inner._node, inner._types, inner._workspace, inner._partition)
@@ -148,17 +149,8 @@ class RunnerWrapper(NodeRunner):
         has_work = any(changes is not None for changes in inputs) or self._inner.status.is_dirty
         return self._inner.refresh(inputs, context) if has_work else None
 
-    def read_output(self, inputs: Sequence[Rows]) -> Rows:
-        return self._inner.read_output(inputs)
-
     def unwrap(self) -> NodeRunner:
         return self._inner.unwrap()
-
-    def set_clock(self, time_ms: int) -> None:
-        self._inner.set_clock(time_ms)
-
-    def set_memory(self, memory_mb: int) -> None:
-        self._inner.set_memory(memory_mb)
 
     def forget_keys(self) -> None:
         self._inner.forget_keys()

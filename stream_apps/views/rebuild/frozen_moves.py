@@ -36,7 +36,7 @@ class FrozenMove:
     def __init__(
         self, step: FirstStep, workspace: Workspace, tables: Sequence[StoredTable], choose: ChoosePartitions
     ) -> None:
-        self.states = [FrozenState(step, workspace, table) for table in tables]
+        self.states = [FrozenState(step, workspace, table.partition) for table in tables]
         self.split_scopes = 0
         self._step = step
         self._table = tables[0]

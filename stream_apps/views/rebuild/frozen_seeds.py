@@ -43,7 +43,7 @@ class FrozenSeeds:
 
     def _load(self, step: FirstStep, former: FormerPartition) -> FrozenState:
         table = open_table(self._recipe.step.table, self._workspace, former.number)
-        state = FrozenState(step, self._workspace, table)
+        state = FrozenState(step, self._workspace, former.number)
         if not former.history.horizon_ms:
             return state
         source, component = self._expired.load_source(step, former.number)
@@ -61,7 +61,7 @@ class FrozenSeeds:
     def _apply_update(self, states: Iterable[FrozenState], first_offset: int, update: TableUpdate, offset: int) -> None:
         for state in states if offset >= first_offset else ():
             if update.erased is not None and update.records.erasure is not None:
-                state.erase(update.records.erasure, update.erased, update.table)
+                state.erase(update.records.erasure, update.erased)
             if update.before_expiry is not None:
                 state.add_events(update.before_expiry.scan_before(update.records.horizon_ms), self._memory_mb)
 

@@ -47,7 +47,7 @@ class MarkRequests:
             is_bystander=all(runner is not own and runner.input.is_in_epoch for runner in dirty),
             needs_mark=bool(due),
             rest_seconds=max(map(_choose_rest, runners)),
-            clock_due_ms=min(runner.dataflow.clock_due_ms for runner in runners),
+            clock_due_ms=min(runner.dataflow.status.clock_due_ms for runner in runners),
             newest_change_ms=max(newest_event_ms, *(runner.input.newest_change_ms for runner in runners)),
             awaited_ms=max(runner.input.awaited_ms for runner in runners),
             newest_scanned_epoch=max((runner.input.newest_epoch for runner in scanned), default=0),
@@ -92,7 +92,7 @@ class MarkRequests:
         memory_mb = self._context.settings.view_memory_mb
         if not runner.input.is_local:
             return memory_mb != runner.dataflow.memory_mb
-        return memory_mb > runner.dataflow.memory_mb and runner.dataflow.needs_memory
+        return memory_mb > runner.dataflow.memory_mb and runner.dataflow.status.needs_memory
 
     def _needs_alert_mark(self, runner: ViewRunner) -> bool:
         """Return whether alerts are pending that the end of no epoch would update."""
@@ -126,7 +126,7 @@ class MarkRequests:
 
 def _can_continue(runner: ViewRunner) -> bool:
     """Return whether a refresh gets it further, without a new epoch."""
-    return runner.input.is_due or runner.dataflow.is_behind or runner.dataflow.needs_table
+    return runner.input.is_due or runner.dataflow.is_behind or runner.dataflow.status.needs_table
 
 
 def _choose_rest(runner: ViewRunner) -> float:

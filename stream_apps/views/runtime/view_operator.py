@@ -138,7 +138,7 @@ class ViewOperator(Operator):
         assert self.table is not None
         if self._differs_from == source.generation:
             return False
-        projections = (runner.dataflow.projection for runner in self.runners if runner.dataflow.reads_table)
+        projections = (runner.dataflow.inbox.projection for runner in self.runners if runner.dataflow.reads_table)
         compared = list(dict.fromkeys(column for projection in projections for column in projection.compared))
         with self._locating_errors():
             if self.table.has_same_rows(source.table, compared):
@@ -340,7 +340,7 @@ class ViewOperator(Operator):
         if self.table is not None and not self.shares:
             summary[SOURCE_HISTORY] = self.table.history.to_json()
         if self.table is not None and self.table.history.horizon_ms:
-            states = dict(item for runner in self.runners for item in runner.dataflow.describe_frozen().items())
+            states = dict(item for runner in self.runners for item in runner.expiry.describe_frozen().items())
             summary |= summarize_frozen(self.table.history.horizon_ms, states)
         if self.progress.has_barriers or self.view.sorts_backlogs:
             summary[FORMAT_FIELD] = VIEW_CHECKPOINT_FORMAT

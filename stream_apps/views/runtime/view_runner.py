@@ -22,6 +22,7 @@ from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, OperatorContext
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, Refreshed, RefreshRequest, serialize_for_scan
+from fluvial.stream_apps.views.dataflow.expiry import NodeExpiry
 from fluvial.stream_apps.views.epochs.input import EpochInput
 from fluvial.stream_apps.views.epochs.outbox import Outbox
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
@@ -137,6 +138,7 @@ class ViewRunner:
         declared = next((step.table for step in context.plan.tables), view.tables.get(place))
         table = None if declared is None else open_table(declared, workspace, context.partition)
         self.dataflow = Dataflow(view, place, context.partition, workspace, table)
+        self.expiry = NodeExpiry(view, place, self.dataflow, workspace)
         self.input = self.input_class(view, place, self.dataflow, workspace, context.partitions)
         self._outbox = Outbox(workspace, view)
         self._holds_output = view.has_transient_rows
@@ -202,8 +204,8 @@ class ViewRunner:
         digest = hashlib.blake2b(repr(table.history.to_json()).encode(), digest_size=7)
         if horizon_ms := table.history.horizon_ms:
             self.input.horizons.add_mark(-1, horizon_ms)
-            self.dataflow.inherit(horizon_ms, frozen)
-            digest.update(repr([step in frozen for step in self.dataflow.describe_frozen()]).encode())
+            self.expiry.inherit(horizon_ms, frozen)
+            digest.update(repr([step in frozen for step in self.expiry.describe_frozen()]).encode())
         for page in (page for run in table.store.runs for page in run.pages):
             digest.update(page.statistics)
         self._extend_lineage(int.from_bytes(digest.digest()))
@@ -256,11 +258,11 @@ class ViewRunner:
                 self._extend_lineage(records.checksum)
                 self.input.receive_rows(update.changes, update.store_changes)
             if update.erased is not None and records.erasure is not None:
-                self.dataflow.erase_frozen(records.erasure, update.erased, update.table)
+                self.expiry.erase_frozen(records.erasure, update.erased)
                 self.input.receive_erasure(update.erased, update.table)
             row = records.last_record
             if update.before_expiry is not None:
-                self.dataflow.freeze(update.before_expiry, records.horizon_ms, flow.report_progress)
+                self.expiry.freeze(update.before_expiry, records.horizon_ms, flow.report_progress)
                 self.input.horizons.add_mark(int(flow.records.offset[row]), records.horizon_ms)
                 outcome.has_new_progress = True
             trigger = RefreshCause.BARRIER if self._receive_scanned(scanned, row) else None
@@ -362,7 +364,7 @@ class ViewRunner:
         computed = Refreshed()
         if self.dataflow.is_dirty:
             computed = self.dataflow.refresh(RefreshRequest(can_wait, open_channels, table, self.input.is_table_ahead))
-            self.has_sorted |= self.dataflow.is_sorting
+            self.has_sorted |= self.dataflow.status.is_sorting
         barriers = self.input.end_exchanges(open_channels) if is_due else {}
 
         # Rows are consistent once the nodes have processed all input of the epoch. No others may leave the partition.
@@ -382,7 +384,7 @@ class ViewRunner:
             refresh.ended_epoch = 0 if self.input.is_local else self.input.finished_epoch
         refresh.horizons = self.input.horizons.advance_to(max(barriers.values(), default=self.input.finished_epoch))
         if refresh.horizons and refresh.finished_before is not None:
-            self.dataflow.expire(refresh.horizons, time_of(self.input.finished_epoch), self._context.plan.views)
+            self.expiry.expire(refresh.horizons, time_of(self.input.finished_epoch), self._context.plan.views)
         refresh.failures = computed.failures
         refresh.messages = self._list_messages(computed, barriers, refresh.horizons.get(self._place, 0))
 
@@ -455,7 +457,7 @@ class ViewRunner:
             "recipients": np.frombuffer(",".join(self.recipients).encode(), np.uint8),
             **(self.alerts.state() if self.alerts else {}),
             **with_prefix("epochs", self.input.state()),
-            **with_prefix("nodes", self.dataflow.state()),
+            **with_prefix("nodes", self.dataflow.state() | self.expiry.state()),
             **with_prefix("epochs.outbox", self._outbox.state()),
             **(with_prefix("checksums", self._checksums.state()) if self._checksums else {}),
             **(with_prefix("input", self._receiver.state()) if self._place == SHUFFLE else {}),
@@ -468,6 +470,7 @@ class ViewRunner:
         if self.alerts is not None:
             self.alerts.restore(arrays)
         self.dataflow.restore(part_of("nodes", arrays))
+        self.expiry.restore(part_of("nodes", arrays))
         self.input.restore(part_of("epochs", arrays))
         self._outbox.restore(part_of("epochs.outbox", arrays))
         if self._checksums is not None:

@@ -8,7 +8,7 @@ from functools import cache
 import numpy as np
 import pytest
 
-from fluvial.stream_apps.views.dataflow.dataflow import TABLE
+from fluvial.stream_apps.views.dataflow.inbox import TABLE
 from fluvial.stream_apps.views.nodes import backlog_sorting
 from fluvial.stream_apps.views.storage import portions, store
 from fluvial.transport.messages import columns_of
@@ -68,7 +68,7 @@ def open_partitions(select):
 
 
 def is_sorting(partitions):
-    return any(flow.is_sorting for flow in partitions.flows.values())
+    return any(flow.status.is_sorting for flow in partitions.flows.values())
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -194,7 +194,7 @@ def test_each_stored_row_is_written_once(name, monkeypatch):
 def test_only_many_scattered_keys_are_sorted(choose_group, expected):
     partitions = open_partitions("SELECT n, max(power) AS peak FROM readings GROUP BY ALL")
     send_rounds(partitions, lambda second, key: {"meter": f"m{key}", "n": choose_group(second, key)})
-    assert partitions.flows["readings", 0].is_sorting == expected
+    assert partitions.flows["readings", 0].status.is_sorting == expected
 
 
 @pytest.mark.usefixtures("larger_portions")

@@ -82,7 +82,7 @@ def run_log(view, events, cuts, erased_at=None):
     outcomes = []
     for begin, end in pairwise(sorted({*cuts, *range(0, len(events), 100), len(events)})):
         changes = table.apply(pa.Table.from_pylist(events[begin:end], table.schema), np.arange(begin, end))
-        flow.receive_rows(changes)
+        flow.inbox.receive_rows(changes)
         for person in ("ann", "nobody") if end == erased_at else ():
             erase(flow, table, ErasureMark.of("person", [person]))
         if end % 100 == 0:
