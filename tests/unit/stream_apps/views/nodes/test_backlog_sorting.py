@@ -120,7 +120,7 @@ def replay(run, place, batch_records):
         records = log[first : first + batch_records]
         output = stage.process(columns_of(*place, records, first + len(records)))
         published += [(changes.offset, changes.rows.to_pylist()) for changes in output.changes]
-        sent += [sending for records in output.plain for sending in records.sendings]
+        sent += [record for records in output.plain for record in records._records]
         has_sorted |= any(branch.head.has_temporary_files for branch in stage.branches)
         state = stage.state()
         stage = run._new_stage(*place)
