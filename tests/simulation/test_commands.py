@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from fluvial.stream_apps import stage
+from fluvial.stream_apps import stage_state
 from fluvial.transport.gaps import GapPolicy
 from support.seeds import split_seeds
 from support.simulated import blocking
@@ -99,7 +99,7 @@ def test_discarded_state_of_a_left_out_view_is_found(monkeypatch: pytest.MonkeyP
     steps = ["expire", "leave out"]
     assert run_views(10, steps) == []
 
-    monkeypatch.setattr(stage, "select_left_out", lambda *arguments: {})
+    monkeypatch.setattr(stage_state, "select_left_out", lambda *arguments: {})
     assert "lacks records" in run_views(10, steps)[0]
 
     # As in version 0.3, the view also starts again from what is left of the log.

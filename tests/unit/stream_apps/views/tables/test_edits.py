@@ -3,6 +3,7 @@
 import random
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -239,5 +240,5 @@ def test_erasure_under_a_former_name_still_removes_rows():
     deployment.edit("CREATE TABLE t (id INT, customer TEXT) WITH (renamed_from = {'customer': 'buyer'})")
     mark = ErasureMark.of("buyer", ["a"])
     part = BatchSlice(np.zeros(0, np.int64), 0, 0, 0, 0, first_record=0, last_record=0, erasure=mark, refreshes={})
-    list(apply_slices(deployment.partition.table, None, [part]))
+    list(apply_slices(deployment.partition.table, mock.Mock(), [part]))
     assert deployment.read() == [{"id": 2, "customer": "b"}]
