@@ -52,11 +52,6 @@ class Branch:
         """All operators, in the order in which they process a batch."""
         return [self.head, *self.followers]
 
-    @property
-    def can_skip(self) -> bool:
-        """Whether it can continue after a gap. After one of its own, it would send other rows than those it sends for."""
-        return self.step.can_skip_records and (bool(self.head.shares) or not self.head.sends_for_others)
-
     def process(self, flow: Flow) -> None:
         """Pass a batch through the operators, and count its records."""
         for part in self.head.split(flow):

@@ -23,7 +23,7 @@ class GapAdvisor:
 
     def can_skip(self, gap: Gap) -> bool:
         """Return whether these steps could continue after the gap."""
-        return all(branch.can_skip for _, branch in self._find_branches(gap))
+        return all(_can_skip(stage, branch) for stage, branch in self._find_branches(gap))
 
     def describe_choices(self, gaps: Sequence[Gap]) -> str:
         """Return the possible commands."""
@@ -36,8 +36,8 @@ class GapAdvisor:
             f"compute the rows again: `fluvial apply --rebuild {tables}`, with --archive DIR if `fluvial archive` has the "
             "deleted events, or with --incomplete to do without them. Until then, the tables keep their rows"
         )
-        branches = (branch for gap in gaps for _, branch in self._find_branches(gap))
-        if views := ",".join(sorted({one.step.owner for one in branches if one.step.source and not one.can_skip})):
+        refusing = (one.step for gap in gaps for stage, one in self._find_branches(gap) if not _can_skip(stage, one))
+        if views := ",".join(sorted({step.owner for step in refusing if step.source})):
             return (
                 f"{views} cannot skip other records than the views that share the same work. Leave them out with "
                 f"--pipelines, and compute their rows again from the stored tables: `fluvial apply --rebuild {views}`"
@@ -83,6 +83,14 @@ class GapAdvisor:
     def _find_branches(self, gap: Gap) -> list[tuple[PartitionStage, Branch]]:
         stage = self.stages().get(TP(gap.topic, gap.partition))
         return [] if stage is None else [(stage, branch) for branch in stage.branches_before(gap.first)]
+
+
+def _can_skip(stage: PartitionStage, branch: Branch) -> bool:
+    """After a gap of its own, a view would send other rows than the views that send under the same names."""
+    head = branch.head
+    recipient = (head.name, stage.rebuilds.generation(head.name))
+    shares_names = head.sends_for or any(recipient in other.head.sends_for for other in stage.branches)
+    return branch.step.can_skip_records and (bool(head.shares) or not shares_names)
 
 
 def _span(gap: Gap, newest_ms: int) -> str:

@@ -181,6 +181,13 @@ class StageRebuilds:
         stored_owners = {self._owners.get(name) for name in stored}
         return {owner: rebuild for owner, rebuild in self._seeded.items() if owner not in stored_owners}
 
+    def read_events_of(self, view: str, others: Iterable[tuple[str, int]]) -> None:
+        """Let a view read the erased records that some generations of other views read. The erasure's mark removes them."""
+        skipped = self._skipped_by_views
+        for other, generation in others:
+            if other in skipped and generation == self.generation(other):
+                skipped[view] = np.intersect1d(skipped[view], skipped[other])
+
     def skip_same_events(self, table: str, view: str, first_offset: int) -> bool:
         """Return whether a table and a view ignore the same erased records from an offset on."""
         of_table = self._skipped_by_views[table]

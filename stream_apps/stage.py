@@ -319,6 +319,7 @@ class PartitionStage:
                 pause = Pause.after(error, flow.records.next_offset, branch.pause)
             else:
                 raise
+        flow.computed = None  # it may be the error, whose traceback refers to the flow
         self.replace_branches([branch], [branch.fall_back(pause, flow.records)])
         return []
 

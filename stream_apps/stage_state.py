@@ -46,6 +46,7 @@ class BranchCodec:
                 "arrays": operator.state(buffer),
                 **operator.summarize(),
                 **({SHARES: operator.shares} if operator.shares else {}),
+                **({"sends_for": others} if (others := operator.sends_for) else {}),
                 **({PAUSED: branch.pause.reason} if branch.pause else {}),
             }
             for branch in branches
@@ -65,6 +66,7 @@ class BranchCodec:
         stored = {branch: components[branch.head.name] for branch in branches if branch.head.name in components}
         for branch, component in stored.items():
             branch.next_offset = int(component["next_offset"])
+            self._rebuilds.read_events_of(branch.head.name, component.get("sends_for", ()))
         self.share_sources({branch: component["arrays"] for branch, component in stored.items()})
         missing = []
         for branch in list(branches):

@@ -55,7 +55,7 @@ class SuspendedOperator(Operator):
         self._components: Components = {
             name: dict(components[name]) for name in (operator.name, operator.shares) if name
         }
-        self._sends_for_others = operator.sends_for_others
+        self._sends_for = operator.sends_for
         self._ledger = operator.ledger()
         self._gauges = operator.gauges()
 
@@ -80,8 +80,8 @@ class SuspendedOperator(Operator):
         return {name: value for name, value in self._component.items() if name not in ("arrays", PAUSED)}
 
     @property
-    def sends_for_others(self) -> bool:
-        return self._sends_for_others
+    def sends_for(self) -> list[tuple[str, int]]:
+        return self._sends_for
 
     def ledger(self) -> dict[str, int] | None:
         return self._ledger

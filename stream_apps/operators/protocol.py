@@ -244,9 +244,9 @@ class Operator(ABC):
         """
 
     @property
-    def sends_for_others(self) -> bool:
-        """Whether other steps rely on records that it publishes in their names."""
-        return False
+    def sends_for(self) -> list[tuple[str, int]]:
+        """The other views, with their generations, in whose names it sends records. It must read the same events as they."""
+        return []
 
     def skip(self, offsets: int) -> None:
         """Note that it never gets the next offsets: Kafka has deleted them, and the user has accepted that."""

@@ -166,6 +166,12 @@ def name_recipient(view: str, generation: int) -> str:
     return f"{view}@{generation}"
 
 
+def parse_recipient(recipient: str) -> tuple[str, int]:
+    """Undo `name_recipient`."""
+    view, _, generation = recipient.rpartition("@")
+    return view, int(generation)
+
+
 def route_records(batch: StageBatch) -> Routes:
     """Return whom the records of a batch of the shared topic are for."""
     routes: Routes = defaultdict(list)

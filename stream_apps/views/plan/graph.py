@@ -5,8 +5,8 @@ readings ─┬─ hours ─┬─ days ── top_days        one group
           └─ latest                            another, which can run in a second thread
 """
 
-from collections.abc import Iterable, Mapping
-from typing import NamedTuple, Self
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
@@ -18,37 +18,14 @@ class Vertex(NamedTuple):
     digest: str
     outputs: tuple[str, ...]
 
-    @classmethod
-    def of(cls, view: PlannedView) -> Self:
-        """Return the vertex of a view's own nodes."""
-        return cls(view.name, view.digest, view.outputs)
 
-
-class GraphPlan(NamedTuple):
-    """The vertices of a topic, each after its inputs.
-
-    Attributes:
-        upstream: those on which each depends, directly or not.
-        groups: a number that is equal for connected vertices.
-    """
-
-    upstream: Mapping[Vertex, tuple[Vertex, ...]]
-    groups: Mapping[Vertex, int]
-
-
-def plan_graph(views: Iterable[PlannedView], topic: str) -> GraphPlan:
-    """Return the graph of some views, and of those that they read."""
-    upstream = {
-        Vertex.of(part): tuple(map(Vertex.of, list_parts(part, topic)[:-1]))
-        for view in views
-        for part in list_parts(view, topic)
-    }
-    groups: dict[Vertex, int] = {}
-    for number, (vertex, inputs) in enumerate(upstream.items()):
-        connected = {groups[other] for other in inputs}
-        groups |= {other: number for other, group in groups.items() if group in connected}
-        groups[vertex] = number
-    return GraphPlan(upstream, groups)
+def number_groups(views: Iterable[PlannedView], topic: str) -> dict[str, int]:
+    """Return a number for the name of each vertex. It is equal for those that are connected, in any of their plans."""
+    groups: dict[str, int] = {}
+    for number, view in enumerate(views):
+        connected = {groups.setdefault(part.name, number) for part in list_parts(view, topic)}
+        groups |= {name: number for name, group in groups.items() if group in connected}
+    return groups
 
 
 def list_parts(view: PlannedView, topic: str) -> list[PlannedView]:

@@ -6,6 +6,7 @@ Its output is the same either way, so workers need not agree on that moment.
 
 A shuffled record names its recipients. A runner that has replaced another sends for both from then on, and so do all its later
 copies. So receivers cannot tell that a view has left its sender for a while, and go on sharing their own work.
+This needs all copies to read the same events: see `Operator.sends_for`.
 """
 
 import time
@@ -26,7 +27,7 @@ from fluvial.stream_apps.operators.protocol import Flow
 from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.spare_thread import has_spare_thread, run_jobs
 from fluvial.stream_apps.views.messages.shuffle import Routes
-from fluvial.stream_apps.views.plan.graph import plan_graph
+from fluvial.stream_apps.views.plan.graph import number_groups
 from fluvial.stream_apps.views.runtime.schedule import cut_batch
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, share_changes
@@ -38,10 +39,10 @@ _Result = TypeVar("_Result")
 
 
 class ViewGraph(Graph):
-    """Runs each vertex of a topic's `GraphPlan` once for all views that are at one offset. It stores nothing itself."""
+    """Runs each `Vertex` of a topic once for all views that are at one offset. It stores nothing itself."""
 
     def __init__(self, plan: TopicPlan, rebuilds: StageRebuilds) -> None:
-        self._plan = plan_graph(plan.views, plan.topic)
+        self._groups = number_groups(plan.views, plan.topic)
         self._rebuilds = rebuilds
         # How long each group has taken for its last batch. The slowest starts first.
         self._group_seconds = defaultdict[int, float](float)
@@ -50,29 +51,23 @@ class ViewGraph(Graph):
         views = _list_views(branches)
         run = _BatchRun(flows, stopwatch)
         if views and views[0].table is None:
-            self._separate(views, run.route_records(views[0]))
+            _separate_receivers(views, run.route_records(views[0]))
         else:
             run.store_rows(_find_table(branches), views)
         runners = _list_runners(views)
         groups = defaultdict[int, list[ViewRunner]](list)
         for runner in runners:
-            groups[self._plan.groups[runner.vertex]].append(runner)
+            groups[self._groups[runner.view.name]].append(runner)
 
         def run_group(number: int) -> None:
             started = time.perf_counter()
             for runner in groups[number]:
-                run.run_view(runner, runners[runner], self._list_upstream(runner, runners[runner].runners))
+                run.run_vertex(runner, runners[runner])
             self._group_seconds[number] = time.perf_counter() - started
 
         order = sorted(groups, key=lambda number: -self._group_seconds[number]) if has_spare_thread() else groups
         run_jobs([partial(run_group, number) for number in order])
-        run.send_messages(runners)
-        for view in views:
-            flows[view.name].computed = run.collect(view)
-
-    def _list_upstream(self, runner: ViewRunner, runners_of_view: Iterable[ViewRunner]) -> tuple[ViewRunner, ...]:
-        upstream = self._plan.upstream[runner.vertex]
-        return tuple(other for other in runners_of_view if other.vertex in upstream)
+        run.deliver(runners, views)
 
     def join(self, branches: Sequence[Branch], report_progress: Callable[[], None]) -> None:
         views = _list_views(branches)
@@ -81,46 +76,49 @@ class ViewGraph(Graph):
         runners = _list_runners(views)
         has_copies = len(runners) > len({runner.vertex for runner in runners})
         if has_copies:
-            self._join_runners(views, {})
+            _join_runners(views, {})
             runners = _list_runners(views)
         for view in views:
-            view.pay_for([runner for runner in view.runners if runners[runner] is view])
+            view.paid_runners = [runner for runner in view.runners if runners[runner] is view]
 
     def _join_table(
         self, table: TableOperator, views: Sequence[ViewOperator], offset: int, report_progress: Callable[[], None]
     ) -> None:
+        joining = []
         for view in views:
-            if view.shares or not self._rebuilds.skip_same_events(table.name, view.name, offset):
-                continue
-            if view.has_rows_of(table):
-                if any(not set(other.runners).isdisjoint(view.runners) for other in views if other is not view):
-                    view.separate()  # those may have to go on with the copy of the table
-                view.share(table)
-            report_progress()  # the comparison may have read all rows
+            if not view.shares and self._rebuilds.skip_same_events(table.name, view.name, offset):
+                if view.has_rows_of(table):
+                    joining.append(view)
+                report_progress()  # the comparison may have read all rows
+        for view in joining:
+            if any(other.table is view.table for other in views if other not in joining):
+                view.separate()  # a runner cannot read two tables
+            view.share(table)
 
-    def _join_runners(self, views: Sequence[ViewOperator], routes: Routes) -> None:
-        """Replace each copy by the first runner that has the same state and the same inputs."""
-        originals: dict[Hashable, ViewRunner] = {}
+
+def _join_runners(views: Sequence[ViewOperator], routes: Routes) -> None:
+    """Replace each copy by the first runner that has the same state and the same inputs."""
+    originals: dict[Hashable, ViewRunner] = {}
+    for view in views:
+        joined: list[ViewRunner] = []
+        for runner in view.runners:
+            inputs = (view.table, _list_scanned(runner, joined), _list_rows(routes, runner))
+            key = (runner.vertex, runner.lineage, inputs) if runner.can_be_shared else runner
+            joined.append(originals.setdefault(key, runner))
+        view.replace_runners(joined)
+
+
+def _separate_receivers(views: Sequence[ViewOperator], routes: Routes) -> None:
+    """Give views copies of the runners whose recipients get different input. Their senders have never joined."""
+    divided: set[ViewRunner] = set()
+    for runner, payer in _list_runners(views).items():
+        inputs = {tuple(routes.get((recipient, runner.view.name), ())) for recipient in runner.recipients}
+        if len(inputs) > 1 or divided.intersection(_list_scanned(runner, payer.runners)):
+            divided.add(runner)
+    if divided:
         for view in views:
-            joined: list[ViewRunner] = []
-            for runner in view.runners:
-                inputs = (view.table, self._list_upstream(runner, joined), _list_rows(routes, runner))
-                key = (runner.vertex, runner.lineage, inputs) if runner.can_be_shared else runner
-                joined.append(originals.setdefault(key, runner))
-            view.replace_runners(joined)
-
-    def _separate(self, views: Sequence[ViewOperator], routes: Routes) -> None:
-        """Give views copies of the runners whose recipients get different records. Their senders have never joined."""
-        divided = {
-            runner
-            for runner in _list_runners(views)
-            if len({tuple(routes.get((recipient, runner.view.name), ())) for recipient in runner.recipients}) > 1
-        }
-        if divided:
-            for view in views:
-                sources = ({runner, *self._list_upstream(runner, view.runners)} for runner in view.runners)
-                view.stop_sending_for_others([not divided.isdisjoint(runners) for runners in sources])
-            self._join_runners(views, routes)
+            view.leave_runners(divided)
+        _join_runners(views, routes)
 
 
 class _BatchRun:
@@ -160,10 +158,10 @@ class _BatchRun:
         plans = [runner.view for runner in runners if runner.dataflow.reads_table]
         return [share_changes(update, plans, readers[0].workspace) for update in updates]
 
-    def run_view(self, runner: ViewRunner, payer: ViewOperator, upstream: Sequence[ViewRunner]) -> None:
+    def run_vertex(self, runner: ViewRunner, payer: ViewOperator) -> None:
         """Run a vertex after its inputs, unless the batch has nothing for it."""
         flow = self._flows[payer.name]
-        inputs = self._collect(payer.table, upstream)
+        inputs = self._collect(payer.table, _list_scanned(runner, payer.runners))
         if isinstance(inputs, Exception):
             self._outcomes[runner] = inputs
             return
@@ -184,15 +182,16 @@ class _BatchRun:
         except (FluvialError, MemoryError, StepInterruptedError) as error:
             return error
 
-    def send_messages(self, runners: Mapping[ViewRunner, ViewOperator]) -> None:
-        """Add the shuffled records of each runner to the output, once for all its recipients."""
+    def deliver(self, runners: Mapping[ViewRunner, ViewOperator], views: Sequence[ViewOperator]) -> None:
+        """Send the messages of each runner once, and give each view its outcomes, or the first error among them."""
         for runner, payer in runners.items():
             if isinstance(outcome := self._outcomes[runner], Outcome):
                 payer.outputs.add_messages(self._flows[payer.name].output, runner, outcome)
-
-    def collect(self, view: ViewOperator) -> Computed | Exception:
-        """Return what concerns a view, or the first error in that."""
-        return self._collect(view.table, view.runners)
+        for view in views:
+            self._flows[view.name].computed = self._collect(view.table, view.runners)
+        # The traceback of an error refers to this object. That cycle would keep the memory and the files of a failed view.
+        self._updates.clear()
+        self._outcomes.clear()
 
     def _collect(self, table: StoredTable | None, runners: Sequence[ViewRunner]) -> Computed | Exception:
         if isinstance(updates := self._updates[table], Exception):
@@ -220,6 +219,10 @@ def _list_runners(views: Sequence[ViewOperator]) -> dict[ViewRunner, ViewOperato
         for runner in view.runners:
             runners.setdefault(runner, view)
     return runners | {view.runners[-1]: view for view in reversed(views)}
+
+
+def _list_scanned(runner: ViewRunner, runners_of_view: Iterable[ViewRunner]) -> tuple[ViewRunner, ...]:
+    return tuple(other for other in runners_of_view if other.view.name in runner.scanned_names)
 
 
 def _list_rows(routes: Routes, runner: ViewRunner) -> tuple[int, ...]:

@@ -17,10 +17,7 @@ from fluvial.stream_apps.operators.protocol import (
 from fluvial.stream_apps.usage import Usage
 from fluvial.stream_apps.views.dataflow.dataflow import name_results
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
-from fluvial.stream_apps.views.messages.shuffle import (
-    Sending,
-    ShuffledRecords,
-)
+from fluvial.stream_apps.views.messages.shuffle import Sending, ShuffledRecords
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import ViewStep

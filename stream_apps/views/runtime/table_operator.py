@@ -23,7 +23,6 @@ from fluvial.stream_apps.views.runtime.table_updates import (
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.lost_files import naming_lost_files
 from fluvial.stream_apps.views.storage.workspace import open_workspace
-from fluvial.stream_apps.views.tables.stored import StoredTable
 
 log = logging.getLogger(__name__)
 
@@ -50,11 +49,6 @@ class TableOperator(Operator):
         self.observe: ObserveUpdate | None = None
         #: The frozen states of its list, after a loss of the checkpoints. It passes them on until it has views again.
         self.rescued_states: Arrays = {}
-
-    def lend_table(self) -> StoredTable:
-        """Return its table for a view, which has the frozen states from now on."""
-        self.rescued_states = {}
-        return self.table
 
     def store_rows(self, flow: Flow, slices: Sequence[BatchSlice]) -> list[TableUpdate]:
         """Apply a batch to the table.

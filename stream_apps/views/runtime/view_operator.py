@@ -1,10 +1,10 @@
 """What a stage has of a view: its output, its counts and its checkpoint. The `ViewGraph` does the computing."""
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, cast
 
 import numpy as np
 
@@ -22,7 +22,7 @@ from fluvial.stream_apps.shared_state import SOURCE, SOURCE_HISTORY
 from fluvial.stream_apps.spare_thread import read_cpu_seconds
 from fluvial.stream_apps.usage import PartitionUsage, Usage, ViewMeter
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
-from fluvial.stream_apps.views.messages.shuffle import Routes, name_recipient, route_records
+from fluvial.stream_apps.views.messages.shuffle import Routes, name_recipient, parse_recipient, route_records
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.graph import list_parts
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
@@ -69,6 +69,7 @@ class ViewOperator(Operator):
     Attributes:
         table: that of the `TableOperator` if it `shares` that, or else a copy. None in a shuffle topic.
         runners: those of the views that it reads, each after its inputs, and then its own. Other views may have them too.
+        paid_runners: those that count in its metrics. Each counts for one view.
     """
 
     runner_class = ViewRunner
@@ -98,7 +99,7 @@ class ViewOperator(Operator):
         self.runners = [self.runner_class(part, step.place, recipient, context, self.workspace) for part in parts]
         # Its name among the recipients of each runner. For one that it has found running, that is another view's.
         self._addresses = dict.fromkeys((part.name for part in parts), recipient)
-        self._paid_runners: Sequence[ViewRunner] = self.runners
+        self.paid_runners = self.runners
         steps = {number: Usage() for number, node in enumerate(view.nodes) if node.traits.place == step.place}
         self._meter = context.usage.meters.setdefault(view.name, ViewMeter(view.digest, context.generation, steps))
         self.outputs = ViewOutputs(step, context, self._meter.total)
@@ -148,44 +149,37 @@ class ViewOperator(Operator):
 
     def share(self, source: Operator) -> None:
         assert isinstance(source, TableOperator | ViewOperator)
-        self.table = source.lend_table()
-        self.shares = source.name if source.name == self._step.source else source.shares
+        self.table = source.table
         self._has_borrowed_table = True
-
-    def lend_table(self) -> StoredTable | None:
-        """Return its table for another view."""
-        return self.table
+        if isinstance(source, TableOperator):
+            self.shares = source.name
+            source.rescued_states = {}
 
     def separate(self) -> None:
         """Continue with copies of all that other views may have too."""
         if self.table is not None:
             self.table = self.table.fork()
             self.shares = None
-            self.runners = self._paid_runners = [runner.copy_for(runner.recipients) for runner in self.runners]
+            self.runners = self.paid_runners = [runner.copy_for(runner.recipients) for runner in self.runners]
 
-    def stop_sending_for_others(self, are_divided: Sequence[bool]) -> None:
-        """Replace some of its runners by copies that have no other recipient."""
-        self.runners = [
-            runner.copy_for([self._addresses[runner.view.name]]) if is_divided else runner
-            for runner, is_divided in zip(self.runners, are_divided, strict=True)
-        ]
+    def leave_runners(self, divided: Set[ViewRunner]) -> None:
+        """Replace some runners by copies that have no other recipient."""
+        for number, runner in enumerate(self.runners):
+            if runner in divided:
+                self.runners[number] = runner.copy_for([self._addresses[runner.view.name]])
 
     def replace_runners(self, originals: list[ViewRunner]) -> None:
-        """Continue with runners that equal its own."""
+        """Continue with runners that equal its own. They send and receive for the recipients of both from now on."""
         if originals != self.runners:
             for original, copy in zip(originals, self.runners, strict=True):
-                original.take_over(copy)
+                original.recipients = tuple(dict.fromkeys(original.recipients + copy.recipients))
             self.runners = originals
             self._update_progress()
 
-    def pay_for(self, runners: Sequence[ViewRunner]) -> None:
-        """Count only these of its runners in its metrics, so that each counts once."""
-        self._paid_runners = runners
-
     @property
-    def sends_for_others(self) -> bool:
-        own = (name_recipient(self.view.name, self._context.generation),)
-        return any(runner.recipients != own for runner in self.runners if runner.view.exchanges)
+    def sends_for(self) -> list[tuple[str, int]]:
+        recipients = {recipient for runner in self.runners if runner.view.exchanges for recipient in runner.recipients}
+        return sorted(set(map(parse_recipient, recipients)) - {(self.view.name, self._context.generation)})
 
     def skip(self, offsets: int) -> None:
         if self.table is not None and not self.shares:
@@ -212,7 +206,7 @@ class ViewOperator(Operator):
         if isinstance(flow.computed, Exception):
             with self._locating_errors():
                 raise flow.computed
-        updates, outcomes = Computed(*flow.computed)
+        updates, outcomes = cast(Computed, flow.computed)
         if self.table is None:
             self._count_shuffled(flow.batch, outcomes)
         for update in updates:
@@ -305,7 +299,7 @@ class ViewOperator(Operator):
         return {} if self._step.is_former else {metrics.VIEW_BYTES: self._measure_stores()}
 
     def _measure_stores(self) -> int:
-        by_node = (stores for runner in self._paid_runners for stores in runner.dataflow.list_stores().values())
+        by_node = (stores for runner in self.paid_runners for stores in runner.dataflow.list_stores().values())
         return sum(store.size_bytes for stores in (*by_node, self._list_copied_stores()) for store in stores)
 
     def _list_copied_stores(self) -> list[Store]:

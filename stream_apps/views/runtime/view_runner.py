@@ -125,12 +125,14 @@ class ViewRunner:
     input_class: type[EpochInput] = EpochInput
     #: Whether shuffled records for others bring its next refresh closer.
     counts_all_records = False
+    #: Whether its output is the same for all generations.
+    can_be_shared = True
 
     def __init__(
         self, view: PlannedView, place: str, recipient: str, context: OperatorContext, workspace: Workspace
     ) -> None:
         self.view = view
-        self.vertex = Vertex.of(view)
+        self.vertex = Vertex(view.name, view.digest, view.outputs)
         self._place = place
         self._context = context
         self._workspace = workspace
@@ -140,6 +142,7 @@ class ViewRunner:
         self.dataflow = Dataflow(view, place, context.partition, workspace, table)
         self.expiry = NodeExpiry(view, place, self.dataflow, workspace)
         self.input = self.input_class(view, place, self.dataflow, workspace, context.partitions)
+        self.scanned_names = {scan.view_name for scan in self.input.view_scans.values()}
         self._outbox = Outbox(workspace, view)
         self._holds_output = view.has_transient_rows
         self._receiver = Receiver()
@@ -148,6 +151,7 @@ class ViewRunner:
         if view.declared.alert and place == SHUFFLE:
             rebuild = context.deployment.rebuilds.get(view.name)
             self.alerts = ViewAlerts(view, context.generation, context.partition, rebuild)
+            self.can_be_shared = False
         self.schedule = RefreshSchedule(REFRESH_HEADER + view.name, self._list_mark_generations())
         self.lineage = 0
         self.recipients: tuple[str, ...] = (recipient,)
@@ -170,22 +174,8 @@ class ViewRunner:
         return self.input.is_dirty or bool(self._outbox)
 
     @property
-    def can_be_shared(self) -> bool:
-        """Whether its output is the same for all generations."""
-        return self.alerts is None
-
-    @property
     def _has_consistent_rows(self) -> bool:
         return not self.is_dirty
-
-    def expect_mark(self, now: float) -> None:
-        """Note that a mark is on its way, so that its other readers write none."""
-        self.awaits_mark = True
-        self.marked_at = now
-
-    def take_over(self, copy: "ViewRunner") -> None:
-        """Send and receive for the recipients of an equal runner too, from now on."""
-        self.recipients = tuple(dict.fromkeys(self.recipients + copy.recipients))
 
     def copy_for(self, recipients: Sequence[str]) -> Self:
         """Return a runner with the same state and files."""
@@ -280,7 +270,7 @@ class ViewRunner:
         self._extend_lineage(sum_offsets(batch.offset[rows]))
         record_rows = flow.records.offset.searchsorted(batch.offset[list(received)])
         messages = dict(zip(record_rows.tolist(), received.values(), strict=True))
-        scanned_rows = (row for scan in self.input.view_scans.values() for row in scanned[scan.view_name].refreshes)
+        scanned_rows = (row for name in self.scanned_names for row in scanned[name].refreshes)
         for row in sorted({*causes, *messages, *scanned_rows}):
             outcome.has_new_progress = True
             is_triggered = self._receive_scanned(scanned, row)

@@ -67,10 +67,7 @@ class _Runner(ViewRunner):
 
     input_class = _Input
     counts_all_records = True
-
-    @property
-    def can_be_shared(self) -> bool:
-        return False
+    can_be_shared = False
 
     @property
     def _has_consistent_rows(self) -> bool:

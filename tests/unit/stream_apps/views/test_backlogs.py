@@ -10,9 +10,9 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.branch import group_by_shared_work
 from fluvial.stream_apps.spare_thread import offer_threads
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
+from fluvial.stream_apps.views.plan.graph import number_groups
 from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.testing.memory import Deployment, MemoryWorker
 from fluvial.transport.messages import columns_of
@@ -54,8 +54,8 @@ def replay(worker):
         output = worker._new_stage(*place).process(columns_of(*place, log, len(log)))
         for changes in output.changes:
             published[changes.view.name].append((changes.offset, changes.rows.to_pylist()))
-        for sending in (sending for records in output.plain for sending in records.sendings):
-            sent[sending.part].append(sending)
+        for sending, piece in (record for records in output.plain for record in records._records):
+            sent[sending.part].append((sending, piece))
     return published, sent
 
 
@@ -118,8 +118,10 @@ def test_application_has_the_same_output_in_two_threads():
     assert len(expected[0]) == 12
     with ThreadPoolExecutor(1) as pool, offer_threads(pool):
         assert replay(worker) == expected
-    groups = group_by_shared_work(worker._new_stage("readings", 0).branches)
-    assert sorted([branch.step.name for branch in group] for group in groups if len(group) > 1) == [
+    groups = defaultdict(list)
+    for name, number in number_groups(worker._deployment.plans["readings"].views, "readings").items():
+        groups[number].append(name)
+    assert sorted(names for names in groups.values() if len(names) > 1) == [
         ["device_hour", "device_day", "building_day", "top_devices"],
         ["device_latest", "too_warm", "states"],
     ]

@@ -1,15 +1,21 @@
 """Views leave the graph and are added to it at random moments. In the end, each plan runs once and all rows equal SQL."""
 
+import gc
 import random
+import weakref
 from collections import Counter
 
+import numpy as np
 import pytest
 
+from fluvial.errors import ViewMemoryError
 from fluvial.stream_apps.gap_hint import GapAdvisor
+from fluvial.stream_apps.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.isolation.suspending import resume, suspend
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator, split_runners
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
+from fluvial.transport.clients import Clients
 from fluvial.transport.gaps import Gap
 from fluvial.transport.messages import columns_of
 from support.dataflows import assert_same_rows, random_records, rows_by_sql, use_tiny_thresholds
@@ -146,3 +152,69 @@ def test_reader_cannot_skip_records_that_the_view_which_it_reads_has_processed()
     suspend(run._stages[place], run._stages[place].branches[-1:])
     assert not advisor.can_skip(gap)
     assert "`fluvial apply --rebuild reader`" in advisor.describe_choices([gap])
+
+
+def run_first_records():
+    """Return a run that has processed the first readings, all records, and the stage that has most of them."""
+    run = GraphRun("repartition")
+    records = random_records(run.rng)
+    run.publish(records, 0, 15)
+    run.catch_up()
+    tables = [stage for stage in run._stages.values() if stage.plan.topic == "readings"]
+    return run, records, max(tables, key=lambda stage: stage.next_offset)
+
+
+def find_branches(stage, *names):
+    return [branch for branch in stage.branches if branch.step.name in names]
+
+
+def test_view_cannot_skip_records_that_a_reader_has_sent_in_its_name():
+    run = GraphRun("repartition")
+    place = ("readings", 0)
+    stage = run._stages[place]
+    base = find_branches(stage, "base")
+    before_join = stage.save(base)
+    stage.join_views()
+    stage.replace_branches(base, before_join)
+    assert not GapAdvisor(lambda: run._stages).can_skip(Gap(*place, 0, 1000, 2000))
+
+
+def test_reader_that_an_erasure_does_not_list_reads_the_same_events_as_its_recipients():
+    run, records, stage = run_first_records()
+    restarted = run._stages["readings", stage.partition] = run._new_stage("readings", stage.partition)
+    restarted.rebuilds._skipped_by_views["reader"] = stage.next_offset + np.arange(10)
+    restarted.restore(stage.state())
+    run.publish(records, 15, None)
+    run.catch_up()
+    assert run.count_copies() == 1
+
+
+def test_views_that_return_together_copy_no_runner(monkeypatch):
+    _, _, stage = run_first_records()
+    suspend(stage, find_branches(stage, "base", "reader"))
+    returned = resume(stage, find_branches(stage, "base", "reader"))
+    stage.with_branches(returned).join_views()
+    monkeypatch.delattr(ViewRunner, "copy_for")
+    stage.join_views()
+    assert all(branch.head.shares for branch in returned)
+
+
+@pytest.mark.parametrize("error_type", [MemoryError, ViewMemoryError])
+def test_failed_view_frees_its_state_at_once(error_type, monkeypatch):
+    run, records, stage = run_first_records()
+    stage.stopwatch = Stopwatch(Clients())
+    # `ViewRun` has wrapped the methods of the first operator, which makes cycles.
+    suspend(stage, find_branches(stage, "reader"))
+    operator = weakref.ref(resume(stage, find_branches(stage, "reader"))[0].head)
+
+    def fail(*_):
+        raise error_type("out of memory")
+
+    monkeypatch.setattr(ViewRunner, "process_updates", fail)
+    run.publish(records, 15, None)
+    gc.disable()
+    try:
+        run._process(("readings", stage.partition))
+        assert operator() is None
+    finally:
+        gc.enable()
