@@ -8,11 +8,10 @@ import pytest
 from fluvial import Declaration
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.epochs.input import EpochInput
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.mark_requests import MarkRequests
 from fluvial.stream_apps.views.runtime.schedule import RefreshCause
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.stream_apps.views.runtime.view_runner import Outcome
+from fluvial.stream_apps.views.runtime.view_runner import Outcome, ViewRunner
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records, use_tiny_thresholds
 from support.random_views import ClockGrammar, draw_view
@@ -126,12 +125,17 @@ def test_rows_of_no_epoch_are_found(monkeypatch):
     simulate(declaration, readings, seed=3)
 
     receive_barrier = EpochInput.receive_barrier
+    compute = ViewRunner._compute
 
     def publish_at_each_barrier(flow, *arguments):
         receive_barrier(flow, *arguments)
         return True
 
-    monkeypatch.setattr(PlannedView, "has_transient_rows", False)
+    def compute_without_holding(runner, *arguments, **options):
+        runner._holds_output = False
+        compute(runner, *arguments, **options)
+
+    monkeypatch.setattr(ViewRunner, "_compute", compute_without_holding)
     monkeypatch.setattr(EpochInput, "receive_barrier", publish_at_each_barrier)
     with pytest.raises(PipelineError, match="rows of no epoch"):
         simulate(declaration, readings, seed=3)
