@@ -33,6 +33,12 @@ REPAIR_OUTCOMES = ("repaired", "unrepairable")
 # Of these gauges, the worst partition counts. The others are added up.
 MAXIMA = (metrics.EVENT_TIME_LAG, metrics.CHECKPOINT_AGE, metrics.VIEW_LAG)
 # These are reported even without a sample.
+TOPIC_COUNTERS = (metrics.RECORDS, metrics.CHECKPOINTS, metrics.CHECKPOINT_FAILURES, metrics.CHECKPOINT_BYTES)
+COUNTERS = (
+    *TOPIC_COUNTERS,
+    *(metrics.EVENTS, metrics.WORKER_ROWS, metrics.ALERTS, metrics.REPAIRS),
+    *(metrics.VIEW_CPU, metrics.VIEW_CHANGES, metrics.VIEW_FAILURES),
+)
 PARTITION_GAUGES = (
     *MAXIMA,
     *(metrics.WATERMARK, metrics.SKIPPED, metrics.LEDGER_DIFFERENCE, metrics.LEFT_OUT),
@@ -85,18 +91,8 @@ class WorkerMetrics:
     publish_seconds: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_PUBLISH_SECONDS))
     checkpoint_stall: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.CHECKPOINT_STALL))
     unfinished: int = 0
-    _records: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.RECORDS))
-    _events: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.EVENTS))
-    _rows: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.WORKER_ROWS))
-    _checkpoints: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.CHECKPOINTS))
-    _failures: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.CHECKPOINT_FAILURES))
-    _bytes: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.CHECKPOINT_BYTES))
-    _alerts: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.ALERTS))
-    _repairs: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.REPAIRS))
-    _operator_counters: dict[MetricSpec, LabelledCounter] = field(
-        default_factory=lambda: {
-            spec: LabelledCounter(spec) for spec in (metrics.VIEW_CPU, metrics.VIEW_CHANGES, metrics.VIEW_FAILURES)
-        }
+    _counters: dict[MetricSpec, LabelledCounter] = field(
+        default_factory=lambda: {metric: LabelledCounter(metric) for metric in COUNTERS}
     )
     _seen: dict[TP, _PartitionStatus] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -106,21 +102,21 @@ class WorkerMetrics:
         with self._lock:
             self._seen[_place(stage)] = now = _partition_status(stage)
             # Start at 0: Prometheus sees no increase in a counter that first appears with 3.
-            for tally in (self._records, self._checkpoints, self._failures, self._bytes):
-                tally.add(0, stage.plan.topic)
+            for metric in TOPIC_COUNTERS:
+                self._add(metric, 0, stage.plan.topic)
             for branch in stage.branches:
                 for metric, labels in branch.head.list_counters():
-                    self._count(metric, labels, 0)
+                    self._add(metric, 0, *labels)
             for view in now.view_cpu_seconds:
-                self._count(metrics.VIEW_CPU, (view,), 0)
+                self._add(metrics.VIEW_CPU, 0, view)
             for pipeline in now.ledger:
                 for outcome in OUTCOMES.values():
-                    self._events.add(0, stage.plan.topic, pipeline, outcome)
+                    self._add(metrics.EVENTS, 0, stage.plan.topic, pipeline, outcome)
                 for outcome in REPAIR_OUTCOMES if pipeline in stage.repairs else ():
-                    self._repairs.add(0, pipeline, outcome)
+                    self._add(metrics.REPAIRS, 0, pipeline, outcome)
                 for rule in stage.plan.alerts.get(pipeline, ()):
                     for state in ("firing", "resolved", "withdrawn"):
-                        self._alerts.add(0, rule.name, state)
+                        self._add(metrics.ALERTS, 0, rule.name, state)
 
     def revoked(self, tp: TP) -> None:
         """Remove a partition that was revoked."""
@@ -133,7 +129,7 @@ class WorkerMetrics:
         self.batch_seconds.observe(seconds)
         with self._lock:
             if _place(stage) in self._seen:
-                self._records.add(out.records, stage.plan.topic)
+                self._add(metrics.RECORDS, out.records, stage.plan.topic)
         self.update(stage, out)
 
     def update(self, stage: PartitionStage, out: StageOutput) -> None:
@@ -153,30 +149,31 @@ class WorkerMetrics:
                     continue
                 for name, outcome in OUTCOMES.items():
                     if increase := counted.get(name, 0) - earlier.get(name, 0):
-                        self._events.add(increase, topic, pipeline, outcome)
+                        self._add(metrics.EVENTS, increase, topic, pipeline, outcome)
             for p, columns in out.rows:
                 final = columns["final"]
                 assert isinstance(final, Longs)
                 done = int(final.values.sum())
-                self._rows.add(done, p.name, "final")
-                self._rows.add(len(final) - done, p.name, "early")
+                self._add(metrics.WORKER_ROWS, done, p.name, "final")
+                self._add(metrics.WORKER_ROWS, len(final) - done, p.name, "early")
             for metric, labels, amount in out.counts:
-                self._count(metric, labels, amount)
+                self._add(metric, amount, *labels)
             for view, seconds in now.view_cpu_seconds.items():
-                self._count(metrics.VIEW_CPU, (view,), max(seconds - before.view_cpu_seconds.get(view, 0.0), 0.0))
+                self._add(metrics.VIEW_CPU, max(seconds - before.view_cpu_seconds.get(view, 0.0), 0.0), view)
             for report in out.failures:
                 for owner in named_pipelines(report.fields["error_message"]):
-                    self._count(metrics.VIEW_FAILURES, (owner,), 1)
+                    self._add(metrics.VIEW_FAILURES, 1, owner)
             for alerts in out.alerts:
                 rules = alerts["rule"]
                 states = alerts["state"]
                 assert isinstance(rules, Spans)
                 assert isinstance(states, Spans)
                 for i in range(len(rules)):
-                    self._alerts.add(1, (rules.bytes_at(i) or b"").decode(), (states.bytes_at(i) or b"").decode())
+                    rule_name = (rules.bytes_at(i) or b"").decode()
+                    self._add(metrics.ALERTS, 1, rule_name, (states.bytes_at(i) or b"").decode())
 
-    def _count(self, metric: MetricSpec, labels: tuple[str, ...], amount: float) -> None:
-        self._operator_counters.setdefault(metric, LabelledCounter(metric)).add(amount, *labels)
+    def _add(self, metric: MetricSpec, amount: float, *labels: str) -> None:
+        self._counters.setdefault(metric, LabelledCounter(metric)).add(amount, *labels)
 
     def repair(self, stage: PartitionStage, corrections: Sequence["Correction"]) -> None:
         """Count a finished job of the repair."""
@@ -186,19 +183,20 @@ class WorkerMetrics:
                 return
             for pipeline, counts in ledger.items():
                 for outcome in REPAIR_OUTCOMES:
-                    self._repairs.add(
-                        counts.get(outcome, 0) - status.ledger[pipeline].get(outcome, 0), pipeline, outcome
-                    )
+                    increase = counts.get(outcome, 0) - status.ledger[pipeline].get(outcome, 0)
+                    self._add(metrics.REPAIRS, increase, pipeline, outcome)
             status.ledger = ledger
             for correction in corrections:
-                self._rows.add(len(correction.rows["window_start"]), correction.pipeline.name, "corrected")
+                self._add(
+                    metrics.WORKER_ROWS, len(correction.rows["window_start"]), correction.pipeline.name, "corrected"
+                )
 
     def checkpoint(self, stage: PartitionStage, covers: int, size: int, stalled_seconds: float) -> None:
         """Count a checkpoint that Kafka has acknowledged, of the state before offset ``covers``."""
         self.checkpoint_stall.observe(stalled_seconds)
         with self._lock:
-            self._checkpoints.add(1, stage.plan.topic)
-            self._bytes.add(size, stage.plan.topic)
+            self._add(metrics.CHECKPOINTS, 1, stage.plan.topic)
+            self._add(metrics.CHECKPOINT_BYTES, size, stage.plan.topic)
             seen = self._seen.get(_place(stage))
             if seen is not None:
                 seen.uncovered_since = None if stage.next_offset <= covers else self.clock()
@@ -206,17 +204,13 @@ class WorkerMetrics:
     def checkpoint_failed(self, topic: str) -> None:
         """Count a checkpoint that could not be written."""
         with self._lock:
-            self._failures.add(1, topic)
+            self._add(metrics.CHECKPOINT_FAILURES, 1, topic)
 
     def collect(self) -> Iterator[MetricFamily]:
         """Return the current metrics."""
         with self._lock:
             seen = dict(self._seen)
-            tallies = (
-                self._records, self._events, self._rows, self._checkpoints, self._failures, self._bytes, self._alerts,
-            )  # fmt: skip
-            for tally in (*tallies, self._repairs, *self._operator_counters.values()):
-                yield tally.family()
+            yield from (counter.family() for counter in self._counters.values())
         now = self.wall()
         clock = self.clock()
         gauges = {metric: defaultdict[tuple[str, ...], float](int) for metric in PARTITION_GAUGES}

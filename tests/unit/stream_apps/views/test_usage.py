@@ -87,7 +87,7 @@ def test_shared_work_counts_once_for_the_step_that_does_it(catalog, clock):
         suspend(stage, [branch for branch in stage.branches if branch.step.can_be_isolated])
         resume(stage, [branch for branch in stage.branches if branch.is_suspended])
         worker_metrics.update(stage, StageOutput())
-    assert worker_metrics._operator_counters[metrics.VIEW_CPU].counts[("roots",)] == pytest.approx(clock())
+    assert worker_metrics._counters[metrics.VIEW_CPU].counts[("roots",)] == pytest.approx(clock())
 
 
 def test_one_reader_pays_for_a_view_that_is_left_out(catalog, clock):
