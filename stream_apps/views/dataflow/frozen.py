@@ -85,7 +85,7 @@ class FrozenState:
             dataflow, of_removals = self._open_copy()
             self._feed(dataflow, [with_sign(removals, ADDED)], self._dataflow.memory_mb)
             for rows in of_removals.stores[-1].scan():
-                frozen_rows = self.runner.stores[-1].read(_cover_scopes(np.unique(numbers_of(rows, SCOPE))))
+                frozen_rows = self.runner.stores[-1].read(Regions.of_scopes(np.unique(numbers_of(rows, SCOPE))))
                 scopes.append(numbers_of(frozen_rows, SCOPE))
         self.stale_scopes = np.unique(np.concatenate(scopes))
         for store in self.runner.stores:
@@ -112,7 +112,7 @@ class FrozenState:
         exact.restore(arrays_of(self.runner.state()))
         self._feed(dataflow, table.scan(), self._dataflow.memory_mb)
         exact.expire(Frontiers(self.step.plan, horizons, 0))
-        regions = _cover_scopes(self.stale_scopes)
+        regions = Regions.of_scopes(self.stale_scopes)
         self.stale_scopes = _NO_SCOPES
         changes = []
         for store, exact_store in zip(stores, exact.stores, strict=True):
@@ -143,8 +143,3 @@ class FrozenState:
         self.began_late = BEGAN_LATE in arrays
         self.stale_scopes = arrays["stale"].copy()
         self._dataflow.restore(part_of("nodes", arrays))
-
-
-def _cover_scopes(scopes: I64) -> Regions:
-    lasts = np.full(len(scopes), LAST)
-    return Regions(scopes, -lasts, lasts)

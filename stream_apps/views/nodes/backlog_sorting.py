@@ -134,10 +134,8 @@ class BacklogSorter(RunnerWrapper):
                 self._filling.add(side, changes, *self._find_keys(side, changes))
 
     def _open_sort(self) -> ExternalSort:
-        return ExternalSort(self._workspace, self._list_schemas())
-
-    def _list_schemas(self) -> Sequence[pa.Schema]:
-        return [self._workspace.schema_of([ID, SIGN, *one.columns], self._types) for one in self._node.inputs]
+        schemas = [self._workspace.schema_of([ID, SIGN, *one.columns], self._types) for one in self._node.inputs]
+        return ExternalSort(self._workspace, schemas)
 
     def _normalize(self, changes: pa.Table) -> pa.Table:
         """Return changes in a form that does not depend on how the log was fetched."""
@@ -184,8 +182,8 @@ class PackSorter(BacklogSorter):
         [packs] = inputs
         return packs is not None and not has_removals(packs) and super()._is_worth_sorting(inputs)
 
-    def _list_schemas(self) -> Sequence[pa.Schema]:
-        return [self._packer.derive_schema(self._workspace)]
+    def _open_sort(self) -> ExternalSort:
+        return ExternalSort(self._workspace, [self._packer.derive_schema(self._workspace)])
 
     def _normalize(self, changes: pa.Table) -> pa.Table:
         return self._packer.unite_packs(changes)

@@ -36,7 +36,7 @@ from fluvial.stream_apps.views.storage.workspace import Workspace, select_list
 LOOK_AHEAD_MS = (0, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)
 # Before the first epoch. No row passes, so a backlog does not pass on its history only to remove it again.
 _NO_TIME = 0
-_ALL_ROWS = Regions(*np.array([[0], [-LAST], [LAST]], np.int64))
+_ALL_ROWS = Regions.of_scopes(np.zeros(1, np.int64))
 
 
 class _Clock(NamedTuple):

@@ -33,8 +33,7 @@ def expire_rows(node: Node, stores: Sequence[Store], cutoffs: NodeCutoffs) -> No
 
 def _find_unreachable(store: Store, cutoff: Cutoff, rows: pa.Table) -> Mask:
     scopes, scope_of_row = np.unique(numbers_of(rows, SCOPE), return_inverse=True)
-    times = np.full(len(scopes), cutoff.time)
-    needed = Regions(scopes, times, times)
+    needed = Regions.of_scopes(scopes, cutoff.time, cutoff.time)
     for count in cutoff.kept_rows:
         needed = find_needed(store, Access(before=Reach(rows=count)), needed)
     return numbers_of(rows, POSITION) < needed.firsts[scope_of_row]

@@ -83,8 +83,7 @@ def _find_successors(store: Store, key: Sequence[str], firsts: pa.Table) -> pa.T
 
 def _cover_scopes(sorted_rows: pa.Table, first: int, last: int) -> Regions:
     scopes = numbers_of(sorted_rows, SCOPE)
-    scopes = scopes[starts_of(scopes)]
-    return Regions(scopes, np.full(len(scopes), first), np.full(len(scopes), last))
+    return Regions.of_scopes(scopes[starts_of(scopes)], first, last)
 
 
 def _number_keys(firsts: pa.Table, rows: pa.Table, key: Sequence[str]) -> I64:

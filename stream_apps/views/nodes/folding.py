@@ -42,12 +42,8 @@ class WindowAggregateRunner(RecomputeRunner):
             self._mapper = Mapper(mapping, {**types, _GROUP: "BIGINT"}, workspace)
 
     def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
-        """Apply the consolidated packs of a `Packer`, and return those of the output."""
+        """Apply the consolidated packs of a `Packer`, and return the changes of the output."""
         [packs] = inputs
-        changes = self._output.empty if packs is None else self._fold_packs(packs, context.failures)
-        return changes.select(self._output_columns)
-
-    def _fold_packs(self, packs: pa.Table, failures: list[Failure]) -> pa.Table:
         groups, group_of_pack = self._find_groups(packs)
         scopes = numbers_of(groups, SCOPE)
         positions = numbers_of(groups, POSITION)
@@ -58,7 +54,7 @@ class WindowAggregateRunner(RecomputeRunner):
         is_unchanged[old_rows[old_rows != ABSENT]] = False
         old_rows[group_of_pack[~is_added]] = ABSENT
         previous = old.select(list(self._node.partials)).take(pa.array(old_rows, mask=old_rows == ABSENT))
-        events = self._read_events(take_rows(with_columns(packs, {_GROUP: group_of_pack}), is_added), failures)
+        events = self._read_events(take_rows(with_columns(packs, {_GROUP: group_of_pack}), is_added), context.failures)
         partials = {
             column: fold_partial(partial, as_array(previous[column]), events, numbers_of(events, _GROUP))
             for column, partial in self._node.partials.items()
@@ -67,7 +63,7 @@ class WindowAggregateRunner(RecomputeRunner):
         results = [take_rows(new, numbers_of(new, next(iter(partials))) > 0)]
         if is_unchanged.any():
             results.append(take_rows(old, is_unchanged).select(new.schema.names))
-        return self._replace(old, results)
+        return self._replace(old, results).select(self._output_columns)
 
     def _match_groups(self, old: pa.Table, groups: pa.Table) -> I64:
         """Return the old row of each group, or `ABSENT`."""

@@ -46,6 +46,7 @@ class Mapper:
         outcome = f"CASE WHEN {where} THEN hash({', '.join([ID, *self._computed.values()])}) ELSE 0 END"
         self._failing_query = f"SELECT {ID} FROM {node.source} WHERE try({outcome}) IS NULL"
         self._empty = workspace.find_empty_table(workspace.schema_of([ID, *self._computed], types))
+        self._scan = _find_scan(node.inputs[0])
         self._copies = find_copies(node, self._computed, types)
         self._buckets = find_buckets(node, types)
         others = {column: text for column, text in node.computed.items() if column not in self._buckets}
@@ -89,7 +90,7 @@ class Mapper:
 
     def describe_oversized(self, row: pa.Table, reason: str) -> list[Failure]:
         """Return the report of a single change that exceeds a limit; none for a removal."""
-        row_id = int(numbers_of(row, ID)[0]) if _find_scan(self._node.inputs[0]) else None
+        row_id = int(numbers_of(row, ID)[0]) if self._scan else None
         failures = self._describe_failures(row, {0: f"a row is too large: {reason}"})
         return [replace(failure, table_row_id=row_id, is_oversized=True) for failure in failures]
 
@@ -149,16 +150,9 @@ class Mapper:
         numbers = numbers[numbers_of(changes, SIGN)[numbers] == ADDED]
         rows = take_rows(changes, numbers)
         values = format_rows(self._workspace, rows, self._node.inputs[0].columns, self._types)
-        offsets = (
-            offset_of_event(numbers_of(rows, ID)).tolist() if _has_events(self._node.inputs[0]) else [None] * len(rows)
-        )
+        has_events = self._scan is not None and not self._scan.traits.is_changing
+        offsets = offset_of_event(numbers_of(rows, ID)).tolist() if has_events else [None] * len(rows)
         return list(map(Failure, map(errors.__getitem__, numbers.tolist()), values, offsets))
-
-
-def _has_events(node: Node) -> bool:
-    """Return whether the rows of a node still have the ids of events."""
-    scan = _find_scan(node)
-    return scan is not None and not scan.traits.is_changing
 
 
 def _find_scan(node: Node) -> Scan | None:

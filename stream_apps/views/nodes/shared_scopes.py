@@ -43,8 +43,7 @@ class SharedScopes:
         known = self.scopes
         if len(distinct) > len(self.keys):
             self._set_keys(np.column_stack([scopes[distinct], fingerprints[distinct]]))
-        newly_shared = self.scopes[~is_among(self.scopes, known)]
-        return self.widen(Regions(newly_shared, newly_shared, newly_shared))
+        return Regions.of_scopes(self.scopes[~is_among(self.scopes, known)])
 
     def widen(self, regions: Regions) -> Regions:
         """Return regions in which those of shared scopes cover all positions."""

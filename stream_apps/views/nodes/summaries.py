@@ -25,7 +25,7 @@ from fluvial.stream_apps.views.storage.changes import (
     take_rows,
     with_columns,
 )
-from fluvial.stream_apps.views.storage.hashing import LAST, positions_of, scopes_of
+from fluvial.stream_apps.views.storage.hashing import positions_of, scopes_of
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -99,8 +99,7 @@ class SummaryRunner(NodeRunner):
         new = self._output.empty
         for rows in self._select_stale(portions):
             new = self._limit_scopes(self._combine(new, rows), failures)
-        lasts = np.full(len(self._stale_scopes), LAST)
-        old = self._output.read(Regions(self._stale_scopes, -lasts, lasts))
+        old = self._output.read(Regions.of_scopes(self._stale_scopes))
         self._stale_scopes = np.zeros(0, np.int64)
         return self._replace(old, new)
 

@@ -69,7 +69,7 @@ class TopNRunner(RecomputeRunner):
         is_listed = is_among(regions.scopes, self._listed_scopes)
         if not is_listed.any():
             return super()._find_needed(regions)
-        needed = _locate_shortlists(regions.scopes)
+        needed = Regions.of_scopes(regions.scopes, _SHORTLIST, _SHORTLIST)
         [unlisted] = super()._find_needed(regions[~is_listed])
         needed.firsts[~is_listed] = unlisted.firsts
         needed.lasts[~is_listed] = unlisted.lasts
@@ -103,7 +103,7 @@ class TopNRunner(RecomputeRunner):
 
     def _update_shortlists(self, changes: pa.Table) -> None:
         scopes = np.unique(numbers_of(changes, SCOPE))
-        old = self._input.read(_locate_shortlists(scopes))
+        old = self._input.read(Regions.of_scopes(scopes, _SHORTLIST, _SHORTLIST))
         self._observe_keys(old, self._access)
         is_added = numbers_of(changes, SIGN) == ADDED
         is_near = numbers_of(changes, POSITION) <= positions_of(old, self._access).max(initial=-LAST)
@@ -152,7 +152,3 @@ class TopNRunner(RecomputeRunner):
     def restore(self, arrays: Arrays) -> None:
         super().restore(arrays)
         self._listed_scopes = arrays["listed_scopes"].copy()
-
-
-def _locate_shortlists(scopes: I64) -> Regions:
-    return Regions(scopes, np.full(len(scopes), _SHORTLIST), np.full(len(scopes), _SHORTLIST))

@@ -7,6 +7,7 @@ import numpy as np
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.changes import ends_of, is_ascending, starts_of
+from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.kernels import Keys, locate_regions, search_keys, sort_keys
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 
@@ -35,6 +36,11 @@ class Regions:
         """Return the distinct positions of rows in any order, `merged`."""
         rows = PairIndex(scopes, positions).first_rows
         return cls(scopes, positions, positions)[rows[sort_keys((scopes[rows], positions[rows], rows))]]
+
+    @classmethod
+    def of_scopes(cls, scopes: I64, first: int = -LAST, last: int = LAST) -> "Regions":
+        """Return the same positions in each of some scopes; by default all."""
+        return cls(scopes, np.full(len(scopes), first), np.full(len(scopes), last))
 
     def __len__(self) -> int:
         return len(self.scopes)
