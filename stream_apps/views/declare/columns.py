@@ -6,7 +6,7 @@ from fluvial.stream_apps.views.declare.table_drafts import ColumnDraft, TableDra
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
 _HINT = "write columns as (meter VARCHAR NOT NULL, power DOUBLE)"
-_KEY_HINT = "write one PRIMARY KEY (a, b) after the columns"
+KEY_HINT = "write one PRIMARY KEY (a, b) after the columns"
 _CONSTRAINTS = ("NOT NULL", "PRIMARY", "CONSTRAINT", "CHECK", "UNIQUE", "REFERENCES", "COLLATE", "GENERATED")
 _AFTER_TYPE = (",", ")", "WITH (", "NOT", "NULL", "DEFAULT", *_CONSTRAINTS, *"|".join(CONSTRAINT_HABITS).split("|"))
 _TABLE_CONSTRAINTS = ("PRIMARY KEY", "CHECK (", "UNIQUE (", "UNIQUE NULLS", "FOREIGN KEY")
@@ -43,7 +43,7 @@ def read_columns(cursor: Cursor, table: TableDraft) -> None:
 def read_table_constraint(cursor: Cursor, table: TableDraft) -> bool:
     """Read a constraint that names its columns, if one comes next, and return whether it did."""
     if cursor.accept("CONSTRAINT"):
-        cursor.take_name(_KEY_HINT)
+        cursor.take_name(KEY_HINT)
     refuse_habit(cursor, COLUMN_HABITS)
     if not cursor.is_at(*_TABLE_CONSTRAINTS):
         return False
@@ -85,11 +85,11 @@ def accept_identity(cursor: Cursor, column: ColumnDraft) -> bool:
 
 
 def _read_names(cursor: Cursor) -> list[Token]:
-    cursor.expect("(", _KEY_HINT)
-    names = [cursor.take_name(_KEY_HINT)]
+    cursor.expect("(", KEY_HINT)
+    names = [cursor.take_name(KEY_HINT)]
     while cursor.accept(","):
-        names.append(cursor.take_name(_KEY_HINT))
-    cursor.expect(")", _KEY_HINT)
+        names.append(cursor.take_name(KEY_HINT))
+    cursor.expect(")", KEY_HINT)
     return names
 
 

@@ -5,13 +5,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.views.declare.column_types import ColumnType, NamedTypes, read_column_type
+from fluvial.stream_apps.views.declare.columns import KEY_HINT
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.declare.expressions import evaluate_default, find_outside_state, read_check
 from fluvial.stream_apps.views.declare.options import find_column
 from fluvial.stream_apps.views.declare.table_drafts import ColumnDraft, TableDraft
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
-
-_KEY_HINT = "write one PRIMARY KEY (a, b) after the columns"
 
 
 class TableResolver:
@@ -73,7 +72,7 @@ class TableResolver:
         draft = self._draft
         keys = draft.primary_keys
         if len(keys) > 1:
-            keys[1][0].location.refuse("a second primary key", _KEY_HINT)
+            keys[1][0].location.refuse("a second primary key", KEY_HINT)
         names = [*draft.unclear_names, *(column.name.name for column in draft.columns)]
         primary_key = tuple(find_column(token.name, names, token.location) for key in keys for token in key)
         if len(set(primary_key)) < len(primary_key):

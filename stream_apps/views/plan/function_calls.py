@@ -13,14 +13,13 @@ from fluvial.stream_apps.views.declare.signatures import ValueType
 from fluvial.stream_apps.views.plan.database import MACRO_PARAMETERS
 from fluvial.stream_apps.views.plan.function_registry import register_function
 from fluvial.stream_apps.views.plan.function_values import find_class
+from fluvial.stream_apps.views.plan.scopes import keep_names
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     export_type,
-    find,
     function_of,
     parse_expression,
     parse_query,
-    print_expression,
     walk,
 )
 
@@ -85,26 +84,19 @@ def parse_view(view: View) -> Tree:
     query = parse_query(view.select)
     stored_names = {function.name.lower(): function.stored_name for function in view.functions}
 
-    def has_call(tree: Any) -> bool:
-        return any(function_of(part) in stored_names for part in walk(tree))
-
-    def keep_name(item: Tree) -> Tree:
-        if item["alias"] or not has_call(item) or find(item, lambda part: part["class"] == "STAR"):
-            return item
-        return item | {"alias": print_expression(item)}
-
     def rename(tree: Any) -> Any:
         if isinstance(tree, list):
             return list(map(rename, tree))
         if not isinstance(tree, dict):
             return tree
+        renamed = dict(zip(tree, map(rename, tree.values()), strict=True))
         if tree.get("type") == "SELECT_NODE":
-            tree = tree | {"select_list": list(map(keep_name, tree["select_list"]))}
+            renamed["select_list"] = keep_names(tree["select_list"], renamed["select_list"])
         if tree.get("type") == "PIVOT" and len(tree["aggregates"]) > 1:  # a single one is no part of the names
-            tree = tree | {"aggregates": list(map(keep_name, tree["aggregates"]))}
+            renamed["aggregates"] = keep_names(tree["aggregates"], renamed["aggregates"])
         if stored_name := stored_names.get(function_of(tree)):
-            path = [*tree["qualified_name"]["path"][:-1], stored_name]
-            tree = tree | {"function_name": stored_name, "qualified_name": {"path": path}}
-        return dict(zip(tree, map(rename, tree.values()), strict=True))
+            renamed["function_name"] = renamed["qualified_name"]["path"][-1] = stored_name
+        return renamed
 
-    return dict(rename(query)) if stored_names and has_call(query) else query
+    has_call = stored_names and any(function_of(part) in stored_names for part in walk(query))
+    return dict(rename(query)) if has_call else query

@@ -25,6 +25,7 @@ from fluvial.stream_apps.views.plan.syntax import (
     function_of,
     is_aggregate,
     is_unnesting,
+    move_receiver,
     parse_expression,
     parse_query,
     print_deep,
@@ -59,7 +60,6 @@ _SLICE_COPIES = VECTOR_ROWS // 8
 # These readers return an item of a list or map. It counts like a slice if one vector of its copies would exceed the limit.
 _ITEM_READER = re.compile(r"(list|array|map)_(extract\w*|element|aggr|aggregate|min|max|first|last|median)|element_at")
 _LARGE_ITEM_BYTES = MAX_VALUE_BYTES // VECTOR_ROWS
-_SCHEMAS = ("main", "system", "pg_catalog")
 
 
 @lru_cache(4096)
@@ -251,13 +251,7 @@ def _with_arguments(call: Tree, expressions: Sequence[Tree]) -> Tree:
 
 
 def _unchain(tree: Tree) -> Tree:
-    """Return ``name.repeat(3)`` as ``repeat(name, 3)``. The parser takes the column for a schema."""
-    if not function_of(tree) or not tree["schema"] or tree["schema"].lower() in _SCHEMAS:
-        return tree
-    *column_names, function = tree["qualified_name"]["path"]
-    subject = {"name": "", "expression": reference("") | {"column_names": column_names}}
-    unqualified = {"catalog": "", "schema": "", "qualified_name": {"path": [function]}}
-    return tree | unqualified | {"arguments": [subject, *tree["arguments"]]}
+    return move_receiver(tree) if function_of(tree) else tree
 
 
 def _is_lambda(tree: Tree) -> bool:

@@ -16,7 +16,7 @@ from fluvial.stream_apps.views.plan.binding import bind_view
 from fluvial.stream_apps.views.plan.complexity import naming_reader
 from fluvial.stream_apps.views.plan.references import Reference, find_references
 from fluvial.stream_apps.views.plan.refusals import IMPORT_HINT
-from fluvial.stream_apps.views.plan.topic_tables import sql_name, topic_table
+from fluvial.stream_apps.views.plan.table_schemas import sql_name, topic_table
 
 _FILE = re.compile(r"/|\.(csv|tsv|parquet|\w*json\w*|gz|xlsx|\w*db)$")
 

@@ -7,7 +7,7 @@ from typing import Any
 from fluvial.stream_apps.views.plan.from_clause import WINDOW_BOUNDS, macro_arguments
 from fluvial.stream_apps.views.plan.references import path_of
 from fluvial.stream_apps.views.plan.syntax import Tree, column_of, find, function_of, print_expression, walk
-from fluvial.stream_apps.views.plan.topic_tables import sql_name
+from fluvial.stream_apps.views.plan.table_schemas import sql_name
 
 
 @dataclass(frozen=True, slots=True)

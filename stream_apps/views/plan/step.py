@@ -48,15 +48,18 @@ def describe_view(view: PlannedView) -> dict[str, str]:
 
 def describe_options(table: SqlTable) -> dict[str, str]:
     """Return the parts of a view's description that say how a table is declared."""
-    options = {
-        "key": table.key,
+    options = {"key": table.key, **_describe_rules(table)}
+    return {f"{option} of {table.name}": value for option, value in options.items() if value}
+
+
+def _describe_rules(table: SqlTable) -> dict[str, str | None]:
+    return {
         "time": table.time,
         "identity": ", ".join(table.identity_columns),
         "primary key": ", ".join(table.primary_key),
         "version": "the database's log" if table.has_change_data else ", ".join(table.version),
         "deleted": table.deleted,
     }
-    return {f"{option} of {table.name}": value for option, value in options.items() if value}
 
 
 def describe_constraints(table: SqlTable) -> dict[str, str]:
@@ -98,15 +101,8 @@ class TableStep(Step):
 
     def describe(self) -> dict[str, str]:
         table = self.table
-        parts = {
-            DIGEST: self.digest,
-            "record key": f"({', '.join(list_record_key_columns(table))})",
-            "time": table.time,
-            "identity": ", ".join(table.identity_columns),
-            "primary key": ", ".join(table.primary_key),
-            "version": "the database's log" if table.has_change_data else ", ".join(table.version),
-            "deleted": table.deleted,
-        }
+        record_key = f"({', '.join(list_record_key_columns(table))})"
+        parts = {DIGEST: self.digest, "record key": record_key, **_describe_rules(table)}
         return {part: text for part, text in parts.items() if text} | describe_constraints(table)
 
 

@@ -1,6 +1,7 @@
-"""The topic and the Avro schema of a table that is declared in SQL, and the columns of a topic that is not."""
+"""The topic and the Avro schema of a table that is declared in SQL, and the table of a topic that is not."""
 
 import json
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -93,6 +94,29 @@ def table_topic(table: SqlTable) -> Topic:
     key = next((c.name for c in keys if _parse_type(c).carrier in ("string", "int", "long")), None)
     identity = (MICROS, *identity) if has_time else identity
     return Topic(table.topic, f"{NAMESPACE}.{table.name}", key, time or RECORD_TIME, identity, has_time, table.source)
+
+
+def sql_name(topic: str) -> str:
+    """Return the name of a topic's table, which needs no quotes: ``iot.readings`` is ``iot_readings``."""
+    return re.sub(r"[.-]", "_", topic)
+
+
+def topic_table(name: str, topic: Topic, schema: Mapping[str, Any]) -> SqlTable:
+    """Return the table of a topic. It has the fields that pipelines can read too: single values and lists of them."""
+    # The time may be declared as a plain number. An event without it is a dead letter.
+    time_column = SqlColumn(topic.event_time, TIMESTAMPTZ, is_nullable=False, per_second=1_000)
+    columns = [time_column if column.name == topic.event_time else column for column in schema_columns(schema)]
+    time = (topic.event_time,) if topic.identity_has_time else ()
+    identity = (*topic.identity_scope, *time, topic.identity[-1]) if topic.identity else ()
+    return SqlTable(
+        name,
+        topic.name,
+        tuple(columns),
+        topic.key,
+        topic.event_time,
+        tuple(dict.fromkeys(identity)),
+        source=topic.source,
+    )
 
 
 def schema_columns(schema: Mapping[str, Any]) -> tuple[SqlColumn, ...]:
