@@ -113,8 +113,7 @@ class MarkRequests:
         context = self._context
         memory_mb = context.settings.view_memory_mb
         for runner in runners:
-            runner.awaits_mark = True  # so that its other readers write none
-            runner.marked_at = self._timer.now
+            runner.expect_mark(self._timer.now)
             name = runner.view.name
             if self._needs_alert_mark(runner):
                 mark = AlertMark(MAX_OFFSET).as_record(context.plan, context.partition, name, context.generation)

@@ -172,7 +172,7 @@ class ViewOperator(Operator):
         """Continue with runners that equal its own. They send and receive for the recipients of both from now on."""
         if originals != self.runners:
             for original, copy in zip(originals, self.runners, strict=True):
-                original.recipients = tuple(dict.fromkeys(original.recipients + copy.recipients))
+                original.add_recipients(copy.recipients)
             self.runners = originals
             self._update_progress()
 

@@ -177,6 +177,15 @@ class ViewRunner:
     def _has_consistent_rows(self) -> bool:
         return not self.is_dirty
 
+    def expect_mark(self, now: float) -> None:
+        """Note that a mark is on its way, so that its other readers write none."""
+        self.awaits_mark = True
+        self.marked_at = now
+
+    def add_recipients(self, recipients: Sequence[str]) -> None:
+        """Send and receive for those of an equal runner too, from now on."""
+        self.recipients = tuple(dict.fromkeys([*self.recipients, *recipients]))
+
     def copy_for(self, recipients: Sequence[str]) -> Self:
         """Return a runner with the same state and files."""
         copy = type(self)(self.view, self._place, recipients[0], self._context, self._workspace)
