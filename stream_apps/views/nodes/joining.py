@@ -239,7 +239,7 @@ class DeltaJoinRunner(NodeRunner):
         return pa.table({ID: ids, **columns}).select(self._empty.schema.names)
 
     def _match_keys(self, side: int, changes: pa.Table, partners: pa.Table, max_rows: int | None) -> list[I64]:
-        """Like `_match_in_sql`, if keys are the only condition. The partners are sorted, and have no null key."""
+        """Like `_match_in_sql`, if keys are the only condition. The partners are sorted. At most one side has null keys."""
         scopes = numbers_of(changes, SCOPE)
         partner_scopes = numbers_of(partners, SCOPE)
         begins = partner_scopes.searchsorted(scopes)

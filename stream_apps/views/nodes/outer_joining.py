@@ -40,7 +40,7 @@ _MISSING = -1
 
 
 class OuterJoinRunner(DeltaJoinRunner):
-    """Runs an outer, semi or anti join. Rows with a null key match nothing, and pass through without being stored."""
+    """Runs an outer, semi or anti join. Rows with a null key match nothing, and are only stored for `read_output`."""
 
     _node: OuterJoin
     _batch_columns = (_IS_MISSING,)
@@ -83,10 +83,10 @@ class OuterJoinRunner(DeltaJoinRunner):
         access = self._node.accesses[side]
         store = self.stores[side]
         changes, has_key = self._add_sort_keys(side, changes)
-        if side in self._optional_sides:
-            batch = self._add_missing_rows(side, write_matches(store, access.scope, take_rows(changes, has_key)))
-        else:
-            batch = _as_present(drop_unchanged(store.write(take_rows(changes, has_key))))
+        if side not in self._optional_sides:
+            rows = take_rows(changes, has_key) if self._node.join_type == "SEMI" else changes
+            return _as_present(drop_unchanged(store.write(rows)))
+        batch = self._add_missing_rows(side, write_matches(store, access.scope, take_rows(changes, has_key)))
         if 1 - side in self._optional_sides and not has_key.all():
             batch = consolidate(pa.concat_tables([batch, _as_present(take_rows(changes, ~has_key))]))
         return batch

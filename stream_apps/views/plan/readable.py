@@ -21,6 +21,6 @@ def trace_output(node: Node) -> set[Node]:
 
 
 def list_unstored_sides(join: OuterJoin) -> list[int]:
-    """Return the inputs that may have rows with a null key which the join passes on. It does not store these."""
-    preserved = [] if join.join_type == "SEMI" else [1 - side for side in OPTIONAL_SIDES[join.join_type]]
+    """Return the inputs of a full join that may have rows with a null key. It passes these on without storing them."""
+    preserved = (0, 1) if len(OPTIONAL_SIDES[join.join_type]) == 2 else ()
     return [side for side in preserved if not join.inputs[side].traits.not_null.issuperset(join.accesses[side].scope)]
