@@ -139,7 +139,7 @@ def test_views_with_a_faulty_plan_are_named_and_corrected_one_by_one(cluster_set
         record_digests(views.settings, [view.in_version(3) for view in views.catalog.views])
         shop = Shop(views)
         sales = [("b", "tea", cents) for cents in (200, 200, 200, 200, 200, 245)]
-        for name in ("means", "peak"):
+        for name in ("peak", "means"):
             shop.sell(sales)
             views.catch_up()
             assert shop.rows(name, "mean") == [(2.07,)]

@@ -9,7 +9,7 @@ from fluvial.stream_apps.views.epochs.input import EpochInput
 from support.dataflows import use_tiny_thresholds
 from support.many_files import use_small_groups
 from support.simulated.sql_deployments import STORAGE_URL
-from support.simulated.stored_tables import STEPS, RandomViews
+from support.simulated.stored_tables import STEPS, AddedReaders, RandomViews
 
 pytestmark = pytest.mark.extended
 
@@ -37,6 +37,15 @@ def test_views_and_tables_equal_sql_after_each_step(seed, monkeypatch):
     if seed in FIXED_SEEDS:  # in others, a fault of the plan may kill the zombie
         faults = {"expired events", "downloads after eviction", "failed requests", "zombies", "removed files"}
         assert set(+deployment.occurrences) == faults
+
+
+def test_added_and_rebuilt_readers_share_the_running_views(seed):
+    deployment = AddedReaders(seed, ["add reader", "rebuild reader"])
+
+    deployment.run()
+
+    print(*deployment.trace.lines, sep="\n")
+    assert deployment.find_violations() == []
 
 
 def test_kafka_holds_the_files_without_a_store(monkeypatch):

@@ -1,26 +1,29 @@
-"""Make the seeds of a stored table and of the views that begin with it.
+"""Make the seeds of stored tables, and of the views that begin with these or with running views.
 
 This precedes all other steps of `fluvial apply`. So an interruption has either changed nothing, or the recorded seeds have all
 rows that the later steps discard.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
 
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.errors import LostFileError, ViewMemoryError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.provision.topics import topic_specs
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import ChangePlan
 from fluvial.operations.rebuild.reach import now_ms
+from fluvial.operations.rebuild.running_views import RunningViews
 from fluvial.plan.graph import Catalog
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
+from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing
 from fluvial.stream_apps.encoding import encode_output
@@ -30,9 +33,7 @@ from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.readable import can_read_output
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.rebuild import rewriting
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
@@ -40,8 +41,11 @@ from fluvial.stream_apps.views.rebuild.frozen_seeds import FrozenSeeds
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
 from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows, continue_partition
 from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, TableOperator
-from fluvial.stream_apps.views.runtime.view_operator import ViewOperator, split_runners
+from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.transport.admin import TopicShape
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import (
     APPLY_HINT,
@@ -53,6 +57,8 @@ from fluvial.transport.deployment import (
 )
 from fluvial.transport.publisher import Publisher
 
+log = logging.getLogger(__name__)
+
 
 def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress) -> DeploymentRecord:
     """Store the seeds of a plan, and return its record with them. Blocking.
@@ -62,18 +68,65 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
         FluvialError: Kafka, the store or the archive fails.
     """
     recorded = read_deployment(settings)
-    rebuilds = dict(plan.deployment.rebuilds)
     # No other run has used this number, so no worker has read a seed that is written here.
     number = max([now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.tables)])
-    expired: dict[str, ExpiredEvents] = {}
     with lease_files(settings), Registry(settings.registry) as registry:
+        seeding = _PlanSeeding(settings, catalog, plan, recorded, registry, report)
+        if (running := seeding.choose_running_views()) is not None:
+            try:
+                return seeding.store(number, running)
+            except (LostFileError, ViewMemoryError, ViewResourceError) as error:
+                log.warning("the new views compute the views that they read again: %s", str(error))
+                number += 1
+        return seeding.store(number, None)
+
+
+@dataclass(frozen=True, slots=True)
+class _PlanSeeding:
+    """Makes all seeds of a plan. ``recorded`` is the deployment before it. Blocking."""
+
+    settings: Settings
+    catalog: Catalog
+    plan: ChangePlan
+    recorded: DeploymentRecord
+    registry: Registry
+    report: ReportProgress
+
+    @property
+    def _new_views(self) -> list[PlannedView]:
+        names = {change.name for change in self.plan.changes if change.action in ("add", "rebuild")}
+        return [view for view in self.catalog.views if view.name in names]
+
+    def choose_running_views(self) -> RunningViews | None:
+        """Repeat the choice of the plan with the present checkpoints. Return None if no view is continued."""
+        if not self.plan.continued_topics:
+            return None
+        running = RunningViews(FormerCheckpoints(self.settings, self.recorded), self.catalog)
+        running.choose(self._new_views, self.plan.continued_topics)
+        for change in self.plan.changes:
+            for effect in running.effects[change.name]:
+                if effect not in change.effects:
+                    log.warning("contrary to the plan, %s will %s", change.name, effect)
+        return running if running.starts else None
+
+    def store(self, number: int, running: RunningViews | None) -> DeploymentRecord:
+        """Store the seeds under a number, and return the record with them."""
+        catalog = self.catalog
+        plan = self.plan
+        rebuilds = dict(plan.deployment.rebuilds)
+        shuffle_topic = self.settings.kafka.topic(SHARED_SHUFFLE_TOPIC)
+        if running is not None and shuffle_topic in running.topics:
+            for name, seeded in self._store_shuffled(shuffle_topic, number, running).items():
+                rebuilds[name] = replace(rebuilds[name], tables=(*rebuilds[name].tables, seeded))
+        expired: dict[str, ExpiredEvents] = {}
         for recipe in plan.recipes:
             step = recipe.step
             topic = step.table.topic
-            former = FormerTable(FormerCheckpoints(settings, recorded), catalog.plans()[topic], step, registry)
-            last_rebuild = recorded.rebuilds.get(step.name, Rebuild("", 0))
-            inputs = TableInputs(settings, registry, catalog.schema_of(topic), former, last_rebuild, recipe)
-            seeding = TableSeeding(catalog, plan.deployment, inputs, report)
+            checkpoints = FormerCheckpoints(self.settings, self.recorded)
+            former = FormerTable(checkpoints, catalog.plans()[topic], step, self.registry)
+            last_rebuild = self.recorded.rebuilds.get(step.name, Rebuild("", 0))
+            inputs = TableInputs(self.settings, self.registry, catalog.schema_of(topic), former, last_rebuild, recipe)
+            seeding = TableSeeding(catalog, plan.deployment, inputs, running, self.report)
             for name, seeded in seeding.store(number).items():
                 tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].tables)
                 rebuilds[name] = replace(rebuilds[name], tables=tables)
@@ -81,26 +134,58 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
                 rebuilds[step.name] = replace(rebuilds[step.name], edits=seeding.list_lasting_edits())
             expired[step.table.name] = seeding.expired
             failpoints.hit("apply.after-seed")
-    # Horizons may have moved since the plan was made.
-    for view in {view for recipe in plan.recipes for view in recipe.views}:
-        remaining = ExpiredInput(view, [expired[name] for name in view.tables if name in expired])
-        remaining.require_planned(next(change for change in plan.changes if change.name == view.name))
-        rebuilds[view.name] = replace(rebuilds[view.name], frozen_rows=remaining.frozen_rows)
-    return replace(plan.deployment, rebuilds=rebuilds)
+        # Horizons may have moved since the plan was made.
+        for view in {view for recipe in plan.recipes for view in recipe.views}:
+            remaining = ExpiredInput(view, [expired[name] for name in view.tables if name in expired])
+            remaining.require_planned(next(change for change in plan.changes if change.name == view.name))
+            rebuilds[view.name] = replace(rebuilds[view.name], frozen_rows=remaining.frozen_rows)
+        return replace(plan.deployment, rebuilds=rebuilds)
+
+    def _store_shuffled(self, topic: str, number: int, running: RunningViews) -> dict[str, RebuildInput]:
+        """Like `TableSeeding.store`, for the shuffle topic."""
+        views = {view.name: view for view in self._new_views if topic in view.topics.values()}
+        logs = read_logs(self.settings, sorted({name for view in views.values() for name in view.topics.values()}))
+        partition_counts = {name: len(one.end_offsets) for name, one in logs.items()}
+        plan = self.catalog.plans()[topic]
+        factory = StageFactory(
+            self.settings.worker,
+            {topic: replace(plan, steps=tuple(step for step in plan.steps if step.name in views))},
+            {topic: Decoder(self.catalog.schema_of(topic), self.registry)},
+            partition_counts,
+            self.plan.deployment,
+        )
+        offsets = tuple(running.starts[topic, partition].offset for partition in range(partition_counts[topic]))
+
+        def begin_views(partition: int) -> PartitionStage:
+            stage = factory.new_stage(topic, partition)
+            for branch in stage.branches:
+                branch.next_offset = offsets[partition]
+            for view in stage.operators_of(ViewOperator):
+                view.begin_with(None, running.select_states(view.name, (topic, partition)))
+            return stage
+
+        shape = TopicShape(logs[topic].topic_id, len(offsets))
+        _write_seeds(self.settings, number, shape, map(begin_views, range(len(offsets))))
+        return dict.fromkeys(views, RebuildInput(topic, offsets, logs[topic].end_offsets, number))
 
 
 class TableSeeding:
     """Follows one `TableRecipe`. ``deployment`` has the new generations. Blocking."""
 
     def __init__(
-        self, catalog: Catalog, deployment: DeploymentRecord, inputs: TableInputs, report: ReportProgress
+        self,
+        catalog: Catalog,
+        deployment: DeploymentRecord,
+        inputs: TableInputs,
+        running: RunningViews | None,
+        report: ReportProgress,
     ) -> None:
         settings = inputs.settings
         self._settings = settings
         self._catalog = catalog
         self._inputs = inputs
         self._report = report
-        self._running_views = _load_scanned_views(inputs, deployment)
+        self._running = running
         #: As of the seeds, after `store`.
         self.expired = ExpiredEvents(inputs)
         self._recipe = inputs.recipe
@@ -108,7 +193,6 @@ class TableSeeding:
         self._step = inputs.recipe.step
         self._topic = topic = self._step.table.topic
         self._plan = catalog.plans()[topic]
-        self._store = open_checkpoints_for_writing(settings)
         self._partition_count = len(self._former.log.end_offsets)
         if self._recipe.log == "copied":
             specs = topic_specs(catalog, settings.kafka, settings.worker.group)
@@ -137,7 +221,9 @@ class TableSeeding:
             self._require_planned([partition.table for partition in partitions])
         self.expired.horizon_ms = max((one.table.history.horizon_ms for one in partitions), default=0)
         forks = {view.name: self._inputs.choose_forks(view) for view in recipe.views}
-        offsets = asyncio.run(self._write(number, partitions, forks))
+        shape = TopicShape("" if recipe.log == "copied" else self._former.log.topic_id, self._partition_count)
+        stages = (self._begin_views(partition, forks) for partition in partitions)
+        offsets = _write_seeds(self._settings, number, shape, stages)
         self._report(ProgressStep(self._step.name, "ready: the workers can begin with its rows"))
         names = [*forks, *([self._step.name] if recipe.is_recorded else [])]
         ends = self._former.log.end_offsets
@@ -223,15 +309,9 @@ class TableSeeding:
     ) -> PartitionStage:
         stage = self._new_stage(partition, list(forks))
         [table_operator] = stage.operators_of(TableOperator)
-        running = {
-            view.name: split_runners(view, self._topic, component["generation"], component["arrays"])[view.name]
-            for view, components in self._running_views.items()
-            if (component := components.get(stage.partition))
-            and component["next_offset"] == partition.next_offset
-            and not partition.table.history.horizon_ms
-            and len(view.parts) == 1
-            and can_read_output(view)
-        }
+        if self._running is not None and self._topic in self._running.topics:
+            self._continue_views(stage, table_operator, self._running)
+            return stage
         for branch in stage.branches:
             if not isinstance(branch.head, ViewOperator):
                 continue
@@ -239,36 +319,43 @@ class TableSeeding:
                 branch.head.begin_with(self._former.open(fork))
                 branch.next_offset = fork.next_offset
             else:
-                branch.head.begin_with(partition.table, running, self._frozen.select_partition(stage.partition))
+                branch.head.begin_with(partition.table, frozen=self._frozen.select_partition(stage.partition))
                 branch.head.share(table_operator)
-        stage.join_views()
         return stage
 
-    async def _write(
-        self, number: int, partitions: Sequence[TablePartition], forks: Mapping[str, Mapping[int, FormerPartition]]
-    ) -> dict[str, list[int]]:
-        """Return the offsets of the table and of each view."""
-        shape = {
-            "topic_id": "" if self._recipe.log == "copied" else self._former.log.topic_id,
-            "partitions": self._partition_count,
-        }
-        offsets: dict[str, list[int]] = {}
-        async with Publisher(self._settings.kafka) as publisher:
-            for partition in partitions:
-                stage = self._begin_views(partition, forks)
-                place = StateId(seed_name(self._topic, number), stage.partition, self._settings.worker.generation)
-                await self._store.write(publisher, place, stage.next_offset, stage.state() | shape)
+    def _continue_views(self, stage: PartitionStage, table_operator: TableOperator, running: RunningViews) -> None:
+        """Let the views begin at the offset of the running ones. If that is not the table's, they have one copy of it."""
+        place = (self._topic, stage.partition)
+        start = running.starts[place]
+        views = stage.operators_of(ViewOperator)
+        lender = table_operator if start.offset == stage.next_offset else views[0]
+        if start.table is not None:
+            table = open_table(self._step.table, self._former.workspace, stage.partition)
+            table.restore(start.table)
+            for view in views:
+                view.begin_with(table, running.select_states(view.name, place))
+        for branch in stage.branches:
+            if branch.head is not table_operator:
+                branch.head.share(lender)
+                branch.next_offset = start.offset
+
+
+def _write_seeds(
+    settings: Settings, number: int, shape: TopicShape, stages: Iterable[PartitionStage]
+) -> dict[str, list[int]]:
+    """Store the partitions of a topic one by one. Return the offsets of each table and view."""
+    store = open_checkpoints_for_writing(settings)
+    offsets: dict[str, list[int]] = {}
+
+    async def write() -> None:
+        async with Publisher(settings.kafka) as publisher:
+            for stage in stages:
+                stage.join_views()
+                place = StateId(seed_name(stage.plan.topic, number), stage.partition, settings.worker.generation)
+                state = stage.state() | {"topic_id": shape.id, "partitions": shape.partitions}
+                await store.write(publisher, place, stage.next_offset, state)
                 for branch in stage.branches:
                     offsets.setdefault(branch.head.name, []).append(branch.next_offset)
-        return offsets
 
-
-def _load_scanned_views(
-    inputs: TableInputs, deployment: DeploymentRecord
-) -> dict[PlannedView, dict[int, Mapping[str, Any]]]:
-    """Return the states of the unchanged views that the new ones scan, by name and partition."""
-    recipe = inputs.recipe
-    if recipe.is_rebuilt or recipe.log != "same":
-        return {}
-    scanned = {part for view in recipe.views for part in view.parts[:-1] if SHUFFLE not in part.topics}
-    return {view: inputs.former.load_view(view, deployment.generation(view.name)) for view in scanned}
+    asyncio.run(write())
+    return offsets

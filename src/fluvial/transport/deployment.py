@@ -122,7 +122,8 @@ class Rebuild:
             A stored table has moved their rows.
         is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
         right: of a join, what is read of its right topic; ``topic`` is the left one.
-        tables: of a view or stored table, what is read of each table; ``topic`` is empty.
+        tables: of a view or stored table, what is read of each table, and of the shuffle topic if it has seeds there.
+            ``topic`` is empty.
         losses: of a view or stored table, why it is incomplete.
         seed: the number of the checkpoints with its state at ``first_offsets``, which `fluvial apply` has made from a stored
             table. 0: there are none.

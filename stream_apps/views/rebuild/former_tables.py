@@ -25,10 +25,8 @@ from fluvial.stream_apps.checkpoints.reading import (
 )
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
-from fluvial.stream_apps.shared_state import SHARES
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.rebuild.edits.declarations import TableEdit, find_edit, rename_words
 from fluvial.stream_apps.views.runtime.table_updates import open_table
@@ -213,14 +211,6 @@ class FormerTable:
         """Return these states of one step with their arrays, by partition."""
         snapshots = self._checkpoints.load_component(self._plan.topic, name)
         return {number: snapshot["components"][name] for number, snapshot in snapshots.items()}
-
-    def load_view(self, view: PlannedView, generation: int) -> dict[int, Mapping[str, Any]]:
-        """Return the states of a view that have this plan and generation, and share the table's rows, by partition."""
-        return {
-            number: component
-            for number, component in self.load_components(view.name).items()
-            if SHARES in component and view.matches(component["fingerprint"]) and component["generation"] == generation
-        }
 
     def find_read_offset(self, number: int) -> int:
         """Return how far any view or pipeline has read a partition. The dead letters before that are published."""

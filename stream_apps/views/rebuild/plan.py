@@ -22,6 +22,7 @@ from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views, read_copier_gaps
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.views.rebuild.plan_versions import choose_sharing_version
 from fluvial.stream_apps.views.rebuild.removals import list_components
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import AcceptedLoss, Rebuild
@@ -106,11 +107,17 @@ class ViewPlanner:
             reasons.append("its table has rows, but the workers have no state of it")
         return reasons
 
-    def choose_version(self, tables: "Sequence[TablePlanner]") -> PlannedView:
-        """Return the newest plan among those that lose the least of the expired events, unless the user accepts the loss."""
+    def choose_version(self, tables: "Sequence[TablePlanner]", digests: Collection[str]) -> PlannedView:
+        """Return the newest plan among those that lose the least of the expired events, unless the user accepts the loss.
+
+        If no events expire, it is the newest among those that share the most of the plans with some ``digests``.
+        """
         from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput  # loads DuckDB
 
         expired = [table.find_expired_events() for table in tables]
+        has_retention = any(table.retention_ms for table in self.view.tables.values())
+        if not has_retention and not any(table.horizon_ms for table in expired):
+            return choose_sharing_version(self.view, digests)
         accepts_losses = self._options.incomplete and self.view.name in self._options.rebuild
         if self._is_new or accepts_losses or not any(table.horizon_ms for table in expired):
             return self.view
@@ -157,10 +164,7 @@ class ViewPlanner:
         expired = ExpiredInput(self.view, [table.find_expired_events() for table in tables])
         effects += expired.list_effects(None if self._is_new else self._change_of_frozen_rows)
         if self.view not in self._sources.catalog.newest.views:
-            effects.append(
-                "keep its earlier plan, because the newest would lose results of expired events; "
-                f"`fluvial apply --rebuild {name} --incomplete` accepts that"
-            )
+            effects.append(self._explain_earlier_plan(tables))
         row_losses = {} if self._is_new else self._list_row_losses(expired)
         losses += row_losses
         if expired.frozen_rows and self._has_stopped():
@@ -186,6 +190,15 @@ class ViewPlanner:
             input_losses = self._find_former_losses()
         is_held = self._options.waits and not (self._is_new or self._table.is_missing)
         return replace(rebuild, is_held=is_held, losses=tuple(input_losses), frozen_rows=expired.frozen_rows), change
+
+    def _explain_earlier_plan(self, tables: "Sequence[TablePlanner]") -> str:
+        if any(table.find_expired_events().horizon_ms for table in tables):
+            return (
+                "keep its earlier plan, because the newest would lose results of expired events; "
+                f"`fluvial apply --rebuild {self.view.name} --incomplete` accepts that"
+            )
+        names = ",".join(part.name for part in self.view.parts[:-1])
+        return f"get an earlier plan, like the views that it reads; with --rebuild {names}, all get the newest"
 
     def _list_row_losses(self, expired: "ExpiredInput") -> dict[str, str]:
         """Return what the rows of its table lose, and what each loss needs; see `ExpiredInput.list_losses`."""

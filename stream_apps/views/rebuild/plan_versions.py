@@ -5,7 +5,7 @@ a partition that has lost its checkpoint computes the same rows again.
 """
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from fluvial.operations.rebuild.deployed import Deployed, read_deployed
 from fluvial.plan.graph import Catalog
@@ -17,6 +17,9 @@ from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic
 
 log = logging.getLogger(__name__)
+
+# Earlier versions may have faults, or are much slower in a backlog.
+_OLDEST_VERSION_FOR_SHARING = 5
 
 
 def settle_versions(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Catalog:
@@ -38,6 +41,18 @@ def settle_versions(settings: Settings, catalog: Catalog, deployment: Deployment
     return catalog.with_versions(digests)
 
 
+def choose_sharing_version(view: PlannedView, digests: Collection[str]) -> PlannedView:
+    """Return the newest version of a view among those that scan the most of the plans with some digests."""
+    versions = [
+        one for one in view.versions if one.version >= _OLDEST_VERSION_FOR_SHARING and one.topics == view.topics
+    ]
+
+    def count_shared(version: PlannedView) -> int:
+        return sum(any(map(part.matches, digests)) for part in version.parts[:-1])
+
+    return max(reversed(versions), key=count_shared, default=view)
+
+
 def advise_rebuild(view: PlannedView, deployed_digest: str) -> None:
     """Log what a view would gain from the newest plan, if it has an earlier one."""
     name = view.name
@@ -45,7 +60,8 @@ def advise_rebuild(view: PlannedView, deployed_digest: str) -> None:
     if warning := _describe_faults(view, deployed):
         log.warning("%s", warning)
     elif deployed is not view and (view.has_improved_plan or view.sorts_backlogs):
-        log.info("view %s keeps its earlier plan; `fluvial apply --rebuild %s` gives it a better one", name, name)
+        names = ",".join(part.name for part in view.parts)  # alone, it would follow the views that it reads
+        log.info("view %s keeps its earlier plan; `fluvial apply --rebuild %s` gives it a better one", name, names)
 
 
 def list_fault_notes(views: Iterable[PlannedView], deployed: Deployed) -> list[str]:

@@ -1,6 +1,6 @@
 """Plans what happens to a stored table. Its rows may be the only ones left, so each change begins with them."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 
@@ -154,13 +154,18 @@ class TablePlanner:
                 "lost", self._topic, f"records of {self._topic} that Kafka has deleted, with times until {until}"
             )
 
-    def plan_recipe(self, views: Sequence[PlannedView]) -> TableRecipe | None:
+    def is_intact_for(self, views: Sequence[PlannedView]) -> bool:
+        """Return whether workers just continue it, and some views begin with its rows rather than their own."""
+        return not self._is_recorded() and not any(map(self._inputs.choose_forks, views))
+
+    def plan_recipe(self, views: Sequence[PlannedView], continued_topics: Collection[str]) -> TableRecipe | None:
         """Return how to make the seeds of the table and of some views; None if they all begin with the first record."""
         is_recorded = self._is_recorded()
         if not (views or is_recorded) or not self._keeps_rows:
             return None
         has_edited_records = bool(self._edit_reasons or self._last.edits) and self._has_input
-        if not (self.has_rows or self.redistributes or has_edited_records or any(self._former.log.first_offsets)):
+        has_first_state = self.has_rows or self._topic in continued_topics
+        if not (has_first_state or self.redistributes or has_edited_records or any(self._former.log.first_offsets)):
             return None
         alters_rows = self._counts.changes_rows or self._has_lost_files
         return replace(self._inputs.recipe, views=tuple(views), is_recorded=is_recorded, alters_rows=alters_rows)

@@ -46,6 +46,11 @@ OUTAGE_SECONDS = 45
 COMPILED_SELECT = """
 SELECT meter AS k, date_trunc('hour', t) AS t, count(*) AS n, max(power) AS x FROM readings GROUP BY ALL
 """
+# Each is repartitioned, and read by a view that is added later.
+RUNNING_SELECTS = {
+    "sites": "SELECT site, count(*) AS n FROM readings GROUP BY site",
+    "sizes": "SELECT n % 3 AS size, max(n) AS n FROM sites GROUP BY ALL",
+}
 
 
 def _draw_plan(seed: int, duration: float) -> Plan:
@@ -215,3 +220,36 @@ class RandomViews(SqlDeployment):
         """Return what is wrong after the run."""
         expected = {view.name: self._compute_rows(view) for view in self.catalog.views}
         return self._list_failures() or list(self._find_differences(expected))
+
+
+class AddedReaders(RandomViews):
+    """Its further steps add and rebuild readers of running views. After each, every plan must run once in a partition."""
+
+    def _draw_view(self, name: str) -> list[View]:
+        return list(itertools.starmap(View, RUNNING_SELECTS.items())) if name == "first" else []
+
+    async def _add_reader(self) -> None:
+        self._views["readers"] = [
+            View("pairs", "SELECT site, size FROM sites JOIN sizes USING (n)"),
+            View("total", "SELECT count(*) AS n FROM pairs"),
+        ]
+        await asyncio.gather(self._apply(), self._kill_worker())
+
+    async def _rebuild_reader(self) -> None:
+        await asyncio.gather(self._run_apply(PlanOptions(rebuild=("sizes",))), self._kill_worker())
+
+    async def _kill_worker(self) -> None:
+        await asyncio.sleep(self._choices.uniform(0, TRAFFIC_SECONDS))
+        self._inject(Fault(self.loop.time(), "kill", (await self._choose_worker()).name, 2.0))
+
+    async def _require_equal_views(self) -> None:
+        await super()._require_equal_views()
+        await self._wait_until_none(self._find_copies)
+
+    def _find_copies(self) -> Iterator[str]:
+        for worker in (worker for process, _, worker in self._workers if process.alive):
+            for tp, stage in worker.stages.items():
+                runners = {runner for operator in stage.operators_of(ViewOperator) for runner in operator.runners}
+                for name, count in Counter(runner.view.name for runner in runners).items():
+                    if count > 1:
+                        yield f"{name} runs {count} times in {tp.topic}[{tp.partition}]"

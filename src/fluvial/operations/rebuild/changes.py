@@ -82,6 +82,7 @@ class ChangePlan:
         dropped_topics: those of the views among ``dropped_tables``.
         left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
         tables_to_validate: those that get a NOT NULL without a rebuild; see `views.rebuild.edits.required_columns`.
+        continued_topics: those of the running views with whose states new readers begin.
     """
 
     changes: tuple[Change, ...] = ()
@@ -96,6 +97,7 @@ class ChangePlan:
     dropped_topics: tuple[str, ...] = ()
     left_out_tables: Mapping[str, int] = field(default_factory=dict)
     tables_to_validate: tuple[str, ...] = ()
+    continued_topics: tuple[str, ...] = ()
 
     @property
     def has_losses(self) -> bool:

@@ -95,7 +95,8 @@ def _find_lost_states(view: PlannedView, deployed: Deployed) -> Iterator[str]:
     stored = {(state.topic, state.partition) for state in deployed.current(view.name, view.name)}
     inputs = {table.topic: table for table in rebuild.tables} if rebuild else {}
     topics = view.table_topics if view.name in deployed.shuffle_starts else view.topics
-    for topic in topics.values():
+    seeded_topics = [topic for topic in view.topics.values() if topic in inputs and inputs[topic].seed]
+    for topic in dict.fromkeys([*topics.values(), *seeded_topics]):
         table = inputs.get(topic, RebuildInput(topic, (), ()))
         starts = dict(enumerate(table.first_offsets))
         for partition, first in enumerate(deployed.log(topic).first_offsets):

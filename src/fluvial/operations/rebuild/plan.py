@@ -1,8 +1,9 @@
 """The plan of `fluvial plan` and `fluvial apply`: what happens to each pipeline, and why."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from fluvial.formats.avro.registry import Registry
@@ -50,6 +51,7 @@ from fluvial.stream_apps.views.rebuild.removals import (
 from fluvial.transport.deployment import Horizon, Rebuild, Status
 
 if TYPE_CHECKING:
+    from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints
     from fluvial.stream_apps.views.rebuild.tables import TablePlanner
 
 
@@ -61,9 +63,33 @@ def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | No
         PipelineError: the options name an unknown pipeline.
         FluvialError: a server or the archive does not answer.
     """
+    options = options or PlanOptions()
     with Registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
         rows = StoredRows(session, settings.cassandra.keyspace)
-        return _ChangePlanner(settings, catalog, options or PlanOptions(), registry, rows).plan()
+        return _plan_with_readers(
+            lambda readers: _ChangePlanner(settings, catalog, options, registry, rows).plan(readers),
+            {view.name for view in catalog.views if any(part.name in options.rebuild for part in view.parts[:-1])},
+        )
+
+
+def _plan_with_readers(make_plan: Callable[[Collection[str]], ChangePlan], readers: set[str]) -> ChangePlan:
+    """Return a plan that also rebuilds some readers, as far as that loses nothing and changes nothing else."""
+    plan = make_plan(())
+    actions = {(change.name, change.action) for change in plan.changes}
+    readers = {name for name in readers if name in plan.unchanged or (name, "finish") in actions}
+    while readers:
+        extended = make_plan(readers)
+        changes = {change.name: change for change in extended.changes}
+        harmless_readers = {
+            name
+            for name in readers & changes.keys()
+            if not (changes[name].losses or changes[name].needs or extended.deployment.rebuilds[name].frozen_rows)
+        }
+        if harmless_readers == readers:
+            other_actions = {(change.name, change.action) for change in extended.changes if change.name not in readers}
+            return extended if other_actions <= actions else plan
+        readers = harmless_readers
+    return plan
 
 
 class _ChangePlanner:
@@ -105,8 +131,8 @@ class _ChangePlanner:
         # All that can be rebuilt.
         self._names = {*self._steps, *self._views}
 
-    def plan(self) -> ChangePlan:
-        """Return the plan."""
+    def plan(self, readers: Collection[str]) -> ChangePlan:
+        """Return the plan. It also rebuilds those of some ``readers`` that the workers run."""
         changes = [
             *plan_retentions(self._sources),
             *self._plan_copies(),
@@ -114,10 +140,13 @@ class _ChangePlanner:
         ]
         self._find_lost_stores()
         self._find_changed_declarations()
+        self._add_readers(readers)
         damage = Damage(self._emptied, self._widened, self._lost_generations, self._new_copies)
         tables = self._compare_stored_tables(damage)
         if (catalog := self._choose_versions(tables)) is not self._catalog:
-            return _ChangePlanner(self._settings, catalog, self._options, self._sources.registry, self._rows).plan()
+            return _ChangePlanner(self._settings, catalog, self._options, self._sources.registry, self._rows).plan(
+                readers
+            )
         changes += filter(None, (table.plan_retention() for table in tables.values()))
         retentions = {name: table.step.table.retention_ms for name, table in tables.items()}
         reasons = self._extend_reasons()
@@ -145,13 +174,15 @@ class _ChangePlanner:
                 changes.append(self._describe_unfinished(name, rebuilds[name]))
             if not table.reasons:
                 _add_losses(changes, table.step.table.name, table.list_edit_losses())
+        continued_topics, sharing_effects = self._plan_sharing(tables)
         for name, planner in self._views.items():
             if name in reasons or name in self._added_views:
                 rebuild, change = planner.plan(
                     reasons.get(name, []), damage, [tables[one] for one in planner.view.tables]
                 )
                 rebuilds[name] = replace(rebuild, status=status)
-                changes.append(change)
+                effects = (*change.effects, *sharing_effects.get(name, ()), *self._describe_left_readers(name))
+                changes.append(replace(change, effects=effects))
             elif name in rebuilds and rebuilds[name].is_unfinished:
                 changes.append(self._describe_unfinished(name, rebuilds[name]))
         removed = removed_pipelines(self._catalog, self._deployed)
@@ -175,6 +206,7 @@ class _ChangePlanner:
         }
         unchanged_views = [view for view in self._catalog.newest.views if view.name not in changed]
         view_notes = list_fault_notes(unchanged_views, self._deployed)
+        recipes = [table.plan_recipe(self._list_beginning_views(table), continued_topics) for table in tables.values()]
         return ChangePlan(
             tuple(changes),
             replace(
@@ -189,12 +221,53 @@ class _ChangePlanner:
             (*self._lost_topics, *sorted(abandoned_topics)),
             tuple(dropped),
             tuple(self._copies),
-            tuple(filter(None, (table.plan_recipe(self._list_beginning_views(table)) for table in tables.values()))),
+            tuple(filter(None, recipes)),
             {name: lacks for name, table in tables.items() if (lacks := table.describe_lacks())},
             tuple(topic for name in dropped for topic in self._list_view_topics(name)),
             left_out_tables,
             tuple(name for name, table in tables.items() if table.needs_validation),
+            tuple(sorted(continued_topics)),
         )
+
+    @cached_property
+    def _checkpoints(self) -> "FormerCheckpoints":
+        from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints  # loads DuckDB
+
+        return FormerCheckpoints(self._settings, self._deployment)
+
+    # --- shared work
+
+    def _is_beginning(self, view: str) -> bool:
+        return view in self._reasons or view in self._added_views
+
+    def _add_readers(self, readers: Collection[str]) -> None:
+        for name in sorted(readers):
+            if not any(state.is_left_out for state in self._deployed.current(name, name)):
+                self._add_reason(name, "it shares the work of a view that --rebuild names")
+
+    def _plan_sharing(self, tables: "dict[str, TablePlanner]") -> tuple[set[str], Mapping[str, list[str]]]:
+        """Return `ChangePlan.continued_topics`, and how each new view gets the views that it reads."""
+        views = [planner.view for name, planner in self._views.items() if self._is_beginning(name)]
+        if all(len(view.parts) == 1 for view in views):
+            return set(), {}
+        from fluvial.operations.rebuild.running_views import RunningViews  # loads DuckDB
+
+        intact_topics = {
+            table.step.table.topic
+            for table in tables.values()
+            if table.is_intact_for(self._list_beginning_views(table))
+        }
+        # A seed in the shuffle topic depends on the numbers of partitions of all its senders.
+        if not self._lost_topics:
+            intact_topics.add(self._settings.kafka.topic(SHARED_SHUFFLE_TOPIC))
+        running = RunningViews(self._checkpoints, self._catalog)
+        running.choose(views, intact_topics.difference(self._lost_topics))
+        return running.topics, running.effects
+
+    def _describe_left_readers(self, view: str) -> Iterator[str]:
+        for name, planner in self._views.items():
+            if not self._is_beginning(name) and any(part.name == view for part in planner.view.parts):
+                yield f"let view {name} compute it again, because that is not rebuilt; add --rebuild {name} to share the work"
 
     # --- reasons
 
@@ -204,12 +277,10 @@ class _ChangePlanner:
         if not declared:
             return {}
         # Only deployments with tables load DuckDB.
-        from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints
         from fluvial.stream_apps.views.rebuild.tables import TablePlanner
 
-        checkpoints = FormerCheckpoints(self._settings, self._deployment)
         tables = {
-            one.name: TablePlanner(TableStep(one), self._sources, checkpoints, self._options, damage)
+            one.name: TablePlanner(TableStep(one), self._sources, self._checkpoints, self._options, damage)
             for one in declared
         }
         examined: dict[str, list[PlannedView]] = {}
@@ -224,16 +295,21 @@ class _ChangePlanner:
         return tables
 
     def _choose_versions(self, tables: "dict[str, TablePlanner]") -> Catalog:
-        """Return the catalog with the plans that rebuilt views get."""
+        """Return the catalog with the plans that new and rebuilt views get."""
         versions = {view.name: view for view in self._catalog.views}
-        for name, planner in self._views.items():
-            if name in self._reasons:
-                versions[name] = planner.choose_version([tables[one] for one in planner.view.tables])
+        digests: dict[str, set[str]] = {}
+        for name, planner in sorted(self._views.items(), key=lambda item: len(item[1].view.upstream)):
+            if self._is_beginning(name):
+                scanned = {digest for part in planner.view.parts for digest in digests.get(part.name, ())}
+                versions[name] = planner.choose_version([tables[one] for one in planner.view.tables], scanned)
+                digests[name] = {versions[name].digest}
+            else:
+                digests[name] = {state.fingerprint for state in self._deployed.current(name, name)}
         return self._catalog.with_versions({name: view.digest for name, view in versions.items()})
 
     def _list_beginning_views(self, table: "TablePlanner") -> list[PlannedView]:
         views = self._plans[table.step.table.topic].views
-        return [view for view in views if view.name in self._reasons or view.name in self._added_views]
+        return [view for view in views if self._is_beginning(view.name)]
 
     def _plan_copies(self) -> list[Change]:
         changes = []

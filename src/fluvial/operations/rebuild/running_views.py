@@ -1,0 +1,224 @@
+"""Decides which running views a new or rebuilt reader continues, instead of computing them again. For plan and apply alike.
+
+The reader gets a copy of each from the checkpoints, and gives that up when it has caught up. Until then, the copy sends shuffled
+records under the name of its original. So it must do exactly what the original does, and any doubt is an obstacle.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+from fluvial.plan.graph import Catalog
+from fluvial.storage.log.bounds import Log, read_logs
+from fluvial.stream_apps.checkpoints.snapshots import part_of
+from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.rebuilds import StageRebuilds, view_generations
+from fluvial.stream_apps.shared_state import SHARES, SOURCE, SOURCE_HISTORY
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, ViewScan
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.readable import can_read_output
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints
+from fluvial.stream_apps.views.runtime.view_operator import split_runners
+from fluvial.stream_apps.views.runtime.view_runner import StoredPosition
+from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.transport.deployment import Rebuild
+from fluvial.transport.erased import read_skipped_by_views
+from fluvial.transport.offsets import PartitionId
+
+_Component = Mapping[str, Any]
+# The states of runners, by partition and by the name of their view.
+_Runners = dict[PartitionId, dict[str, Arrays]]
+
+
+class Start(NamedTuple):
+    """Where the new views begin in a partition. It has no ``table`` in the shuffle topic, or before its first checkpoint."""
+
+    offset: int
+    table: Arrays | None = None
+
+
+class _ObstacleError(Exception):
+    """Says why a view cannot be continued. Its text follows "because"."""
+
+
+class _ExpiredEventsError(_ObstacleError):
+    """A view may have dropped rows that it has published. A rebuild would share it, but may lose results."""
+
+
+class RunningViews:
+    """The checkpoints of the views that some readers scan. Blocking; raises a `FluvialError` if a server does not answer.
+
+    Attributes:
+        starts: for all partitions of the continued views. They hold for all new views, so that these share their work too.
+        effects: what the plan says about it, by reader.
+    """
+
+    def __init__(self, checkpoints: FormerCheckpoints, catalog: Catalog) -> None:
+        self._settings = checkpoints.settings
+        self._deployment = checkpoints.deployment
+        self._plans = catalog.plans()
+        self._load_snapshots = cache(checkpoints.load_component)
+        self._runners = defaultdict[str, _Runners](dict)
+        self.starts: dict[PartitionId, Start] = {}
+        self.effects = defaultdict[str, list[str]](list)
+
+    @property
+    def topics(self) -> set[str]:
+        """Those in which the new views need seeds."""
+        return {topic for topic, _ in self.starts}
+
+    def select_states(self, reader: str, place: PartitionId) -> Mapping[str, Arrays]:
+        """Return what `ViewOperator.begin_with` continues."""
+        return self._runners[reader].get(place, {})
+
+    def choose(self, readers: Sequence[PlannedView], intact_topics: Collection[str]) -> None:
+        """Decide for all views that begin now. The change leaves the logs and rows of ``intact_topics`` as they are."""
+        new_digests = {reader.name: reader.digest for reader in readers}
+        for reader in readers:
+            continued: set[str] = set()
+            # Readers come first, because each brings its own states of the views that it reads.
+            for view in reversed(reader.parts[:-1]):
+                if view.name in continued or new_digests.get(view.name) == view.digest or self._is_unused(view):
+                    continue
+                try:
+                    if view.name in new_digests:
+                        raise _ObstacleError("it gets the plan of another release")
+                    _require_readable(view, reader, continued)
+                    self._continue(view, reader, intact_topics)
+                except _ObstacleError as obstacle:
+                    self.effects[reader.name].append(_describe_obstacle(view, obstacle))
+                else:
+                    continued.update(part.name for part in view.parts)
+                    self.effects[reader.name].append(f"begin with the rows of view {view.name}, and share its work")
+
+    def _is_unused(self, view: PlannedView) -> bool:
+        """Return whether it has had no input. A reader then begins at the first record too, which needs no seed."""
+        logs = read_logs(self._settings, list(view.table_topics.values()))
+        return not self._is_seeded(view) and not any(any(log.end_offsets) for log in logs.values())
+
+    def _is_seeded(self, view: PlannedView) -> bool:
+        return any(table.seed for table in self._find_rebuild(view).tables)
+
+    def _find_rebuild(self, view: PlannedView) -> Rebuild:
+        return self._deployment.rebuilds.get(view.name, Rebuild("", 0))
+
+    def _continue(self, view: PlannedView, reader: PlannedView, intact_topics: Collection[str]) -> None:
+        """Give a reader the states of a view in all partitions, or raise an `_ObstacleError` and change nothing."""
+        starts: dict[PartitionId, Start] = {}
+        runners: _Runners = {}
+        for place, start, states in self._load_partitions(view):
+            if place[0] not in intact_topics:
+                raise _ObstacleError("this change also repairs or replaces some input")
+            if self.starts.get(place, start).offset != start.offset:
+                raise _ObstacleError("it is not at the offsets of the other views")
+            chosen_states = self.select_states(reader.name, place)
+            _require_same_inputs(view, states, chosen_states)
+            starts[place] = start
+            runners[place] = {**states, **chosen_states}
+        self.starts |= starts
+        self._runners[reader.name] |= runners
+
+    def _load_partitions(self, view: PlannedView) -> Iterator[tuple[PartitionId, Start, dict[str, Arrays]]]:
+        logs = read_logs(self._settings, list(view.topics.values()))
+        for table, topic in view.topics.items():
+            snapshots = self._load_snapshots(topic, view.name)
+            if topic not in logs:
+                raise _ObstacleError(f"it has no checkpoint in {topic}")
+            for number, end in enumerate(logs[topic].end_offsets):
+                if number in snapshots:
+                    component = snapshots[number]["components"][view.name]
+                    self._require_healthy(view, component)
+                    _require_same_log(snapshots[number], component["next_offset"], logs[topic])
+                    rows = None if table == SHUFFLE else self._find_table(view, table, number, component)
+                    states = split_runners(view, topic, component["generation"], component["arrays"])
+                    yield (topic, number), Start(component["next_offset"], rows), states
+                elif end or SHUFFLE in view.topics or self._load_table(view, table, number) or self._is_seeded(view):
+                    raise _ObstacleError(f"it has no checkpoint in {topic}[{number}]")
+                else:
+                    yield (topic, number), Start(0), {}
+
+    def _require_healthy(self, view: PlannedView, component: _Component) -> None:
+        # Not only the table's horizon counts: the checkpoint of another partition may be newer.
+        if any("epochs.horizons." in name for name in component["arrays"]):
+            raise _ExpiredEventsError
+        if not view.matches(component["fingerprint"]):
+            raise _ObstacleError("it has the plan of another release")
+        is_current = component["generation"] == self._deployment.generation(view.name)
+        if PAUSED in component or component.get(IS_LEFT_OUT) or not is_current:
+            raise _ObstacleError("it is paused or left out")
+        if component["skipped"] or any(loss.kind != "former" for loss in self._find_rebuild(view).losses):
+            raise _ObstacleError("it is incomplete")
+
+    def _load_table(self, view: PlannedView, table: str, number: int) -> _Component | None:
+        snapshot = self._load_snapshots(view.topics[table], TABLE_PREFIX + table).get(number)
+        return snapshot["components"][TABLE_PREFIX + table] if snapshot else None
+
+    def _find_table(self, view: PlannedView, table: str, number: int, component: _Component) -> Arrays:
+        """Return the rows of a table at the offset of a view. A view that is behind has a copy."""
+        if (stored := self._load_table(view, table, number)) is None:
+            raise _ObstacleError(f"table {table} has no checkpoint")
+        history = TableHistory.from_json(stored["history"])
+        if history.horizon_ms:
+            raise _ExpiredEventsError
+        offset = component["next_offset"]
+        if SHARES in component:
+            if offset == stored["next_offset"]:
+                return dict(stored["arrays"])
+        elif offset < stored["next_offset"] and _is_plain_copy(component, history):
+            plan = self._plans[view.topics[table]]
+            generations = view_generations([plan], self._deployment)
+            erased = read_skipped_by_views(self._settings.kafka, [plan.topic], generations)
+            rebuilds = StageRebuilds(plan, number, self._deployment, skipped_by_views=erased)
+            if rebuilds.skip_same_events(TABLE_PREFIX + table, view.name, 0):
+                return part_of(SOURCE, component["arrays"])
+        raise _ObstacleError(f"it has its own rows of table {table}")
+
+
+def _is_plain_copy(component: _Component, of_table: TableHistory) -> bool:
+    """Return whether a view's copy of a table only lacks later records."""
+    history = TableHistory.from_json(component[SOURCE_HISTORY])
+    has_same_columns = [one.columns for one in history.periods] == [one.columns for one in of_table.periods]
+    has_differed = any(generation >= 0 for generation in component["arrays"].get("differs_from", ()))
+    return has_same_columns and history.missing_records == of_table.missing_records and not has_differed
+
+
+def _require_same_log(snapshot: Mapping[str, Any], offset: int, log: Log) -> None:
+    number = snapshot["partition"]
+    has_same_shape = (snapshot.get("topic_id"), snapshot.get("partitions")) == (log.topic_id, len(log.end_offsets))
+    if not has_same_shape or not log.first_offsets[number] <= offset <= log.end_offsets[number]:
+        raise _ObstacleError(f"{snapshot['topic']} does not have the records that follow its checkpoint")
+
+
+def _require_readable(view: PlannedView, reader: PlannedView, continued: Collection[str]) -> None:
+    """Check that a view, and those that it reads, can give their rows to the plans that begin without a state."""
+    names = {part.name for part in view.parts}
+    new_parts = [part for part in reader.parts if part.name not in names and part.name not in continued]
+    for node in (node for part in new_parts for node in part.nodes):
+        if isinstance(node, ViewScan) and node.view_name in names and not can_read_output(node.view):
+            raise _ObstacleError(f"the workers do not store all rows of {node.view_name}")
+
+
+def _require_same_inputs(view: PlannedView, states: Mapping[str, Arrays], chosen: Mapping[str, Arrays]) -> None:
+    """Check that a view would do the same with the states of its inputs that a reader has from another view."""
+    exchanges = (one for part in view.parts if part.name not in chosen for one in part.exchanges.values())
+    sends_from_shuffle = any(exchange.inputs[0].traits.place == SHUFFLE for exchange in exchanges)
+    for part in (part for part in view.parts if part.name in states and part.name in chosen):
+        both = (states[part.name], chosen[part.name])
+        lineages = {StoredPosition(*state["part"].tolist()).lineage for state in both}
+        # Records for another address may come at other offsets, and these decide what the view sends.
+        addresses = {state["address"].tobytes() for state in both}
+        if len(lineages) > 1 or (sends_from_shuffle and part.exchanges and len(addresses) > 1):
+            raise _ObstacleError(f"it and another view each have their own state of {part.name}")
+
+
+def _describe_obstacle(view: PlannedView, obstacle: _ObstacleError) -> str:
+    effect = f"compute view {view.name} again, because"
+    if isinstance(obstacle, _ExpiredEventsError):
+        return (
+            f"{effect} some of its events have expired; `fluvial plan --rebuild {view.name}` shows what sharing costs"
+        )
+    names = ",".join(part.name for part in view.parts)
+    return f"{effect} {obstacle}; with --rebuild {names}, they begin together and share their work"
