@@ -19,6 +19,7 @@ BY_SITE = "(SELECT site, row_number() OVER (PARTITION BY site ORDER BY t) AS {} 
 SIDES = BY_SITE.format("a", "site IS DISTINCT FROM 'north'"), BY_SITE.format("b", "site IS DISTINCT FROM 'south'")
 SELECTS = [
     *(f"SELECT * FROM {SIDES[0]} {kind} JOIN {SIDES[1]} USING (site)" for kind in ("LEFT", "RIGHT", "FULL", "ANTI")),
+    *(f"SELECT id, n FROM orders {kind} JOIN readings USING (meter)" for kind in ("LEFT", "RIGHT")),
     "SELECT id FROM orders SEMI JOIN readings USING (meter)",
     "SELECT n, weight FROM readings LEFT JOIN orders USING (meter)",
     "SELECT n, id FROM readings r JOIN orders o ON r.meter = o.meter AND (n * id * 3)::TINYINT > 60",
@@ -54,7 +55,7 @@ def test_output_equals_the_changes_passed_on(select, monkeypatch):
     "select",
     [
         "SELECT meter FROM readings UNION ALL SELECT meter FROM orders",
-        "SELECT id, n FROM orders LEFT JOIN readings USING (meter)",  # orders without a meter
+        "SELECT id, n FROM orders FULL JOIN readings USING (meter)",  # orders without a meter
     ],
 )
 def test_exchanged_rows_that_no_node_stores_cannot_be_read(select):
