@@ -29,7 +29,7 @@ STORED_CLASSES: Mapping[type, str] = {
     nodes.Leaders: "Leaders",
     nodes.Map: "Map",
     nodes.Merge: "Merge",
-    nodes.OuterJoin: "OuterJoin",
+    nodes.OuterJoin: "OuterJoinWithNullKeys",
     nodes.Partial: "Partial",
     nodes.Reach: "Reach",
     nodes.Recompute: "Recompute",
