@@ -10,7 +10,7 @@ from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.runner import NodeRunner, Status
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN, Map, Node
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.storage.changes import consolidate, has_removals, measure_rows
+from fluvial.stream_apps.views.storage.changes import concat_rows, consolidate, has_removals, measure_rows
 from fluvial.stream_apps.views.storage.portions import can_grow
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -122,14 +122,16 @@ class Inbox:
         return arrived
 
     def _open_table_changes(self) -> pa.Table:
-        return pa.concat_tables(segment.open().select(self.projection.names) for segment in self.changes[TABLE])
+        return concat_rows([segment.open().select(self.projection.names) for segment in self.changes[TABLE]])
 
     def _read_channel(self, channel: int) -> pa.Table:
         if channel == TABLE:
             return self.projection.consolidate(self._open_table_changes())
         names = [ID, SIGN, *self._view.nodes[channel].columns]
-        changes = pa.concat_tables(segment.open(names) for segment in self.changes[channel])
-        if self._view.nodes[channel] not in self._consolidated:
+        changes = concat_rows([segment.open(names) for segment in self.changes[channel]])
+        # A single message is as good as the output of a node. Only earlier plans must sort it.
+        is_net_effect = len(self.changes[channel]) == 1 and self._view.sorts_backlogs
+        if is_net_effect or self._view.nodes[channel] not in self._consolidated:
             return changes  # unlike that of a table's changes, their order follows from the log
         return consolidate(changes)
 

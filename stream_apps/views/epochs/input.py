@@ -25,6 +25,7 @@ from fluvial.stream_apps.views.messages.shuffle import Changes, Purge, Sender
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage import portions
+from fluvial.stream_apps.views.storage.changes import concat_rows
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -188,7 +189,7 @@ class EpochInput:
     def _queue_collected(self) -> None:
         if not self._collected:
             return
-        changes = pa.concat_tables(rows.select(self._recent.names) for rows in self._collected).combine_chunks()
+        changes = concat_rows([rows.select(self._recent.names) for rows in self._collected]).combine_chunks()
         self._collected = []
         self._keep_rows(changes, None)
 
@@ -276,7 +277,7 @@ class EpochInput:
         if batches and not self._dataflow.reads_table:
             self._is_epoch_open = True
         elif batches:
-            inputs = pa.concat_tables(map(self._dataflow.inbox.projection.project, batches))
+            inputs = concat_rows(list(map(self._dataflow.inbox.projection.project, batches)))
             self.receive(_TABLE_SENDER, Changes(serialize_rows(inputs)))
 
     # --- refreshes

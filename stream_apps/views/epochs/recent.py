@@ -98,11 +98,10 @@ class RecentChanges:
         has_later = False
         while self._batches and not has_later:
             changes = self._open_first()
-            offsets = numbers_of(changes, RECORD_OFFSET)
             times = numbers_of(changes, RECORD_TIME)
-            later_rows = np.flatnonzero(times > time_ms)
-            later_rows = later_rows[times[later_rows] <= max_time_ms]
+            [later_rows] = ((times > time_ms) & (times <= max_time_ms)).nonzero()
             if has_later := bool(len(later_rows)):
+                offsets = numbers_of(changes, RECORD_OFFSET)
                 self.awaited_ms = int(times[later_rows].max())
                 self._taken_before = int(offsets[later_rows].min())
                 changes = _select_rows(changes, offsets < self._taken_before)

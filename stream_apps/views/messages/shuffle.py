@@ -126,8 +126,8 @@ def partition_changes(exchange: Exchange, changes: pa.Table, partitions: int) ->
     changes = changes.select([ID, SIGN, *exchange.columns]).combine_chunks()
     # Workers with the same digest must send the same bytes, but may have numbered the columns differently.
     changes = changes.rename_columns([""] * changes.num_columns)
-    for partition in np.flatnonzero(np.bincount(targets)).tolist():
-        numbers = np.flatnonzero(targets == partition)
+    for partition in np.bincount(targets).nonzero()[0].tolist():
+        [numbers] = (targets == partition).nonzero()
         for first in range(0, len(numbers), ROWS_PER_STREAM):
             yield partition, Changes(serialize_taken(changes, numbers[first : first + ROWS_PER_STREAM]))
 

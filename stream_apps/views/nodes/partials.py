@@ -1,17 +1,40 @@
 """Counts, sums and extremes with the meaning that they have in DuckDB, by numpy's compiled loops."""
 
+from collections.abc import Mapping, Sequence
+
 import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.plan.nodes import Partial
-from fluvial.stream_apps.views.storage.hashing import as_array, find_valid
+from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, SIGN, Partial
+from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.equality import group_equal_rows
+from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, find_valid
 
 _INT64 = np.iinfo(np.int64)
 # The function and its neutral value. In SQL, NaN is greater than all numbers: fmin avoids it, and maximum prefers it.
 _OF_DOUBLES = {"sum": (np.add, 0.0), "min": (np.fmin, np.nan), "max": (np.maximum, -np.inf)}
 _OF_INTEGERS = {"min": (np.minimum, _INT64.max), "max": (np.maximum, _INT64.min)}
 _LOW_BITS = (1 << 32) - 1
+
+
+def fold_groups(
+    key: Sequence[str], partials: Mapping[str, Partial], previous: pa.Table, changes: pa.Table
+) -> tuple[pa.Table, I64]:
+    """Return the previous groups and then the new ones, with their results after some changes; and the group of each change."""
+    keys = pa.concat_tables([rows.select([SCOPE, POSITION, *key]) for rows in (previous, changes)])
+    index = group_equal_rows(keys.select(key), numbers_of(keys, SCOPE), numbers_of(keys, POSITION))
+    new_groups = len(index.first_rows) - len(previous)
+    group_of_change = index.numbers[len(previous) :]
+    signs = numbers_of(changes, SIGN).astype(np.int64)
+    columns = {}
+    for column, partial in partials.items():
+        results = as_array(previous[column])
+        if new_groups:
+            results = pa.concat_arrays([results, pa.nulls(new_groups, results.type)])
+        columns[column] = fold_partial(partial, results, changes, group_of_change, signs)
+    groups = take_rows(keys, index.first_rows) if new_groups else previous.select(keys.schema.names)
+    return with_columns(groups, columns), group_of_change
 
 
 def fold_partial(partial: Partial, previous: pa.Array, rows: pa.Table, groups: I64, signs: I64 | int = 1) -> pa.Array:
@@ -29,7 +52,7 @@ def fold_partial(partial: Partial, previous: pa.Array, rows: pa.Table, groups: I
         weights = weights * np.asarray(as_array(rows[partial.condition]).fill_null(False))
     # Other sums than those of counts have 128 bits.
     if partial.function == "count" or (partial.function == "sum" and previous.type == pa.int64()):
-        counts = _read_words(previous)[:, 0] * find_valid(previous)
+        counts = as_integers(previous) * (find_valid(previous) if previous.null_count else 1)
         np.add.at(counts, groups, weights if partial.function == "count" else weights * _read_words(values)[:, 0])
         return pa.array(counts)
     if isinstance(weights, np.ndarray) and not weights.all():

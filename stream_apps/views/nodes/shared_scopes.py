@@ -61,4 +61,5 @@ class SharedScopes:
     def _set_keys(self, keys: I64) -> None:
         self.keys = keys
         scopes = np.sort(keys[:, 0])
-        self.scopes = np.unique(scopes[~starts_of(scopes)])
+        repeated = scopes[1:][scopes[1:] == scopes[:-1]]
+        self.scopes = repeated[starts_of(repeated)]

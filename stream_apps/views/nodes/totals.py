@@ -1,16 +1,22 @@
-"""Runs a `Total`: DuckDB adds the changes to the previous output, and only reads a group's rows if that is not enough."""
+"""Runs a `Total`: adds the changes to the previous output, and only reads a group's rows if that is not enough."""
 
 from collections.abc import Sequence
+from functools import cached_property
 
+import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.views.nodes.partials import fold_groups
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import RefreshContext
 from fluvial.stream_apps.views.plan.memory_meter import Limits
-from fluvial.stream_apps.views.plan.nodes import ID, IS_STALE, SCOPE
+from fluvial.stream_apps.views.plan.nodes import ID, IS_STALE, SCOPE, SIGN, Total, can_be_scope
+from fluvial.stream_apps.views.plan.rules.folds import can_fold
+from fluvial.stream_apps.views.plan.totals import HIGH_STEPS, MOST_CANCELLATION
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
+    MANY_ROWS,
     Failure,
     is_among,
     keys_of,
@@ -21,11 +27,17 @@ from fluvial.stream_apps.views.storage.changes import (
 )
 from fluvial.stream_apps.views.storage.hashing import as_array
 from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS
 from fluvial.stream_apps.views.storage.workspace import ExpressionError
+
+# The statement does not split larger doubles into high and low bits.
+_MAX_TERM = 1e15
 
 
 class TotalRunner(RecomputeRunner):
     """Maintains the counts, sums and extremes of rows that can change."""
+
+    _node: Total
 
     def _update_directly(self, changes: pa.Table) -> pa.Table:
         if len(self.dirty):
@@ -35,7 +47,8 @@ class TotalRunner(RecomputeRunner):
         regions = Regions.of_sorted(keys_of(changes))
         old = self._output.read(regions)
         try:
-            new = self._workspace.run(self._query, [changes, old], self._types)
+            if (new := self._add_without_statement(changes, old)) is None:
+                new = self._workspace.run(self._query, [changes, old], self._types)
         except ExpressionError:  # recomputing finds the group
             self.dirty |= regions
             return self._output.empty
@@ -44,6 +57,44 @@ class TotalRunner(RecomputeRunner):
             self.dirty |= regions[is_among(regions.scopes, stale)]
             old, new = (take_rows(rows, ~is_among(numbers_of(rows, SCOPE), stale)) for rows in (old, new))
         return self._replace(old, [new])
+
+    @cached_property
+    def _has_only_sums(self) -> bool:
+        node = self._node
+        explained = {*KEY_COLUMNS, IS_STALE, *node.groups, *node.partials}.union(*node.double_sums.values())
+        if not explained.issuperset(node.select) or not all(can_be_scope(self._types[one]) for one in node.groups):
+            return False
+        columns = set(node.inputs[0].columns)
+        return bool(node.double_sums) and all(
+            one.function in ("count", "sum") and not one.condition and can_fold(one, columns, self._types)
+            for one in node.partials.values()
+        )
+
+    def _add_without_statement(self, changes: pa.Table, old: pa.Table) -> pa.Table | None:
+        """Compute the sums of `TotalPlanner` for a few changes; None if a double is null, huge or not finite."""
+        node = self._node
+        # Released plans must keep DuckDB's order of additions.
+        if not node.sorts_backlogs or not self._has_only_sums or len(changes) >= MANY_ROWS:
+            return None
+        exact = {column: one for column, one in node.partials.items() if column not in node.double_sums}
+        new, group_of_change = fold_groups(node.groups, exact, old, changes)
+        groups = np.concatenate([group_of_change, np.arange(len(old))])
+        signs = numbers_of(changes, SIGN)
+        has_removals = np.bincount(group_of_change, signs < 0, len(new)) > 0
+        columns: dict[str, np.ndarray] = {IS_STALE: np.zeros(len(new), np.bool_)}
+        for total, (magnitude, high, low) in node.double_sums.items():
+            terms = signs * changes[node.partials[total].argument].to_numpy().astype(np.float64)
+            sizes = np.abs(np.concatenate([terms, old[total].to_numpy()]))
+            if not sizes.max() < _MAX_TERM:  # null has become NaN
+                return None
+            sizes[len(terms) :] += old[magnitude].to_numpy()
+            columns[magnitude] = np.bincount(groups, sizes)
+            high_bits = np.trunc(terms * HIGH_STEPS) / HIGH_STEPS
+            for column, bits in ((high, high_bits), (low, terms - high_bits)):
+                columns[column] = np.bincount(groups, np.concatenate([bits, old[column].to_numpy()]))
+            columns[total] = columns[high] + columns[low]
+            columns[IS_STALE] |= has_removals & (columns[magnitude] > MOST_CANCELLATION * np.abs(columns[total]))
+        return take_rows(with_columns(new, columns), numbers_of(new, next(iter(exact))) > 0)
 
     def _compute_portion(
         self, turn: I64, needed: list[Regions], costs: I64, max_rows: int, context: RefreshContext

@@ -297,11 +297,13 @@ class Total(Recompute):
         groups: the columns of its ``GROUP BY``.
         partials: the meaning of its columns for events. The first one counts the rows.
         counted_column: the one of ``groups`` whose distinct values a later total counts, if there is one.
+        double_sums: for each sum of changing doubles, the columns of its magnitude, and of its high and its low bits.
     """
 
     groups: tuple[str, ...]
     partials: Mapping[str, Partial]
     counted_column: str | None = field(default=None, repr=False)
+    double_sums: Mapping[str, tuple[str, str, str]] = field(default_factory=dict, repr=False)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

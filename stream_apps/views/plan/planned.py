@@ -109,7 +109,7 @@ class PlannedView:
     declared_layout: ViewLayout | None = None
     place_columns: tuple[str, ...] = ()
 
-    @property
+    @cached_property
     def name(self) -> str:
         """The name of the view and of its table."""
         return self.declared.name

@@ -26,7 +26,7 @@ from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, column_of,
 # 1e-12 of its value. Otherwise, adding and removing 1e20 would lose all other terms.
 MOST_CANCELLATION = 1e4
 # The high bits of a double are a multiple of one over this, so their sums are exact up to 2^53 / 2^18, about 3e10.
-_HIGH_STEPS = 1 << 18
+HIGH_STEPS = 1 << 18
 BASIC_FUNCTIONS = ("count", "sum", "min", "max")
 _HAS_REMOVALS = f"min({SIGN}) < 0"
 
@@ -75,8 +75,7 @@ class TotalPlanner:
         # By partial column: its value for a changed row, and how its values are merged.
         self._of_row: dict[str, str] = {}
         self._merged: dict[str, str] = {}
-        # The sums of doubles that a partition computes from `_add_exact_parts` instead.
-        self._exact_sums: dict[str, str] = {}
+        self._double_sums: dict[str, tuple[str, str, str]] = {}
         # Aggregates over all that is merged into a group, which the merges can read.
         self._group_values: list[str] = []
         # Only an erasure removes events, which is too rare to keep further columns for.
@@ -111,7 +110,8 @@ class TotalPlanner:
         """Return the node that keeps the partials."""
         of_row = ", ".join(f"{value} AS {column}" for column, value in self._of_row.items())
         parts = f"SELECT {self._groups}, {SIGN}, {of_row} FROM __input0 UNION ALL BY NAME FROM __input1"
-        select = {column: column for column in (SCOPE, POSITION, *self._key)} | self._merged | self._exact_sums
+        select = {column: column for column in (SCOPE, POSITION, *self._key)} | self._merged
+        select |= {total: f"sum({high}) + sum({low})" for total, (_, high, low) in self._double_sums.items()}
         select[IS_STALE] = f"coalesce({_HAS_REMOVALS} AND ({' OR '.join(self._stale_conditions)}), false)"
         if self._group_values:
             # A join is several times as fast as window functions, which sort.
@@ -130,6 +130,7 @@ class TotalPlanner:
             accesses=(self._builder.choose_access(self._key),),
             groups=self._key,
             partials=self._partials,
+            double_sums=self._double_sums,
         )
 
     def _add_partial(self, sql_type: str, of_row: str, merge: str) -> str:
@@ -155,22 +156,22 @@ class TotalPlanner:
         term = f"CAST({value} AS {sql_type})"
         total = self._add_partial(sql_type, f"CASE WHEN {SIGN} < 0 THEN -{term} ELSE {term} END", "sum({})")
         if sql_type == "DOUBLE" and self._node.traits.is_changing:
-            magnitude = self._merged[self._add_partial("DOUBLE", "0", f"sum({{}} + abs({total}))")]
+            magnitude = self._add_partial("DOUBLE", "0", f"sum({{}} + abs({total}))")
             self._stale_conditions.append(
-                f"NOT isfinite(sum({total})) OR {magnitude} > {MOST_CANCELLATION} * abs(sum({total}))"
+                f"NOT isfinite(sum({total})) OR {self._merged[magnitude]} > {MOST_CANCELLATION} * abs(sum({total}))"
             )
             if self._builder.corrects(Fault.REMOVED_DOUBLES):
-                self._exact_sums[total] = self._add_exact_parts(term)
+                high, low = self._add_exact_parts(term)
+                self._double_sums[total] = magnitude, high, low
         return total
 
-    def _add_exact_parts(self, term: str) -> str:
-        """Return a sum from which a term can be removed without a trace.
+    def _add_exact_parts(self, term: str) -> list[str]:
+        """Return the two columns of a sum from which a term can be removed without a trace.
 
         The high and the low bits of the terms are added separately. Neither sum is rounded while its bits fit into a double.
         """
-        low = f"CASE WHEN abs({term}) < 1e15 THEN {term} - trunc({term} * {_HIGH_STEPS}) / {_HIGH_STEPS} ELSE 0 END"
-        parts = [self._add_partial("DOUBLE", f"{SIGN} * ({part})", "sum({})") for part in (f"{term} - {low}", low)]
-        return " + ".join(self._merged[part] for part in parts)
+        low = f"CASE WHEN abs({term}) < 1e15 THEN {term} - trunc({term} * {HIGH_STEPS}) / {HIGH_STEPS} ELSE 0 END"
+        return [self._add_partial("DOUBLE", f"{SIGN} * ({part})", "sum({})") for part in (f"{term} - {low}", low)]
 
     def _add_extreme(self, function: str, value: str, sql_type: str) -> str:
         extreme = self._add_partial(sql_type, value, f"{function}({{}})")

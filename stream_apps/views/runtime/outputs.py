@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+import numpy as np
 import pyarrow as pa
 
 from fluvial.diagnostics import metrics
@@ -72,7 +73,9 @@ class ViewOutputs:
             return
         signs = last_changes[SIGN].to_numpy()
         for change, sign in _CHANGE_SIGNS.items():
-            output.counts.append((metrics.VIEW_CHANGES, (self._view.name, change), int((signs == sign).sum())))
+            output.counts.append(
+                (metrics.VIEW_CHANGES, (self._view.name, change), int(np.count_nonzero(signs == sign)))
+            )
         rows = name_results(self._view, last_changes)
         self._usage.changed_rows += len(rows)
         changes = ViewChanges(self._view, rows, context.generation, context.partition, offset, time_ms, self._usage)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # never changed, but a frozen one is slow to create
 class ViewProgress:
     """The progress of one view in one partition. See `EpochInput` for the epochs.
 

@@ -106,7 +106,7 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
     records = flow.records
     record_rows = np.arange(len(batch)) if len(batch) == len(records) else records.offset.searchsorted(batch.offset)
     is_event = batch.kind == EVENT
-    mark_rows = np.flatnonzero(~is_event & (batch.tick == EARLIEST_MS))
+    [mark_rows] = (~is_event & (batch.tick == EARLIEST_MS)).nonzero()
     erasures = {
         int(batch.offset.searchsorted(offset)): mark
         for offset, mark in read_erasure_marks(records, record_rows[mark_rows]).items()
@@ -120,17 +120,15 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
         stops = dict.fromkeys(erasures, RefreshCause.ERASURE)
         if len(mark_rows):
             generations = null_value_longs(records, schedule.mark_header)
-            is_accepted = (generations.values >= schedule.generations.start) & (
-                generations.values < schedule.generations.stop
-            )
-            is_own = (generations.valid & is_accepted)[record_rows[mark_rows]]
-            stops |= dict.fromkeys(mark_rows[is_own].tolist(), RefreshCause.MARK)
+            for row in mark_rows[generations.valid[record_rows[mark_rows]]].tolist():
+                if generations.values.item(record_rows[row]) in schedule.generations:
+                    stops[row] = RefreshCause.MARK
         for row, cause in schedule.advance(sizes, stops):
             refreshes[row][schedule] = cause
     slices = []
     for begin, end in pairwise(sorted({0, len(batch), *(row + 1 for row in (*refreshes, *erasures, *expiry_rows))})):
-        event_rows = begin + np.flatnonzero(is_event[begin:end])
-        filtered = int((batch.kind[begin:end] == FILTERED).sum())
+        event_rows = begin + is_event[begin:end].nonzero()[0]
+        filtered = int(np.count_nonzero(batch.kind[begin:end] == FILTERED))
         batch_slice = BatchSlice(
             event_rows,
             checksum=sum_offsets(batch.offset[event_rows]),

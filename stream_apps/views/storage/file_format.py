@@ -107,7 +107,7 @@ def deserialize_rows(content: pa.Buffer) -> pa.Table:
     header_bytes = _PREFIX_BYTES + int.from_bytes(view[_PREFIX_BYTES // 2 : _PREFIX_BYTES], "little")
     has_batch = header_bytes + len(_END_OF_STREAM) < len(view)
     if has_batch and len(view) <= _MAX_COPIED_BYTES and (schema := _read_schema(bytes(view[:header_bytes]))):
-        return pa.Table.from_batches([pa.ipc.read_record_batch(content[header_bytes:], schema)], schema)
+        return pa.Table.from_batches([pa.ipc.read_record_batch(content.slice(header_bytes), schema)])
     return pa.ipc.open_stream(content).read_all()
 
 

@@ -18,7 +18,7 @@ from fluvial.stream_apps.views.storage.kernels import mix_into, mix_strings_into
 # Positions are between −LAST and LAST, so that adding any distance fits an int64.
 LAST = 1 << 61
 _NULL_HASH = 0x2F6B7C1D5A3E9481
-_DAY_US = 86_400_000_000
+DAY_US = 86_400_000_000
 # The ids of the most common types.
 _INTEGER_TYPES = frozenset(kind.id for kind in (pa.int32(), pa.int64(), pa.date32(), pa.timestamp("us")))
 _WORD_TYPES = frozenset(kind.id for kind in (pa.int64(), pa.timestamp("us")))
@@ -95,7 +95,7 @@ def positions_of(rows: pa.Table, access: Access) -> I64:
         return np.zeros(len(rows), np.int64)
     values = as_array(rows[access.position])
     if pa.types.is_date32(values.type):
-        positions = np.clip(as_integers(values), -(LAST // _DAY_US), LAST // _DAY_US) * _DAY_US
+        positions = np.minimum(np.maximum(as_integers(values), -(LAST // DAY_US)), LAST // DAY_US) * DAY_US
     elif pa.types.is_timestamp(values.type):
         positions = as_integers(values)
     else:

@@ -23,7 +23,7 @@ RESULT_BATCH_ROWS = 131_072
 BINDING_ERRORS = (duckdb.BinderException, duckdb.ParserException, duckdb.TypeMismatchException)
 _NOTHING_METERED = Limits(value_bytes=0, iterations=0)
 # The bytes of input and result up to which the state of an aggregate is not worth freeing.
-SMALL_EXECUTION_BYTES = 64 << 10
+SMALL_EXECUTION_BYTES = 128 << 10
 # Only these operators are known to work more than once: the second execution of an ASOF join invalidates the database.
 # Without input they have no rows, so that `release_memory` works.
 _ROW_OPERATORS = {"PYTHON_ARROW_SCAN", "EMPTY_RESULT", "PROJECTION", "FILTER", "UNION"}

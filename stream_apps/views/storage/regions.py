@@ -17,7 +17,7 @@ def first_keys(scopes: I64, positions: I64) -> Keys:
     return scopes, positions, np.full(len(scopes), -(1 << 63))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # never changed, but a frozen one is slow to create
 class Regions:
     """Region i has the rows of ``scopes[i]`` from the position ``firsts[i]`` through ``lasts[i]``."""
 

@@ -21,6 +21,7 @@ from fluvial.formats.columnar.records import I64, U8
 MAX_TABLE_ROWS = 4_096
 MAX_TABLE_BYTES = 256 << 10
 _CACHED_SCHEMAS = 4096
+_SCHEMAS_PER_NAMES = 4
 
 
 class FlatSchema:
@@ -104,7 +105,19 @@ class FlatRows:
 
 def find_flat_schema(schema: pa.Schema) -> FlatSchema | None:
     """Return None unless a schema is flat."""
-    return _parse_header(schema.serialize().to_pybytes())  # faster than the hash of a schema
+    # Comparing schemas is much faster than serializing them, and that is faster than hashing them.
+    recent = _list_recent_schemas(tuple(schema.names))
+    for candidate in recent:
+        if schema.equals(candidate.schema, check_metadata=True):
+            return candidate
+    if flat := _parse_header(schema.serialize().to_pybytes()):
+        recent[:] = [flat, *recent][:_SCHEMAS_PER_NAMES]
+    return flat
+
+
+@lru_cache(_CACHED_SCHEMAS)
+def _list_recent_schemas(_names: tuple[str, ...]) -> list[FlatSchema]:
+    return []
 
 
 def flatten_table(rows: pa.Table) -> FlatRows | None:
@@ -112,7 +125,9 @@ def flatten_table(rows: pa.Table) -> FlatRows | None:
     if not 0 < len(rows) <= MAX_TABLE_ROWS or (schema := find_flat_schema(rows.schema)) is None:
         return None
     batches = rows.to_batches()
-    if sum(map(pa.ipc.get_record_batch_size, batches)) > MAX_TABLE_BYTES:
+    # The size of the buffers is cheaper, but too high for a slice.
+    may_be_large = rows.get_total_buffer_size() > MAX_TABLE_BYTES
+    if may_be_large and sum(map(pa.ipc.get_record_batch_size, batches)) > MAX_TABLE_BYTES:
         return None
     batch = batches[0] if len(batches) == 1 else pa.concat_batches(batches)
     return schema.open_messages(batch.serialize(), 1)
