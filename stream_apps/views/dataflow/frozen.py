@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers, NodeCutoffs
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
-from fluvial.stream_apps.views.storage.changes import ADDED, find_difference, is_among, numbers_of, with_sign
+from fluvial.stream_apps.views.storage.changes import ADDED, is_among, numbers_of, with_sign
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.portions import cut_portions
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -117,7 +117,7 @@ class FrozenState:
         changes = []
         for store, exact_store in zip(stores, exact.stores, strict=True):
             compared = [name for name in store.schema.names if name not in (POSITION, ID, SIGN)]
-            changes.append(store.write(find_difference(store.read(regions), exact_store.read(regions), compared)))
+            changes.append(store.write_difference(store.read(regions), exact_store.read(regions), compared))
         return changes[-1].select([ID, SIGN, *self.step.node.columns])
 
     # --- checkpoints

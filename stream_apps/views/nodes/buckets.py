@@ -7,7 +7,7 @@ import pyarrow as pa
 
 from fluvial.stream_apps.views.plan.nodes import Map, columns_in, is_number, is_time
 from fluvial.stream_apps.views.plan.rules.folds import WIDEST_US, measure_bucket
-from fluvial.stream_apps.views.storage.hashing import as_array, as_integers
+from fluvial.stream_apps.views.storage.hashing import DAY_US, as_array, as_integers
 from fluvial.stream_apps.views.tables.packing import floor_times
 
 # The start of the year 10000. Only DuckDB knows what becomes of infinity, and at which times it fails.
@@ -15,10 +15,11 @@ _END_US = 253_402_300_800_000_000
 
 
 class Bucket(NamedTuple):
-    """``date_trunc`` or ``time_bucket`` of the column ``time``."""
+    """``date_trunc``, ``time_bucket`` or the date of the column ``time``."""
 
     time: str
     width_us: int
+    is_date: bool = False
 
 
 def find_buckets(node: Map, types: Mapping[str, str]) -> dict[str, Bucket]:
@@ -34,7 +35,11 @@ def find_buckets(node: Map, types: Mapping[str, str]) -> dict[str, Bucket]:
         if not is_time(types[column]) or len(read_columns := columns_in(expression)) != 1:
             continue
         [time] = read_columns
-        if time in node.inputs[0].columns and types[time] == types[column]:
+        if time not in node.inputs[0].columns or types[time] == "DATE" or not is_time(types[time]):
+            continue
+        if expression == f"CAST({time} AS DATE)" and types[column] == "DATE":
+            buckets[column] = Bucket(time, DAY_US, is_date=True)
+        elif types[time] == types[column]:
             width_us = measure_bucket(expression, time, types[time])
             if width_us is not None and 0 < width_us <= WIDEST_US:
                 buckets[column] = Bucket(time, width_us)
@@ -49,5 +54,8 @@ def compute_buckets(rows: pa.Table, buckets: Mapping[str, Bucket]) -> dict[str, 
         times_us = as_integers(times)
         if times.null_count or times_us.min(initial=0) < 0 or times_us.max(initial=0) >= _END_US:
             return None
-        columns[column] = pa.array(floor_times(times_us, bucket.width_us), times.type)
+        if bucket.is_date:
+            columns[column] = pa.array((times_us // DAY_US).astype("int32"), pa.date32())
+        else:
+            columns[column] = pa.array(floor_times(times_us, bucket.width_us), times.type)
     return columns

@@ -31,7 +31,6 @@ from fluvial.stream_apps.views.storage.changes import (
     Failure,
     are_distinct,
     concat_rows,
-    find_difference,
     is_among,
     measure_rows,
     number_repetitions,
@@ -356,7 +355,7 @@ class RecomputeRunner(NodeRunner):
             repetitions = 0 if are_distinct(ids) else number_repetitions(ids, hash_contents(new, self._values))
             new = with_columns(new, {ID: mix(ids, repetitions)})
             new = with_sign(new, ADDED).select(self._output.schema.names)
-        return self._output.write(find_difference(old, new, self._values))
+        return self._output.write_difference(old, new, self._values)
 
     @property
     def status(self) -> Status:

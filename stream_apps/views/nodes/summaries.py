@@ -18,7 +18,6 @@ from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, SIGN, Access, 
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     Failure,
-    find_difference,
     has_removals,
     is_among,
     numbers_of,
@@ -110,8 +109,7 @@ class SummaryRunner(NodeRunner):
                 yield take_rows(rows, is_stale)
 
     def _replace(self, old: pa.Table, new: pa.Table) -> pa.Table:
-        changes = find_difference(old, new, self._compared)
-        return self._output.write(changes).select(self._output_columns)
+        return self._output.write_difference(old, new, self._compared).select(self._output_columns)
 
     def state(self) -> State:
         return super().state() | {"stale": self._stale_scopes}

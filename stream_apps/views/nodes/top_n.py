@@ -5,7 +5,7 @@ it, and the stored removals before them. A shortlist is a copy of the first rows
 A new row joins it if it precedes its last row. The scope is only read again when the spare rows have left.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -16,10 +16,11 @@ from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, TopN, columns_in
+from fluvial.stream_apps.views.nodes.runner import RefreshContext
+from fluvial.stream_apps.views.plan.memory_meter import Limits
+from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, Access, TopN, columns_in
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
-    find_difference,
     is_among,
     numbers_of,
     starts_of,
@@ -57,6 +58,17 @@ class TopNRunner(RecomputeRunner):
         self._rank_types = {**types, _NUMBER: "BIGINT", _RANK: "BIGINT"}
         self._ranked_columns = [ID, *sorted(columns_in(node.top_rank))]
         self._listed_scopes: I64 = np.zeros(0, np.int64)
+        copied = {column: column for column in (SCOPE, *node.inputs[0].columns)} | {POSITION: "0", IDENTITY: ID}
+        self._only_filters = node.sorts_backlogs and node.rank_limit > 0 and node.select == copied
+
+    def _run_statement(self, inputs: Sequence[pa.Table], limits: Limits, context: RefreshContext) -> pa.Table:
+        [rows] = inputs
+        scopes = numbers_of(rows, SCOPE)
+        limit = self._node.rank_limit
+        # Without ties, it has read no more than the top N of each scope.
+        if self._only_filters and not np.count_nonzero(scopes[limit:] == scopes[:-limit]):
+            return with_columns(rows, {POSITION: np.zeros_like(scopes), IDENTITY: rows[ID]})
+        return super()._run_statement(inputs, limits, context)
 
     def _write_input(self, store: Store, access: Access, changes: pa.Table) -> pa.Table:
         changes = super()._write_input(store, access, changes)
@@ -133,7 +145,7 @@ class TopNRunner(RecomputeRunner):
         listed_scopes = np.unique(scopes[is_fitting & is_beyond_top])
         new = take_rows(ranked.select(old.schema.names), is_fitting & is_among(scopes, listed_scopes))
         new = with_columns(new, {POSITION: np.full(len(new), _SHORTLIST)})
-        self._input.write(find_difference(old, new, self._node.inputs[0].columns))
+        self._input.write_difference(old, new, self._node.inputs[0].columns)
         self._listed_scopes = np.union1d(self._listed_scopes, listed_scopes)
 
     def _rank(self, rows: pa.Table, max_rows: int | None = None) -> pa.Table:

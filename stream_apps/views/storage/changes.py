@@ -23,7 +23,8 @@ from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
 
 ADDED = 1
 REMOVED = -1
-_ARROW_TYPES: dict[np.dtype[Any], pa.DataType] = {np.dtype(np.int8): pa.int8(), np.dtype(np.int64): pa.int64()}
+_ARROW_TYPES = {np.dtype(kind): pa.from_numpy_dtype(kind) for kind in (np.int8, np.int64, np.float64)}
+_ARRAY_CLASSES = (pa.Array, pa.ChunkedArray)
 _TAKE = pc.get_function("take")
 _FEW_ROWS = 512
 MANY_ROWS = 8_192
@@ -69,7 +70,7 @@ def with_columns(rows: pa.Table, columns: Mapping[str, Any]) -> pa.Table:
     if not rows.num_columns:  # Arrow does not always keep the length of such a table
         return pa.table(columns)
     for name, values in columns.items():
-        column = values if isinstance(values, pa.Array | pa.ChunkedArray) else _to_arrow(values)
+        column = values if isinstance(values, _ARRAY_CLASSES) else _to_arrow(values)
         number = rows.schema.get_field_index(name)
         rows = rows.append_column(name, column) if number < 0 else rows.set_column(number, name, column)
     return rows
@@ -141,7 +142,7 @@ def is_ascending(numbers: I64) -> bool:
 def concat_rows(parts: Sequence[pa.Table]) -> pa.Table:
     """Like ``pa.concat_tables``, but a single part with rows stays in one piece, so that its columns are read without a copy."""
     filled = [part for part in parts if len(part)]
-    if len(filled) == 1 and filled[0].schema.equals(parts[0].schema, check_metadata=True):
+    if len(filled) == 1 and (filled[0] is parts[0] or filled[0].schema.equals(parts[0].schema, check_metadata=True)):
         return filled[0]
     return pa.concat_tables(parts)
 
@@ -154,7 +155,7 @@ def split_rows(rows: pa.Table) -> list[pa.Table]:
 
 def measure_each_row(rows: pa.Table) -> I64:
     """Return the size of each row, as `measure_rows` counts it."""
-    sizes = np.full(len(rows), 8 * rows.num_columns, np.int64)
+    sizes = repeat_number(8 * rows.num_columns, len(rows), np.int64)
     for number in find_variable_columns(rows.schema) if len(rows) else ():
         sizes += np.concatenate([_measure_each_value(chunk) for chunk in rows.column(number).chunks]) - 8
     return sizes
@@ -299,19 +300,21 @@ def find_difference(old: pa.Table, new: pa.Table, compared: Sequence[str]) -> pa
     """Return the changes that turn old rows into new ones. Rows that agree in their ids and in some columns stay."""
     if not len(old):
         return new
+    changes = pa.concat_tables([with_sign(old, REMOVED), new])
+    return filter_versions(changes, compared, lambda versions: find_changed(versions, len(old)))
 
-    def find_changed(versions: I64) -> Mask:
-        is_new = np.zeros(len(versions), np.bool_)
-        is_new[versions[len(old) :]] = True
-        is_changed: Mask = (versions < len(old)) != is_new[versions]
-        return is_changed
 
-    return filter_versions(pa.concat_tables([with_sign(old, REMOVED), new]), compared, find_changed)
+def find_changed(versions: I64, old_rows: int) -> Mask:
+    """Return which rows are only among the first ``old_rows``, or only among the others; see `filter_versions`."""
+    is_new = np.zeros(len(versions), np.bool_)
+    is_new[versions[old_rows:]] = True
+    is_changed: Mask = (versions < old_rows) != is_new[versions]
+    return is_changed
 
 
 def is_among(numbers: I64, others: I64) -> Mask:
     """Return which numbers are also in ``others``."""
-    if not len(others):
+    if not len(numbers) or not len(others):
         return np.zeros(len(numbers), np.bool_)
     is_present: Mask = PairIndex(others, np.zeros_like(others)).find(numbers, np.zeros_like(numbers)) != ABSENT
     return is_present

@@ -7,8 +7,17 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.flat_rows import FlatRows, flatten_table
-from fluvial.stream_apps.views.plan.nodes import SIGN
-from fluvial.stream_apps.views.storage.changes import REMOVED, consolidate, keys_of, numbers_of
+from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.storage.changes import (
+    REMOVED,
+    consolidate,
+    find_changed,
+    find_difference,
+    keys_of,
+    numbers_of,
+    with_sign,
+)
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.kernels import Keys, gather_keys, sort_net_changes
 from fluvial.stream_apps.views.storage.page_format import KEY_COLUMNS, PageFormat
@@ -39,9 +48,20 @@ class NetChanges(NamedTuple):
         return cls.of_sorted(page_format, consolidate(changes))
 
     @classmethod
-    def _of_flat(cls, page_format: PageFormat, changes: FlatRows) -> "NetChanges":
+    def of_difference(cls, page_format: PageFormat, old: pa.Table, new: pa.Table, names: Sequence[str]) -> "NetChanges":
+        """Consolidate the result of `find_difference`. A small one is copied only once."""
+        flat = flatten_table(pa.concat_tables([with_sign(old, REMOVED), new]))
+        if not flat or not page_format.flat or flat.schema.header != page_format.flat.header:
+            return cls.of_unsorted(page_format, find_difference(old, new, names))
+        [rows] = find_changed(flat.find_first_equal([ID, *names]), len(old)).nonzero()
+        return cls._of_flat(page_format, flat, rows)
+
+    @classmethod
+    def _of_flat(cls, page_format: PageFormat, changes: FlatRows, rows: I64 | None = None) -> "NetChanges":
         keys = changes.read_integers(len(KEY_COLUMNS))
-        order = sort_net_changes((keys[0], keys[1], keys[2]), keys[3] == REMOVED)
+        chosen = keys if rows is None else keys.take(rows, axis=1)
+        order = sort_net_changes((chosen[0], chosen[1], chosen[2]), chosen[3] == REMOVED)
+        order = order if rows is None else rows[order]
         keys, removals = gather_keys(keys, order)
         stream, text_bytes = changes.take(order)
         value_bytes = 8 * len(order) * len(page_format.names) + text_bytes

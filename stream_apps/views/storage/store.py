@@ -174,9 +174,13 @@ class Store:
         """Apply changes, and return them consolidated."""
         if changes.schema.names != self._format.names:
             changes = changes.select(self._format.names)
-        if not len(changes):
-            return changes
-        net_changes = NetChanges.of_unsorted(self._format, changes)
+        return self._apply(NetChanges.of_unsorted(self._format, changes)) if len(changes) else changes
+
+    def write_difference(self, old: pa.Table, new: pa.Table, compared: Sequence[str]) -> pa.Table:
+        """Like `write`, for the result of `find_difference`."""
+        return self._apply(NetChanges.of_difference(self._format, old, new, compared)) if len(old) else self.write(new)
+
+    def _apply(self, net_changes: NetChanges) -> pa.Table:
         if net_changes.rows:
             self._add_run(net_changes)
         return net_changes.as_table()

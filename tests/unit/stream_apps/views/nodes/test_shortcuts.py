@@ -84,6 +84,18 @@ def test_buckets_need_no_calendar_unless_a_time_is_unusual(statements):
     assert [query for query in statements if "time_bucket" in query]
 
 
+def test_dates_need_no_statement(statements):
+    check_in_two_refreshes("SELECT t, t::DATE AS day FROM readings")
+    assert not [query for query in statements if "AS DATE" in query]
+
+
+@pytest.mark.parametrize("condition", ["<= 2", "= 2", "<= 2 AND n % 2 = 0", "<= 20 AND n % 2 = 0"])
+def test_top_that_is_no_longer_than_its_limit_keeps_its_other_conditions(condition):
+    check_in_two_refreshes(f"""
+        FROM (SELECT meter, count(*) AS n FROM readings GROUP BY meter)
+        QUALIFY row_number() OVER (ORDER BY n DESC, meter) {condition}""")
+
+
 def test_infinity_is_left_to_duckdb():
     rows = pa.table({"t": pa.array([0, 2**63 - 1], pa.timestamp("us"))})
     assert compute_buckets(rows, {"second": Bucket("t", 1_000_000)}) is None
@@ -141,6 +153,9 @@ def test_keys_are_not_copied_for_each_pair(monkeypatch):
         ("CASE WHEN __c0 > 0 THEN __c1 END", "DECIMAL(38,2)", "DECIMAL(38,2)", 1, Decimal("-0.25"), True),
         ("CASE WHEN __c0 > 0 THEN __c1 END", "DOUBLE", "DOUBLE", 0, 0.0, False),
         ("CASE WHEN __c0 > 0 THEN __c1 END", "DOUBLE", "DOUBLE", None, 0.0, False),
+        ("CASE WHEN __c0 > 0 THEN __c1::DOUBLE / __c0 END", "DOUBLE", "DOUBLE", 3, 0.1, True),
+        ("CASE WHEN __c0 > 0 THEN __c1::DOUBLE / __c0 END", "DOUBLE", "DOUBLE", 0, 0.1, False),
+        ("CASE WHEN __c0 > 0 THEN __c1::DOUBLE / __c0 END", "BIGINT", "DOUBLE", 3, 1, False),
         ("CAST(__c1 AS BIGINT)", "HUGEINT", "BIGINT", 1, -(1 << 63), True),
         ("CAST(__c1 AS BIGINT)", "HUGEINT", "BIGINT", 1, 1 << 63, False),
         ("CAST(__c1 AS BIGINT)", "DOUBLE", "DOUBLE", 1, 1.5, False),
