@@ -22,6 +22,9 @@ from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.reading import OffsetGoneError
 from support.simulated import blocking
 
+# Kafka's delete.retention.ms: running workers read a tombstone before it goes, at the latest in their next sweep.
+TOMBSTONE_MS = 60_000
+
 
 class Brokers:
     """What all clients share: the logs, the consumer groups, and the topics that exist."""
@@ -61,7 +64,12 @@ class Brokers:
             removed = old_records
         elif "compact" in policy:
             newest = {record.key: record for record in old_records}
-            removed = [record for record in old_records if record is not newest[record.key] or record.value is None]
+            expired_ms = self.kafka.now_ms - TOMBSTONE_MS
+            removed = [
+                record
+                for record in old_records
+                if record is not newest[record.key] or (record.value is None and record.timestamp < expired_ms)
+            ]
         else:
             removed = []
         removed_offsets = {record.offset for record in removed}
