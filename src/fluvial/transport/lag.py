@@ -19,6 +19,7 @@ from mode import Service
 
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.diagnostics.running_code import describe_long_calls, format_thread_stacks
 from fluvial.errors import TransportError
 from fluvial.transport.stall_clock import StallClock
 
@@ -121,16 +122,24 @@ class Watchdog(Service):  # type: ignore[misc]
 def explain(
     stalled: Iterable[TP], readings: Mapping[TP, PartitionStatus], consumer: Any, app: Any, stall_seconds: float
 ) -> TransportError:
-    """Return an error with the stalled partitions, and log what the agents are doing."""
+    """Return an error with the stalled partitions, and log what the agents and threads are doing."""
     app.log.error(
-        "Partitions are stalled, with %d unacknowledged batches. Agents are working on %s:\n%s",
+        "Partitions are stalled, with %d unacknowledged batches. Agents are working on %s:\n%s\n%s",
         sum(len(prefix) for prefix in consumer.prefixes.values()),
         ", ".join(str(message) for message in consumer.in_progress) or "nothing",
         app.agents.human_tracebacks(),
+        format_thread_stacks(),
     )
     where = ", ".join(f"{tp.topic}[{tp.partition}] at {readings[tp].position} of {readings[tp].end}" for tp in stalled)
+    problem = f"no progress for {stall_seconds:.0f} s on {where}"
+    if calls := describe_long_calls(STALLED_SHARE * stall_seconds):
+        return TransportError(
+            f"{problem}: {'; '.join(calls)}",
+            hint="correct the function and run `fluvial apply`; the log shows the line at which it is. "
+            "Raise worker.stall_seconds if it needs so much time",
+        )
     return TransportError(
-        f"no progress for {stall_seconds:.0f} s on {where}",
+        problem,
         hint="start the service again, which repeats the unfinished work. If it recurs, check `fluvial status`, and look for "
         "a Python function that does not return; raise worker.stall_seconds if one step needs so much CPU time",
     )

@@ -17,6 +17,7 @@ import duckdb
 import pyarrow as pa
 
 from fluvial.diagnostics.function_waits import calling_function
+from fluvial.diagnostics.running_code import track_call
 from fluvial.errors import ViewMemoryError
 from fluvial.storage.duckdb_connections import create_arrow_function
 from fluvial.stream_apps.views.declare.functions import Function, restore_names
@@ -64,7 +65,7 @@ def _call_in_statement(name: str, columns: Sequence[pa.ChunkedArray], kind: pa.D
     if shortages := getattr(_thread, "shortages", None):
         raise FunctionError(shortages[0].message)  # TRY repeats a failed vector row by row
     try:
-        with calling_function():
+        with calling_function(), track_call(_functions[name].name):
             return call_explaining_errors(_functions[name], columns, kind)
     except ViewMemoryError as error:
         if shortages is not None:  # a copy, because the traceback would keep what the function has allocated

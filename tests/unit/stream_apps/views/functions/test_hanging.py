@@ -1,0 +1,37 @@
+"""The error of a stalled worker names the function that does not return."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pyarrow as pa
+
+from fluvial.stream_apps.views.plan import function_registry
+from fluvial.transport import lag
+
+
+def test_stall_names_the_function_and_logs_its_line(monkeypatch):
+    has_begun = threading.Event()
+    may_return = threading.Event()
+    app = MagicMock()
+
+    def hang(*_):
+        has_begun.set()
+        may_return.wait()
+
+    def explain(stall_seconds):
+        return lag.explain([], {}, MagicMock(), app, stall_seconds).message
+
+    monkeypatch.setattr(function_registry, "_functions", {"stored": SimpleNamespace(name="taxed")})
+    monkeypatch.setattr(function_registry, "call_function", hang)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(function_registry._call_in_statement, "stored", [], pa.int64())
+        try:
+            assert has_begun.wait(60)
+            assert "function taxed has not returned" in explain(0)
+            assert "in hang" in str(app.log.error.call_args)
+            assert "taxed" not in explain(3_600)
+        finally:
+            may_return.set()
+    assert "taxed" not in explain(0)
