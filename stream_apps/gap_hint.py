@@ -74,7 +74,10 @@ class GapAdvisor:
             if known_times := [time for time in times if time is not None]:
                 spans.append(_span(gap, min(known_times)))
         if not spans:
-            return f"{command}. Then repeat each `fluvial erase` of that time"
+            return (
+                f"{command}. Then repeat each `fluvial erase` of that time. If you publish a table's records again, "
+                "`fluvial apply --rebuild TABLE` declares its gap repaired"
+            )
         return (
             f"{command}; windows that lack events: {'; '.join(spans)}. If `fluvial archive` has them, then recompute "
             "these windows with fluvial replay PIPELINE --archive DIR --from … --to …"

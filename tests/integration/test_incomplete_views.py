@@ -124,6 +124,28 @@ def test_a_gap_of_a_worker_is_reported_for_each_view_until_its_rebuild(views):
 
 
 @pytest.mark.extended
+def test_a_gap_is_declared_repaired_by_a_confirmed_rebuild_of_its_table(views):
+    run = views.commands.run
+    views.publish("sales", SALES)
+    expire(views, views.settings.kafka.topic("sales"))
+    assert "NEEDS" in run("apply", "--rebuild", "sales", "--yes", code=1).out  # nobody has accepted the gap
+    views.catch_up("--from-available", "all")
+    assert "--rebuild TABLE" in run("audit", code=2).out
+    assert "--rebuild TABLE" in run("apply", "--rebuild", "counts", "--yes", code=1).err
+    assert "Table sales lacks" in run("plan", "--rebuild", "sales", "--incomplete").out
+
+    views.publish("sales", SALES)
+    assert "the warning that it lacks up to" in run("apply", "--rebuild", "sales", code=None).out
+    assert list_incomplete(views) == {"counts", "buyers"}
+    run("apply", "--rebuild", "sales", "--yes")
+    assert list_incomplete(views) == set()
+    assert "12 rows of views are equal" in run("audit", "--recompute").out
+    declare(views, SQL + TOTAL)
+    assert "lack" not in run("apply", "--rebuild", "counts").out
+    assert views.read("total").to_pylist() == [{"n": 12}]
+
+
+@pytest.mark.extended
 def test_a_gap_of_a_sink_is_reported_until_a_rebuild(views):
     topic = views.settings.kafka.topic("fluvial.counts")
     written_log = read_logs(views.settings, [topic])
@@ -158,6 +180,15 @@ def test_a_lost_log_is_remembered_although_the_new_one_begins_at_zero(views):
     views.publish("sales", SALES)
     assert "the warning that it lacks" in run("apply", "--rebuild", "counts", "--yes").out
     assert list_incomplete(views) == {"buyers"}
+
+    declare(views, SQL + TOTAL)
+    assert "NEEDS" not in run("plan", "--rebuild", "sales").out
+    # After that declaration, a new view must not inherit the loss from a removed one.
+    without_buyers = SQL.partition("CREATE MATERIALIZED VIEW buyers")[0]
+    declare(views, without_buyers)
+    run("apply", "--rebuild", "sales", "--yes")
+    declare(views, without_buyers + TOTAL)
+    assert "NEEDS" not in run("plan").out
 
 
 @pytest.mark.extended

@@ -37,7 +37,8 @@ RebuildOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="NAMES",
-        help="Also rebuild these unchanged pipelines, views, tables or copies of external topics, comma separated.",
+        help="Also rebuild these unchanged pipelines, views, tables or copies of external topics, comma separated. "
+        "Without --incomplete and --archive, this declares the accepted gaps of a table repaired.",
     ),
 ]
 KeepCopiesOption = Annotated[
@@ -75,9 +76,10 @@ def plan(
 
     from fluvial.operations.rebuild.changes import PlanOptions
 
-    _, _, changes = _plan(
-        archive, PlanOptions(incomplete, names(",".join(rebuild or ())), drop_removed, keep_copies=keep_copies)
+    options = PlanOptions(
+        incomplete, names(",".join(rebuild or ())), drop_removed, keep_copies=keep_copies, forgets_gaps=True
     )
+    _, _, changes = _plan(archive, options)
     if output == "json":
         shown = {
             "changes": [asdict(c) for c in changes.changes],
@@ -124,7 +126,9 @@ def apply(
     """
     from fluvial.operations.rebuild.changes import PlanOptions
 
-    options = PlanOptions(incomplete, names(",".join(rebuild or ())), drop_removed, waits=wait, keep_copies=keep_copies)
+    options = PlanOptions(
+        incomplete, names(",".join(rebuild or ())), drop_removed, waits=wait, keep_copies=keep_copies, forgets_gaps=True
+    )
     apply_changes(archive, options, None if yes else confirm_losses)
 
 
@@ -183,6 +187,8 @@ def _describe_left_out_tables(changes: "ChangePlan") -> list[str]:
 
 
 def _print_plan(changes: "ChangePlan") -> None:
+    from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
+
     for change in changes.changes:
         generation = f" (generation {change.generation})" if change.action in ("rebuild", "finish") else ""
         typer.secho(f"{change.action} {change.name}{generation}", bold=True)
@@ -194,6 +200,8 @@ def _print_plan(changes: "ChangePlan") -> None:
     for table, lacks in changes.incomplete_tables.items():
         for lack in lacks:
             typer.secho(f"Table {table} lacks {lack}.", fg="yellow")
+    if changes.incomplete_tables:
+        typer.echo(f"{REPAIR_HINT}.")
     for note in changes.notes:
         typer.echo(note)
     for warning in _describe_left_out_tables(changes):

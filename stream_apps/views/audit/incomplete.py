@@ -20,7 +20,7 @@ from fluvial.stream_apps.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
-from fluvial.stream_apps.views.tables.completeness import find_lacks
+from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT, find_lacks
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.deployment import AcceptedLoss, Rebuild, read_deployment
@@ -44,7 +44,10 @@ class IncompleteView:
     @property
     def hint(self) -> str:
         """How to complete it."""
-        return f"`fluvial apply --rebuild {self.view}` completes it, if its tables or an archive (--archive) have all records"
+        return (
+            f"`fluvial apply --rebuild {self.view}` completes it, if its tables or an archive (--archive) have all records. "
+            f"{REPAIR_HINT}"
+        )
 
 
 def find_incomplete_views(

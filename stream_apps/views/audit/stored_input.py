@@ -12,6 +12,7 @@ from fluvial.stream_apps.checkpoints.opening import lease_files
 from fluvial.stream_apps.views.audit.reference import ViewReference
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
 
@@ -47,7 +48,7 @@ class StoredInput:
             if descriptions := reader.find_lacks(tables).describe(self._fields):
                 raise CheckpointError(
                     f"table {table.name} lacks {'; and '.join(descriptions)}",
-                    hint="set worker.archive to an archive that has all its records",
+                    hint=f"set worker.archive to an archive that has all its records. {REPAIR_HINT}",
                 )
             self.horizon_ms = max(one.history.horizon_ms for one in tables)
             new_offsets = sum(partition.next_offset for partition in partitions) - self._total_offsets

@@ -24,6 +24,7 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.rebuild.plan_versions import choose_sharing_version
 from fluvial.stream_apps.views.rebuild.removals import list_components
+from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import AcceptedLoss, Rebuild
 
@@ -31,11 +32,11 @@ if TYPE_CHECKING:
     from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput
     from fluvial.stream_apps.views.rebuild.tables import TablePlanner
 
-_LOST_RECORDS = (
-    "the stored table (`fluvial storage restore`), or `fluvial apply --incomplete`. "
-    "If the table has all its records again afterwards, --rebuild makes the view complete"
+_LOST_RECORDS = f"the stored table (`fluvial storage restore`), or `fluvial apply --incomplete`. {REPAIR_HINT}"
+ALL_RECORDS = (
+    "an archive of the deleted records (--archive). "
+    f"`fluvial apply --incomplete` computes it without them. {REPAIR_HINT}"
 )
-ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --incomplete` computes it without them"
 _KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the rows of each key together"
 _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
 _NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
@@ -149,11 +150,14 @@ class ViewPlanner:
             if loss not in input_losses and (loss.kind, loss.topic) not in ended_losses
         ]
         losses = []
-        if name in self._options.rebuild and not self._options.incomplete:
-            # Only the user knows whether the records were published again.
-            losses += [f"the warning that it lacks {loss.description}" for loss in earlier_losses]
-        else:
-            input_losses += earlier_losses
+        # Only the user knows whether the records were published again.
+        is_declared_complete = name in self._options.rebuild and not self._options.incomplete
+        repaired_losses = list_repaired_losses(tables)
+        for loss in earlier_losses:
+            if is_declared_complete or (loss.kind, loss.topic) in repaired_losses:
+                losses.append(f"the warning that it lacks {loss.description}")
+            else:
+                input_losses.append(loss)
         needs = dict.fromkeys(_NEEDS[loss.kind] for loss in input_losses)
         losses += [loss.description for loss in input_losses if loss.kind == "split"]
         gaps = [loss.description for loss in input_losses if loss.kind != "split"]
@@ -269,6 +273,22 @@ class ViewPlanner:
         former = self.view if has_shuffled else self.view.original
         incomplete_views = find_incomplete_views(self._sources.settings, [former], self._deployed.manifests)
         return [AcceptedLoss("former", "", lack) for view in incomplete_views for lack in view.lacks]
+
+
+def list_repaired_losses(tables: "Collection[TablePlanner]") -> set[tuple[str, str]]:
+    """Return the kind and topic of the recorded losses that the user declares repaired."""
+    return {("lost", table.step.table.topic) for table in tables if table.forgets_gaps}
+
+
+def forget_repaired_losses(rebuilds: Mapping[str, Rebuild], tables: "Collection[TablePlanner]") -> dict[str, Rebuild]:
+    """Return the records of removed views without the repaired losses, which new views would inherit from them."""
+    repaired_losses = list_repaired_losses(tables)
+    records = {}
+    for name, rebuild in rebuilds.items():
+        if rebuild.status == "removed":
+            losses = tuple(loss for loss in rebuild.losses if (loss.kind, loss.topic) not in repaired_losses)
+            records[name] = replace(rebuild, losses=losses)
+    return records
 
 
 def find_altered_tables(sources: PlanSources) -> Iterator[Change]:

@@ -24,6 +24,7 @@ class TableRecipe:
         accepts_losses: the user has given ``--incomplete``.
         converts: whether its rows are converted from an edited declaration.
         alters_rows: whether the plan has shown that this removes or alters some of them.
+        forgets_gaps: the user declares that the records of its accepted gaps were published again.
     """
 
     step: TableStep
@@ -37,3 +38,4 @@ class TableRecipe:
     accepts_losses: bool = False
     converts: bool = False
     alters_rows: bool = False
+    forgets_gaps: bool = False

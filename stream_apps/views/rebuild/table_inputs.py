@@ -111,9 +111,8 @@ class TableInputs:
         return find_lacks(self.recipe.step.table, self.schema, histories, self.registry)
 
     def _convert_history(self, former: FormerPartition) -> TableHistory:
-        return (
-            self.former.edit.convert_history(former.history, self.registry) if self.recipe.converts else former.history
-        )
+        history = replace(former.history, missing_records=0) if self.recipe.forgets_gaps else former.history
+        return self.former.edit.convert_history(history, self.registry) if self.recipe.converts else history
 
     def _choose_input(self, former: FormerPartition) -> PartitionInput:
         available = self.available_offsets[former.number]

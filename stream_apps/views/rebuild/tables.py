@@ -102,6 +102,12 @@ class TablePlanner:
         """Whether the rows of each record key come together."""
         return self._inputs.recipe.redistributes
 
+    @property
+    def forgets_gaps(self) -> bool:
+        """Whether the user declares its accepted gaps repaired. Nothing can check that, so the plan lists it as a loss."""
+        has_other_remedy = self._options.incomplete or self._options.fills_tables
+        return self._options.forgets_gaps and self._is_named and self._fate == "same" and not has_other_remedy
+
     def find_expired_events(self) -> ExpiredEvents:
         """Return what is left of its expired events. A new copy has them again."""
         return ExpiredEvents(self._inputs, None if self._keeps_rows else {})
@@ -330,6 +336,7 @@ class TablePlanner:
             redistributes=bool(self._moves) or (recipe.is_rebuilt and last.combines_partitions),
             kept_until_ms=cut.deleted_until if cut and not last.keeps_below else None,
             accepts_losses=self._options.incomplete,
+            forgets_gaps=self.forgets_gaps,
         )
         inputs = self._open_inputs(recipe)
         if converts and self._fate == "same" and inputs.find_lacks().complete_after:
@@ -388,6 +395,13 @@ class TablePlanner:
             yield "move its rows to the partitions of their record keys; all producers must use these from then on"
         yield from (f"lack {lack}" for lack in inputs.find_lacks().describe())
 
+    def _count_forgotten_records(self) -> int:
+        """Return the size of the accepted gaps that the user declares repaired, without those that an archive fills."""
+        if not self.forgets_gaps or not any(one.history.missing_records for one in self._former.partitions):
+            return 0
+        with_gaps = self._open_inputs(replace(self._inputs.recipe, forgets_gaps=False))
+        return with_gaps.find_lacks().missing_records - self._inputs.find_lacks().missing_records
+
     def _list_losses(self) -> Iterator[tuple[str, str]]:
         """Yield each loss, and what it needs unless it is accepted. With an empty text, a confirmation suffices."""
         yield from ((loss, "") for loss in self.list_edit_losses())
@@ -395,6 +409,9 @@ class TablePlanner:
             if self._has_more_than_copy:
                 yield "the stored rows that the new copy lacks", _IDENTITY
             return
+        if count := self._count_forgotten_records():
+            advice = "Only accept this if they were all published again; --incomplete keeps the warning"
+            yield f"the warning that it lacks up to {count:,} records. {advice}", ""
         if count := self._inputs.skipped_records:
             yield f"up to {count:,} records that Kafka has deleted before they were stored", ALL_RECORDS
         if self._fate in ("recreated", "truncated") and self.has_rows:

@@ -11,6 +11,10 @@ from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
 
+REPAIR_HINT = (
+    "Once the records of an accepted gap are published again, `fluvial apply --rebuild TABLE` declares it repaired"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class TableLacks:

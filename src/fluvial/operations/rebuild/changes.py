@@ -24,6 +24,7 @@ class PlanOptions:
     Attributes:
         incomplete: also recompute the windows and views that lack deleted events.
         rebuild: pipelines, views and tables to rebuild, and external topics to copy again, although they have not changed.
+        forgets_gaps: the user has chosen ``rebuild``, and so may declare the gaps of these tables repaired.
         drop_removed: drop the tables of removed pipelines and views, and the rows of removed tables.
         waits: `fluvial apply` stays until the end, so tables can keep their rows until the new ones are complete.
         workers_lack_archive: others will do the work, and their settings do not name the archive.
@@ -37,6 +38,7 @@ class PlanOptions:
     waits: bool = True
     workers_lack_archive: bool = False
     keep_copies: bool = False
+    forgets_gaps: bool = False
     fills_tables: bool = False
 
 

@@ -38,7 +38,13 @@ from fluvial.stream_apps.rebuilds import operator_owners
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, SHUFFLE_SUFFIX, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
-from fluvial.stream_apps.views.rebuild.plan import Damage, ViewPlanner, find_altered_tables, plan_retentions
+from fluvial.stream_apps.views.rebuild.plan import (
+    Damage,
+    ViewPlanner,
+    find_altered_tables,
+    forget_repaired_losses,
+    plan_retentions,
+)
 from fluvial.stream_apps.views.rebuild.plan_versions import list_fault_notes
 from fluvial.stream_apps.views.rebuild.removals import (
     count_stored_rows,
@@ -192,6 +198,7 @@ class _ChangePlanner:
             rebuilds[name] = replace(before.as_removed(), raised_by=before.raised_by + (name not in irreplaceable))
             removal = self._describe_removal(name, [*dropped, *discarded])
             changes.append(replace(removal, losses=(*removal.losses, *list_frozen_losses(name, self._deployed))))
+        rebuilds |= forget_repaired_losses(rebuilds, tables.values())
         required_columns = dict(self._deployment.required_columns)
         required_columns |= {name: table.list_required_columns() for name, table in tables.items()}
         changes += self._describe_required_columns(required_columns, changes)
