@@ -40,8 +40,10 @@ from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.storage.archive.reader import Place
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.storage.log.sources import TopicSource, log_extent
+from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.stream_apps.views.erase.former_folders import list_former_folders
 from fluvial.stream_apps.views.erase.history import erase_history, open_history
 from fluvial.stream_apps.views.erase.stored_rows import StoredRows, remove_former_files
 from fluvial.stream_apps.views.erase.tables import SubjectView
@@ -49,6 +51,7 @@ from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_m
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import MarkedViews
 from fluvial.transport.groups import GroupProgress
@@ -145,9 +148,11 @@ class ViewErasure:
         topics += [kafka.topic(ALERTS_TOPIC) for view in self._affected if view.declared.alert]
         positions = GroupProgress(kafka).positions(self._settings.worker.group, set(topics)) if topics else []
         used_topics = sorted({position.topic for position in positions if position.end})
+        storage = open_storage(self._settings, KafkaAdmin.connect(kafka))
         return [
             *remaining_in_topics(kafka, dict.fromkeys(used_topics, now_ms)),
             *(_FORMER_COPIES if self._marked else ()),
+            *(list_former_folders(storage) if storage else ()),
             *self._unreached,
             *(remaining for table in self._marked for remaining in self._stored.list_unreached(table, self.awaited)),
             *(remaining for view in self._affected for remaining in self._list_unsearched(view)),
