@@ -56,6 +56,10 @@ class StorageUnavailableError(StorageError):
     """The storage does not answer, or refuses a request. No file is known to be lost."""
 
 
+class OutdatedStorageError(StorageError):
+    """The storage is an earlier copy of the deployment's folder: that was moved, or set back."""
+
+
 class LostFileError(StorageError):
     """A file of a table or view is missing or damaged."""
 

@@ -26,7 +26,7 @@ def open_checkpoints(settings: Settings) -> CheckpointStore:
 
 
 def open_checkpoints_for_writing(settings: Settings) -> CheckpointStore:
-    """Like `open_checkpoints`, but refuse a storage that is not the deployment's, or is not writable."""
+    """Like `open_checkpoints`, but refuse a storage that is not the deployment's, is outdated, or is not writable."""
     store = open_checkpoints(settings)
     store.check_storage()
     if store.storage is not None:

@@ -156,6 +156,7 @@ class SegmentStore:
         self._storage = storage
         self._numbers = count()
         self._copied_files = 0
+        self.uploaded_files = 0
 
     async def store(self, publisher: Publisher, uploads: Uploads, components: _Components) -> _Components:
         """Return components with stored files and groups, when the files exist and the writer has links to them.
@@ -379,6 +380,7 @@ class SegmentStore:
                 self._copied_files += segment.stored_file is not None
                 segment.mark_stored(files[segment])
                 uploads.sent_bytes += file.stored_bytes
+                self.uploaded_files += 1
         return files
 
     def _name_file(self, uploads: Uploads, folder: str, size: int) -> str:

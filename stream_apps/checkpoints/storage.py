@@ -3,6 +3,7 @@
     GROUP/ID/tables/NAME/partition=N/     the files of a table, and its lists (`table_lists`)
     GROUP/ID/state/partition=N/           those of views, by the partition of the checkpoint topic
     GROUP/ID/_deployment                  the *marker*: all processes have agreed on this folder (`registration`)
+    GROUP/ID/_stamps/                     what tells this folder from its earlier copies (`stamps`)
 
 The id follows from that of the checkpoint topic. So only links in that one topic decide about the files of a folder, whichever
 deployments share the URL.

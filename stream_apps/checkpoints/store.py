@@ -29,7 +29,7 @@ from itertools import chain, takewhile
 from typing import Any, NamedTuple, TypeVar
 
 from fluvial.diagnostics import failpoints
-from fluvial.errors import CheckpointError, FluvialError, PublishError
+from fluvial.errors import CheckpointError, FluvialError, OutdatedStorageError, PublishError
 from fluvial.formats.versions import FORMAT_FIELD
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.format import (
@@ -61,6 +61,7 @@ from fluvial.stream_apps.checkpoints.registration import register_storage, requi
 from fluvial.stream_apps.checkpoints.removal import FileRemover
 from fluvial.stream_apps.checkpoints.segments import SegmentStore, Uploads, replace_segments, with_directory
 from fluvial.stream_apps.checkpoints.snapshots import Blocks, Immutable, SegmentGroup, blocks_of
+from fluvial.stream_apps.checkpoints.stamps import StampWriter, require_current_storage
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import (
     LISTS,
@@ -212,6 +213,8 @@ class CheckpointStore:
         in_kafka = [KafkaFiles(topic, partition, read_segments, find_end) for partition in range(partitions)]
         self.segments = SegmentStore(topic, self._index, in_kafka, storage)
         self.remover = FileRemover(topic, self._index, in_kafka, storage, clock)
+        self._stamps = StampWriter(storage, self._index, topic, rng) if storage else None
+        self._is_round_stamped = False
 
     async def write(
         self, publisher: Publisher, place: StateId, next_offset: int, snapshot: Mapping[str, Any]
@@ -249,6 +252,7 @@ class CheckpointStore:
             if _has_segments(snapshot):
                 await self.register_storage(publisher)
             components = await self.segments.store(publisher, uploads, snapshot["components"])
+            await self._stamp_first_upload(publisher)
             link_numbers = sorted(uploads.select_links(uploads.names))
             writing = _Writing(line, {**snapshot, "components": components}, self._cpu_clock)
             await self._chunks(publisher, place, line, writing)
@@ -273,6 +277,12 @@ class CheckpointStore:
             failpoints.hit("checkpoint.between-manifest-and-clean-up")
             size = uploads.sent_bytes + writing.bytes + len(packed)
             return CheckpointStats(writing.blocks, writing.changed, size, writing.cpu_seconds)
+
+    async def _stamp_first_upload(self, publisher: Publisher) -> None:
+        """Stop before a manifest names files in an outdated storage. The further uploads until `confirm` share one stamp."""
+        if self._stamps and self._stamps.is_behind(self.segments.uploaded_files) and not self._is_round_stamped:
+            await self._stamps.renew(publisher, self.segments.uploaded_files)
+            self._is_round_stamped = True
 
     async def _claim(self, publisher: Publisher, place: StateId, line: _WriterState) -> None:
         writer = f"{self._rng.getrandbits(64):016x}"
@@ -302,11 +312,28 @@ class CheckpointStore:
 
         Raises:
             CheckpointError: the topic cannot be read. The checkpoints stay unconfirmed.
+            OutdatedStorageError: the deployment uses another copy of the storage.
         """
+        self._is_round_stamped = False
         lines = {place: self._lines[place] for place in places if place in self._lines}
         fenced_places = await self._confirm(publisher, lines)
+        await self._stamp_round(publisher, lines.values())
         await self._write_lists(publisher, lines.values())
         return fenced_places
+
+    async def _stamp_round(self, publisher: Publisher, lines: Iterable[_WriterState]) -> None:
+        """Stamp the remaining uploads. The first lists of a process get a stamp too, which completes a move."""
+        uploaded_files = self.segments.uploaded_files
+        has_lists = any(line.lists.pending for line in lines)
+        if self._stamps is None or not (has_lists or self._stamps.is_behind(uploaded_files)):
+            return
+        try:
+            await self.register_storage(publisher)
+            await self._stamps.renew(publisher, uploaded_files)
+        except OutdatedStorageError:
+            raise
+        except FluvialError as error:
+            log.warning("the storage gets its stamp with a later checkpoint: %s", error)
 
     async def _confirm(self, publisher: Publisher, lines: Mapping[StateId, _WriterState]) -> list[StateId]:
         sent = {place: line.unconfirmed for place, line in lines.items() if line.unconfirmed is not None}
@@ -392,8 +419,19 @@ class CheckpointStore:
                 self.storage.delete(path)
 
     def check_storage(self) -> None:
-        """See `require_same_storage`."""
+        """See `require_same_storage` and `require_current_storage`."""
         require_same_storage(self.storage, self._read)
+        self.refuse_outdated_storage()
+
+    def refuse_outdated_storage(self) -> None:
+        """See `require_current_storage`."""
+        if self.storage is not None:
+            require_current_storage(self.storage, self._read)
+
+    async def adopt_storage(self, publisher: Publisher) -> None:
+        """See `StampWriter.adopt`."""
+        if self._stamps is not None:
+            await self._stamps.adopt(publisher)
 
     async def register_storage(self, publisher: Publisher) -> None:
         """See `register_storage`. Only the first call contacts a server."""

@@ -15,6 +15,7 @@ from fluvial.errors import (
     FluvialError,
     LostFileError,
     LostStateError,
+    OutdatedStorageError,
     StorageError,
     StorageUnavailableError,
     UnknownFormatError,
@@ -95,7 +96,7 @@ class CheckpointWriter:
                 await self.write_each(worth_a_checkpoint(states))
             else:
                 return
-        except (LostStateError, UnknownFormatError) as e:  # no later checkpoint would succeed
+        except (LostStateError, OutdatedStorageError, UnknownFormatError) as e:  # no later checkpoint would succeed
             await asyncio.shield(self.context.app.fail_stop(e))
         except LostFileError as e:  # another owner has removed it, and has left a checkpoint that does not need it
             await asyncio.shield(self.context.app.fail_stop(LostStateError(e.message, hint="start the worker again")))

@@ -128,15 +128,13 @@ def test_outdated_copy_of_the_storage_gives_all_rows_or_fails(shop, tmp_path):
     shutil.copytree(shop.views.settings.storage.url, tmp_path / "former")
     variables = {**shop.views.commands.environment, "FLUVIAL_STORAGE__URL": str(tmp_path / "former")}
     with_former_url = Commands(variables, tmp_path)
-    shop.order(10)
-    shop.views.catch_up()
     with_former_url.run("storage", "backup", "backup")
     assert count_orders(tmp_path / "backup") == shop.order_count
 
     shop.order(MANY_ORDERS)
     shop.views.catch_up()
     files = read_files(tmp_path / "backup/tables/orders")
-    assert "is missing; check storage.url" in with_former_url.run("storage", "backup", "backup", code=1).out
+    assert "storage.url is outdated" in with_former_url.run("storage", "backup", "backup", code=1).err
     assert read_files(tmp_path / "backup/tables/orders") == files
 
 

@@ -137,10 +137,16 @@ def restore(
         typer.echo(
             f"{restoring.storage} is lost, and will be set up again. Make sure that storage.url is right and mounted."
         )
+    if restoring.is_storage_outdated:
+        typer.echo(
+            f"{restoring.storage} is outdated, and will become the current storage. "
+            "If the files were moved, correct storage.url instead."
+        )
+    is_storage_replaced = restoring.is_storage_lost or restoring.is_storage_outdated
     rows = [(one.table.name, one.table.partition, len(one.files), _describe(one)) for one in restores]
     typer.echo(columns(("table", "partition", "files", "action"), rows) if rows else "No table needs the backup.")
     is_set_back = any(one.is_set_back for one in restores)
-    if (is_set_back or restoring.is_storage_lost) and not yes:
+    if (is_set_back or is_storage_replaced) and not yes:
         if not sys.stdin.isatty():
             raise StorageError("nothing was restored", hint="confirm with --yes")
         typer.confirm("Restore?", abort=True)
@@ -152,7 +158,7 @@ def restore(
         typer.echo(f"Next: fluvial apply{options}")
     elif restores:
         typer.echo("Restored. Restart the workers that have reported these files.")
-    elif restoring.is_storage_lost:
+    elif is_storage_replaced:
         typer.echo("The storage is set up again. Start the workers, and check all files with `fluvial storage verify`.")
 
 

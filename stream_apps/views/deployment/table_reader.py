@@ -27,6 +27,7 @@ from fluvial.stream_apps.checkpoints.components import ComponentFollower, Stored
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.checkpoints.reading import read_topic
+from fluvial.stream_apps.checkpoints.stamps import StampWatcher
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.first_offsets import FirstOffsets, read_table_offsets
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput, ignore_progress
@@ -111,6 +112,7 @@ class TableReader:
         self._rebuilds: list[StageRebuilds] = []
         self._follower: ComponentFollower
         self._store: CheckpointStore
+        self._stamps: StampWatcher
         self._first_offsets: FirstOffsets | None = None
         # By partition: the newest checkpoint with its offset in the checkpoint topic, and what `read` has made of it.
         self._checkpointed: dict[int, tuple[int | None, TablePartition]] = {}
@@ -147,6 +149,7 @@ class TableReader:
         """
         checkpoint_ends = self._follow_deployment()
         stored = self._follower.poll(checkpoint_ends, self.check)
+        self._stamps.check()
         generation = self._deployment.generation(self._step.name)
         numbers = range(self._shapes[self._topic].partitions)
         for number in numbers:
@@ -189,9 +192,9 @@ class TableReader:
         )
         store.segments.keep = partial(cache_segment, settings.worker)
         self._store = store
-        read = partial(read_topic, settings.kafka, self._checkpoint_topic)
+        self._stamps = StampWatcher(store.storage, partial(read_topic, settings.kafka, self._checkpoint_topic))
         topics = [self._topic, *list_needed_seeds(self._deployment, self._topic)]
-        return ComponentFollower(read, store.segments, self._step.name, topics, settings.worker.generation)
+        return ComponentFollower(self._stamps.read, store.segments, self._step.name, topics, settings.worker.generation)
 
     def _read_deployment(self, partitions: int) -> None:
         kafka = self._settings.kafka

@@ -4,10 +4,12 @@ They may be of another topic, declaration or ``worker.generation``, or only in a
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
+from fluvial.errors import StorageUnavailableError
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.provision.table_subjects import read_table_schemas
 from fluvial.plan.plans import TopicPlan
@@ -71,6 +73,9 @@ class FormerCheckpoints:
         self.store = CheckpointStore(
             settings.kafka, self._topic, self._partitions, storage=open_storage(settings, admin)
         )
+        if self._checkpoints:
+            with suppress(StorageUnavailableError):  # most plans need no file
+                self.store.refuse_outdated_storage()
 
     def list_manifests(self, topic: str) -> Iterator[tuple[StoredCheckpoints, StoredManifest]]:
         """Yield the manifests of a topic, the preferred ones first."""

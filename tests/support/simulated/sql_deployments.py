@@ -23,6 +23,7 @@ from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints
 from fluvial.stream_apps.checkpoints.reading import scan
 from fluvial.stream_apps.checkpoints.snapshots import SegmentGroup, list_segments
+from fluvial.stream_apps.checkpoints.stamps import STAMPS
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
@@ -186,6 +187,7 @@ class SqlDeployment(SimulatedDeployment):
         groups = [part.stored for state in states for part in state.values() if isinstance(part, SegmentGroup)]
         needed_names.update(path for group in groups for path in group.own_paths if path in self.store.files)
         needed_names.update(name for name in self.store.files if name.rpartition("/")[0] == storage.root)  # markers
+        needed_names.update(name for name in self.store.files if f"/{STAMPS}/" in name)
         for folder in storage.list_table_folders():
             if table := read_list(storage, folder):
                 needed_names.update(file.name for file in table.files.values())

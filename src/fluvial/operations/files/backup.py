@@ -68,6 +68,7 @@ def back_up(settings: Settings, backup: FileStorage) -> Iterator[CopiedPartition
     store = open_checkpoints(settings)
     storage = require_storage(store)
     storage.require_marker()
+    store.refuse_outdated_storage()
     _claim_folder(backup, storage)
     with lease_files(settings):
         progress = TableProgress(settings, store, storage)

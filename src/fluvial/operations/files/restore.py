@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from fluvial.errors import LostFileError, StorageError
+from fluvial.errors import LostFileError, OutdatedStorageError, StorageError
 from fluvial.operations.files.backup import copy_files, name_copy, replace_lists, require_storage
 from fluvial.operations.files.checking import FileChecker, list_files
 from fluvial.plan.graph import Catalog
@@ -59,6 +59,7 @@ class Restore:
 
     Attributes:
         is_storage_lost: whether ``storage.url`` lacks the folder that the deployment has used.
+        is_storage_outdated: whether it has an earlier copy of that folder.
         undeclared_tables: those of the backup that `plan` has left out.
     """
 
@@ -71,17 +72,20 @@ class Restore:
         self._checker = FileChecker()
         self.undeclared_tables: set[str] = set()
         self.is_storage_lost = not self.storage.has_marker() and self._has_other_storage()
+        self.is_storage_outdated = self.storage.was_marked and self._has_outdated_storage()
 
     def plan(self) -> list[PartitionRestore]:
         """Check the present files, and return the partitions that need the backup. It changes nothing."""
         self._backup.has_marker()  # refuses the layout of a newer release
         tables = list(filter(None, (read_list(self._backup, folder) for folder in self._backup.list_table_folders())))
-        if not tables:
+        # A storage that was set back is a backup of that time, even if it had no tables yet.
+        is_own_folder = str(self._backup) == str(self.storage)
+        if not tables and not (is_own_folder and self.is_storage_outdated):
             raise StorageError(
                 f"{self._backup} has no tables",
                 hint="name a folder of `fluvial storage backup`, or that of a former deployment; both contain `tables`",
             )
-        if str(self._backup) == str(self.storage):
+        if is_own_folder and not self.storage.was_marked:
             raise StorageError(f"{self._backup} is the deployment's own folder", hint="name a backup")
         declared = self._catalog.tables
         self.undeclared_tables = {table.name for table in tables} - declared.keys()
@@ -93,7 +97,7 @@ class Restore:
     def run(self, restores: Sequence[PartitionRestore]) -> list[str]:
         """Restore partitions; it can be repeated. Return the views and tables that still lack files."""
         set_back_tables = [restore.table for restore in restores if restore.is_set_back]
-        if set_back_tables or self.is_storage_lost:
+        if set_back_tables or self.is_storage_lost or self.is_storage_outdated:
             self._require_stopped_workers()
         # All files first: a damaged backup must not cost a checkpoint.
         for restore in restores:
@@ -102,6 +106,8 @@ class Restore:
             self._checker.problems |= {name_copy(file, folder): "" for file in restore.files}
         if self.is_storage_lost:
             self.storage.mark()
+        if self.is_storage_lost or self.is_storage_outdated:
+            asyncio.run(self._adopt_storage())
         deployment = read_deployment(self._settings)
         version = format_version(0, 0, time.time_ns())  # below that of any checkpoint
         for table in set_back_tables:
@@ -144,6 +150,13 @@ class Restore:
             return True
         return False
 
+    def _has_outdated_storage(self) -> bool:
+        try:
+            self._store.refuse_outdated_storage()
+        except OutdatedStorageError:
+            return True
+        return False
+
     def _plan_partition(self, table: ListedTable, log: Log) -> PartitionRestore:
         folder = self.storage.table_folder(table.name, table.partition)
         copies = {name_copy(file, folder): file for file in table.files.values()}
@@ -172,6 +185,10 @@ class Restore:
             if listed is not None and listed.topic_id == table.topic_id:
                 return list(listed.files.values())
         return None
+
+    async def _adopt_storage(self) -> None:
+        async with Publisher(self._settings.kafka) as publisher:
+            await self._store.adopt_storage(publisher)
 
     async def _remove_from_checkpoints(self, tables: Sequence[ListedTable]) -> None:
         async with Publisher(self._settings.kafka) as publisher:
