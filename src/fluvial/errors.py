@@ -40,6 +40,10 @@ class CorruptRecordBatchError(TransportError):
     """A record batch has a wrong checksum or cannot be parsed."""
 
 
+class DeletionError(FluvialError):
+    """A ``DELETE`` of events is not possible now. It has removed nothing."""
+
+
 class PublishError(FluvialError):
     """A record was not acknowledged by Kafka; it may or may not be in the log."""
 

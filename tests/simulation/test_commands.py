@@ -66,6 +66,12 @@ def test_views_equal_sql_after_each_step(view_seed: int) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("number", [3, *(pytest.param(number, marks=pytest.mark.soak) for number in range(4, 20))])
+def test_deleted_events_stay_deleted(number: int) -> None:
+    assert run_views(number, ["delete", "expire", "leave out and delete", "rebuild table"]) == []
+
+
+@pytest.mark.extended
 def test_views_with_topics_of_their_own_move_to_the_shared_one() -> None:
     deployment = UpgradedViews(3, ["expire", "rebuild one"])
 

@@ -50,7 +50,7 @@ def sql(
     """Run SQL over tables, results, alerts, lookups and archives.
 
     Conditions on keys and time decide what is read. SHOW TABLES lists the tables, and DESCRIBE their columns.
-    INSERT writes to a table, and DELETE to one with a primary key. Several statements run in order, until one fails.
+    INSERT and DELETE change the rows of a table, and views follow. Several statements run in order, until one fails.
     At the prompt, end each statement with a semicolon, and leave with Ctrl-D.
 
     Example: fluvial sql "SELECT building, max(typical) FROM building_day WHERE day > now() - INTERVAL 7 DAY GROUP BY 1"

@@ -64,13 +64,13 @@ class StoredFormat:
 
 
 # In Kafka.
-CHECKPOINT = StoredFormat("checkpoint", 5, error_class=UnknownCheckpointFormatError)
+CHECKPOINT = StoredFormat("checkpoint", 6, error_class=UnknownCheckpointFormatError)
 STORAGE_REGISTRATION = StoredFormat("storage registration", 1)
 DEPLOYMENT_RECORD = StoredFormat("deployment record", 3, error_class=UnknownDeploymentFormatError)
-ERASURE_ENTRY = StoredFormat("erasure entry", 1)
+ERASURE_ENTRY = StoredFormat("erasure entry", 2)
 DEAD_LETTER_MARK = StoredFormat("dead letter mark", 1)
 FEED_CURSOR = StoredFormat("feed cursor", 1)
-MARK = StoredFormat("mark", 2)
+MARK = StoredFormat("mark", 3)
 ALERT_CORRECTION = StoredFormat("alert correction", 1, "version")
 SHUFFLE_MESSAGE = StoredFormat("shuffle message", 1)
 RESULT_RECORD = StoredFormat("result record", 1)

@@ -35,6 +35,7 @@ from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.rebuild import rewriting
+from fluvial.stream_apps.views.rebuild.deletions import require_no_new_deletions
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
 from fluvial.stream_apps.views.rebuild.frozen_seeds import FrozenSeeds
@@ -119,6 +120,7 @@ class _PlanSeeding:
             for name, seeded in self._store_shuffled(shuffle_topic, number, running).items():
                 rebuilds[name] = replace(rebuilds[name], tables=(*rebuilds[name].tables, seeded))
         expired: dict[str, ExpiredEvents] = {}
+        seeded_inputs = []
         for recipe in plan.recipes:
             step = recipe.step
             topic = step.table.topic
@@ -133,7 +135,10 @@ class _PlanSeeding:
             if recipe.is_rebuilt:
                 rebuilds[step.name] = replace(rebuilds[step.name], edits=seeding.list_lasting_edits())
             expired[step.table.name] = seeding.expired
+            seeded_inputs.append(inputs)
             failpoints.hit("apply.after-seed")
+        for inputs in seeded_inputs:
+            require_no_new_deletions(inputs)
         # Horizons may have moved since the plan was made.
         for view in {view for recipe in plan.recipes for view in recipe.views}:
             remaining = ExpiredInput(view, [expired[name] for name in view.tables if name in expired])
@@ -237,7 +242,8 @@ class TableSeeding:
         if self._recipe.log != "same":
             return ()
         edit = self._former.edit
-        is_lasting = self._recipe.alters_rows or edit.changes_defaults or edit.new_names
+        breaks_deletions = edit.changes_keys and any(one.history.deletions for one in self._former.partitions)
+        is_lasting = self._recipe.alters_rows or edit.changes_defaults or edit.new_names or breaks_deletions
         return self._rows.edits if is_lasting else self._inputs.last_rebuild.edits
 
     # --- the rows

@@ -12,7 +12,8 @@ from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.audit.reference import Row, ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.audit.reference import OFFSET, Row, ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_marks
 from fluvial.stream_apps.views.messages.epoch_numbers import MAX_AHEAD_MS, time_of
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER, compute_horizon
 from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, REFRESH_HEADER
@@ -59,10 +60,9 @@ class PrefixQuery:
         topics = {table.topic for table in view.tables.values()}
         self._logs = {place: log for place, log in logs.items() if place[0] in topics}
         ends = {place: log[-1].offset + 1 if log else 0 for place, log in self._logs.items()}
-        self._batches = {
-            place: new_stage(*place).validate(columns_of(*place, log, ends[place]))[0]
-            for place, log in self._logs.items()
-        }
+        records = {place: columns_of(*place, log, ends[place]) for place, log in self._logs.items()}
+        self._batches = {place: new_stage(*place).validate(records[place])[0] for place in records}
+        self._deletions = {place: read_deletion_marks(records[place]) for place in records}
         # Events that expire later still count.
         self._is_accepted = {
             place: (batch.kind == EVENT) & ~find_refused(self._logs[place], batch, new_stage(*place).plan.event_time)
@@ -82,12 +82,22 @@ class PrefixQuery:
             place: np.flatnonzero(self._is_accepted[place] & (batch.offset < prefix.ends.get(place, 0)))
             for place, batch in self._batches.items()
         }
-        inputs = (*map(len, events.values()), prefix.clock_ms if self._view.has_clock else 0)
+        deletions = {
+            place: [offset for offset in marks if offset < prefix.ends.get(place, 0)]
+            for place, marks in self._deletions.items()
+        }
+        inputs = (
+            *map(len, events.values()),
+            *map(len, deletions.values()),
+            prefix.clock_ms if self._view.has_clock else 0,
+        )
         if inputs not in self._results:
-            self._results[inputs] = self._run_query(events, prefix.clock_ms)
+            self._results[inputs] = self._run_query(events, deletions, prefix.clock_ms)
         return self._results[inputs]
 
-    def _run_query(self, events: Mapping[Place, I64], clock_ms: int) -> list[Row]:
+    def _run_query(
+        self, events: Mapping[Place, I64], deletions: Mapping[Place, Sequence[int]], clock_ms: int
+    ) -> list[Row]:
         view = self._view
         with self._database.cursor() as cursor:
             reference = ViewReference(cursor, view.tables.values(), (*view.upstream, view.declared))
@@ -97,8 +107,13 @@ class PrefixQuery:
                 schema = reference.schema_of(table.name)
                 for (topic, partition), rows in events.items():
                     if topic == table.topic and len(rows):
-                        records = events_to_arrow(table, self._batches[topic, partition].events, rows, schema)
+                        batch = self._batches[topic, partition]
+                        records = events_to_arrow(table, batch.events, rows, schema)
+                        records = records.append_column(OFFSET, [batch.offset[rows]])
                         reference.add_records(table.name, records, partition)
+                        for offset in deletions[topic, partition]:
+                            mark = self._deletions[topic, partition][offset]
+                            reference.delete_events(table, partition, mark.events, offset)
             texts = [column.name for column in view.columns if carrier_type(column.type) != column.type]
             return list_rows(reference.compute(view.name, texts))
 

@@ -19,7 +19,7 @@ from typing import Any, Literal
 import numpy as np
 
 from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
-from fluvial.formats.versions import ERASURE_ENTRY
+from fluvial.formats.versions import ERASURE_ENTRY, FORMAT_FIELD
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.results.layout import EXACT
 from fluvial.transport.admin import KafkaAdmin, partitions_of
@@ -33,7 +33,9 @@ OFFSETS_PER_RECORD = 100_000
 
 ErasedOffsets = Mapping[PartitionId, I64]
 NOTHING_ERASED: ErasedOffsets = {}
-# Every entry has a partition and offsets, so that earlier releases can read the list.
+# That of `announce_deletions`.
+_DELETIONS_FORMAT = 2
+# Every other entry has a partition and offsets, so that earlier releases can read the list.
 _NO_OFFSETS = np.zeros(0, np.int64)
 
 
@@ -273,6 +275,17 @@ def store_erased(
         _write_entries(kafka, entries)
 
 
+def announce_deletions(kafka: KafkaSettings, topic: str) -> None:
+    """Note that a topic gets deletion marks. The entry has no offsets, which stops 0.4 before it reads that topic. Blocking.
+
+    Raises:
+        TransportError: Kafka does not accept it.
+    """
+    _write_entries(
+        kafka, {f"{topic}|deletions": {FORMAT_FIELD: _DELETIONS_FORMAT, "topic": topic, "has_deletions": True}}
+    )
+
+
 def _entry(topic: str, partition: int, generation: int, offsets: I64) -> dict[str, Any]:
     return {"topic": topic, "partition": partition, "generation": generation, "offsets": _packed(offsets)}
 
@@ -285,7 +298,7 @@ def _write_entries(kafka: KafkaSettings, entries: Mapping[str, Mapping[str, Any]
 
 
 def _read_entries(kafka: KafkaSettings, topics: Iterable[str] | None) -> list[dict[str, Any]]:
-    entries = [entry for _, entry in erased_list(kafka).read_all()]
+    entries = [entry for _, entry in erased_list(kafka).read_all() if "has_deletions" not in entry]
     selected = {entry["topic"] for entry in entries}
     if topics is not None:
         selected &= set(topics)

@@ -18,10 +18,14 @@ from aiokafka.protocol.admin import DescribeGroupsRequest
 from aiokafka.protocol.coordination import FindCoordinatorRequest
 from confluent_kafka import KafkaError, KafkaException
 
+from fluvial.formats.versions import MARK
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import aiokafka_config
 from fluvial.transport.offsets import PartitionId
 
+_TRAILER_PREFIX = b"fluvial-mark:"
+# Ends the metadata with which a member joins, and names the newest marks that it reads. Leaders of all releases ignore it.
+MARK_FORMAT_TRAILER = b"%s%d" % (_TRAILER_PREFIX, MARK.newest)
 # As librdkafka calls them in the list of all groups.
 _STATE_NAMES = {"PreparingRebalance": "preparing_rebalancing", "CompletingRebalance": "completing_rebalancing"}
 
@@ -33,6 +37,8 @@ class GroupDescription:
     state: str
     members: Mapping[str, str]
     assignments: Mapping[str, set[PartitionId]] = field(default_factory=dict)
+    #: The newest format of marks that each member reads. None during a rebalance.
+    mark_formats: Mapping[str, int | None] = field(default_factory=dict)
 
 
 MISSING_GROUP = GroupDescription("missing", {})
@@ -64,6 +70,7 @@ async def _describe(kafka: KafkaSettings, group: str, timeout_seconds: float) ->
         _STATE_NAMES.get(state, state.lower()),
         {member["member_id"]: member["client_host"].lstrip("/") for member in members},
         {member["member_id"]: _decode_assignment(member["member_assignment"]) for member in members},
+        {member["member_id"]: _read_mark_format(member["member_metadata"]) for member in members},
     )
 
 
@@ -83,6 +90,13 @@ async def _send(host: str, port: int, request: Any, options: Mapping[str, Any]) 
 def _require_success(error_code: int) -> None:
     if error_code:
         raise KafkaException(KafkaError(error_code))
+
+
+def _read_mark_format(metadata: bytes | None) -> int | None:
+    if not metadata:
+        return None
+    _, _, number = metadata.rpartition(_TRAILER_PREFIX)
+    return int(number) if number.isdigit() else 1
 
 
 def _decode_assignment(encoded: bytes | None) -> set[PartitionId]:

@@ -23,6 +23,7 @@ from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.fetch import enable_batches
 from fluvial.transport.fetch_codec import PackedFetch
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS, IDLE_WAIT_MS, FetchPace
+from fluvial.transport.group_members import MARK_FORMAT_TRAILER
 from fluvial.transport.topic_creation import forbid_topic_creation
 
 CLOSE_SECONDS = 10.0
@@ -47,11 +48,11 @@ class StickyAssignor:
     name = "roundrobin"
 
     def __init__(self) -> None:
-        self._assigned = b""
+        self._assigned = Assignment(0, [], b"").encode()
 
     def metadata(self, topics: Iterable[str]) -> Subscription:
         """Return this member's topics and current partitions, for the leader."""
-        return Subscription(0, list(topics), self._assigned)
+        return Subscription(0, list(topics), self._assigned + MARK_FORMAT_TRAILER)
 
     def on_assignment(self, assignment: Assignment) -> None:
         """Remember this member's partitions."""

@@ -99,16 +99,15 @@ class ViewAuditor:
         rebuild = self._deployment.rebuilds.get(TABLE_PREFIX + name)
         if rebuild is not None and any(one.seed for one in rebuild.by_topic()):
             return True  # it may have rows of a former topic
+        histories = [TableHistory.from_json(one["history"]) for one in self._read_states(TABLE_PREFIX + name) if one]
+        if any(history.has_unrepeatable_deletion for history in histories):
+            return True
         is_recomputed = self._rebuild is not None or self._read_erased_fields(TABLE_PREFIX + name, table.topic)
-        if is_recomputed and self._has_horizon(name):
+        if is_recomputed and any(history.horizon_ms for history in histories):
             return True  # neither a rebuild nor an erasure has had the expired events
         # Without the erased record, the log offers another version or a repetition of its row.
         row_key = table.primary_key or table.identity_columns
         return bool(row_key and self._read_erased_fields(TABLE_PREFIX + name, table.topic) - set(row_key))
-
-    def _has_horizon(self, name: str) -> bool:
-        states = self._read_states(TABLE_PREFIX + name)
-        return any(TableHistory.from_json(state["history"]).horizon_ms for state in states if state)
 
     def _read_states(self, step: str) -> list[Mapping[str, Any]]:
         return [manifest.values["components"].get(step, {}) for manifest in self._checkpoints.poll().values()]

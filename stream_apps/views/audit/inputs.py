@@ -16,8 +16,9 @@ from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.validation import validate_records
-from fluvial.stream_apps.views.audit.reference import ViewReference
+from fluvial.stream_apps.views.audit.reference import OFFSET, ViewReference
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_marks
 from fluvial.stream_apps.views.messages.expiry_marks import trace_horizon
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.transport.deployment import APPLY_HINT
@@ -77,7 +78,7 @@ class TableInput:
         asyncio.run(self._read(TopicSource(self._settings.kafka, topic), in_log, reference))
 
     def read_news(self, reference: ViewReference) -> int:
-        """Add the records that have arrived since, and return the number of events among them."""
+        """Add the records that have arrived since, and return the number of events and deletions among them."""
         ranges = dict(enumerate(zip(self._log.end_offsets, self._read_log().end_offsets, strict=False)))
         return asyncio.run(self._read(TopicSource(self._settings.kafka, self._table.topic), ranges, reference))
 
@@ -114,10 +115,14 @@ class TableInput:
                     (batch.kind == EVENT) & (batch.offset >= first) & ~self._find_refused(records, batch)
                 )
                 if len(rows):
-                    reference.add_records(
-                        self._table.name, events_to_arrow(self._table, batch.events, rows, schema), fetched.partition
-                    )
-                count += len(rows)
+                    events = events_to_arrow(self._table, batch.events, rows, schema)
+                    events = events.append_column(OFFSET, [batch.offset[rows]])
+                    reference.add_records(self._table.name, events, fetched.partition)
+                deletions = {offset: mark for offset, mark in read_deletion_marks(records).items() if offset >= first}
+                for offset, mark in deletions.items():
+                    if not mark.hashed_columns:  # for these, the auditor turns to the stored rows
+                        reference.delete_events(self._table, fetched.partition, mark.events, offset)
+                count += len(rows) + len(deletions)
                 meter.add(len(records))
         meter.finish()
         return count

@@ -14,6 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.avro.sql_types import TOMBSTONE
+from fluvial.formats.columnar.records import I64
 from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.audit.external_rows import ARRIVAL, PARTITION, select_external_rows
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
@@ -26,6 +27,9 @@ from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
 from fluvial.stream_apps.views.results.python_values import list_values
 
 Row = Sequence[Any]
+
+# Records need this column if `delete_events` may follow.
+OFFSET = "__log_offset"
 
 # Sums of doubles depend on the order of their terms. The absolute tolerance is for those that cancel to zero.
 RELATIVE_TOLERANCE = 1e-9
@@ -50,7 +54,7 @@ class ViewReference:
             )
             self._execute(
                 f"CREATE TEMP TABLE {_log_of(table.name)} "
-                f"({columns}, {ARRIVAL} BIGINT, {PARTITION} INTEGER, {TOMBSTONE} BOOLEAN)"
+                f"({columns}, {ARRIVAL} BIGINT, {PARTITION} INTEGER, {OFFSET} BIGINT, {TOMBSTONE} BOOLEAN)"
             )
             self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {self._selects[table.name]}")
         self._views = {view.name: view for view in views}
@@ -69,7 +73,9 @@ class ViewReference:
     def schema_of(self, table_name: str) -> pa.Schema:
         """Return the schema of a table's records: its columns and `TOMBSTONE`."""
         return (
-            self._connection.sql(f"FROM {_log_of(table_name)} SELECT * EXCLUDE ({ARRIVAL}, {PARTITION}) LIMIT 0")
+            self._connection.sql(
+                f"FROM {_log_of(table_name)} SELECT * EXCLUDE ({ARRIVAL}, {PARTITION}, {OFFSET}) LIMIT 0"
+            )
             .to_arrow_table()
             .schema
         )
@@ -80,6 +86,19 @@ class ViewReference:
         self._connection.register("__records", records.append_column(ARRIVAL, arrivals))
         self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records SELECT *, {partition} AS {PARTITION}")
         self._connection.unregister("__records")
+
+    def delete_events(self, table: SqlTable, partition: int, offsets: I64, mark_offset: int) -> None:
+        """Remove the records at some offsets, with their repetitions before the mark. Marks must come in their order."""
+        log = _log_of(table.name)
+        is_earlier = f"{PARTITION} = {partition:d} AND {OFFSET} < {mark_offset:d}"
+        is_deleted = f"{OFFSET} IN (FROM __deleted)"
+        if parts := _list_identity_parts(table):
+            identity = f"struct_pack({', '.join(f'part{number} := {part}' for number, part in enumerate(parts))})"
+            conditions = " AND ".join([is_earlier, is_deleted, *(f"{part} IS NOT NULL" for part in parts)])
+            is_deleted += f" OR {identity} IN (FROM {log} SELECT {identity} WHERE {conditions})"
+        self._connection.register("__deleted", pa.table({"deleted_offset": offsets}))
+        self._execute(f"DELETE FROM {log} WHERE {is_earlier} AND ({is_deleted})")  # noqa: S608 -- quoted
+        self._connection.unregister("__deleted")
 
     def replace_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
         """Give a table exactly these rows, instead of records among which its rules choose."""
@@ -145,9 +164,13 @@ def _select_current_rows(table: SqlTable) -> str:
         return f"{records} QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {order}) = 1 AND {exists}"
     if not table.identity:
         return records
-    parts = [quote_name(part) if isinstance(part, str) else _first_value(part) for part in table.identity]
+    parts = _list_identity_parts(table)
     is_first = f"row_number() OVER (PARTITION BY {', '.join(parts)} ORDER BY {ARRIVAL}) = 1"
     return f"{records} QUALIFY {' OR '.join([is_first, *(f'{part} IS NULL' for part in parts)])}"
+
+
+def _list_identity_parts(table: SqlTable) -> list[str]:
+    return [quote_name(part) if isinstance(part, str) else _first_value(part) for part in table.identity]
 
 
 def _first_value(columns: Sequence[str]) -> str:

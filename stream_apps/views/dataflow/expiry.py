@@ -13,6 +13,7 @@ from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of,
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
+from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerWrapper, Status
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
@@ -85,8 +86,8 @@ class NodeExpiry:
             if number in self._frozen or not table.history.horizon_ms:
                 self._open_frozen(number).add_events(read_events(), self._dataflow.memory_mb)
 
-    def erase_frozen(self, mark: ErasureMark, removals: pa.Table) -> None:
-        """Apply an erasure, which has removed these rows from the table, to the frozen states."""
+    def erase_frozen(self, mark: ErasureMark | DeletionMark, removals: pa.Table) -> None:
+        """Apply a mark, which has removed these rows from the table, to the frozen states."""
         for frozen in self._frozen.values():
             frozen.erase(mark, removals)
         self._dataflow.update_statuses(self._frozen)

@@ -13,6 +13,7 @@ from fluvial.stream_apps.checkpoints.frozen_states import BEGAN_LATE, COMPLETE_F
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest
+from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
@@ -76,11 +77,14 @@ class FrozenState:
 
     # --- erasures
 
-    def erase(self, mark: ErasureMark, removals: pa.Table) -> None:
-        """Drop the groups and the leading rows of an id. Note where the node will miss that, or its expired events."""
+    def erase(self, mark: ErasureMark | DeletionMark, removals: pa.Table) -> None:
+        """Drop the groups and the leading rows of an erased id. Note where the node will miss that, or its expired events."""
         node = self.step.node
-        columns = self.step.list_erasable_columns(mark.column)
-        scopes = [self.stale_scopes, *(self._drop_id(mark, column) for column in columns)]
+        scopes = [self.stale_scopes]
+        if isinstance(mark, ErasureMark):
+            scopes += [self._drop_id(mark, column) for column in self.step.list_erasable_columns(mark.column)]
+            for store in self.runner.stores:
+                store.purge()
         if name_stored_rows(node) == "output":
             dataflow, of_removals = self._open_copy()
             self._feed(dataflow, [with_sign(removals, ADDED)], self._dataflow.memory_mb)
@@ -88,8 +92,6 @@ class FrozenState:
                 frozen_rows = self.runner.stores[-1].read(Regions.of_scopes(np.unique(numbers_of(rows, SCOPE))))
                 scopes.append(numbers_of(frozen_rows, SCOPE))
         self.stale_scopes = np.unique(np.concatenate(scopes))
-        for store in self.runner.stores:
-            store.purge()
 
     def _drop_id(self, mark: ErasureMark, column: str) -> I64:
         """Return the scopes that have had it."""

@@ -37,7 +37,7 @@ from fluvial.stream_apps.validation import validate_records
 from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table, load_listed_state
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.runtime.schedule import cut_batch
-from fluvial.stream_apps.views.runtime.table_updates import apply_slices, open_table
+from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, apply_slices, open_table
 from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.completeness import TableLacks, find_lacks
@@ -139,8 +139,13 @@ class TableReader:
         ends = self._admin.last_stable_offsets((self._topic, number) for number in partitions)
         for number, partition in partitions.items():
             self._require_unchanged(self._current.setdefault(number, partition), ends[self._topic, number])
-        self._advance({number: end for (_, number), end in ends.items()})
+        self._advance({number: end for (_, number), end in ends.items()}, lambda _: self.check())
         return {number: self._current[number].fork() for number in partitions}
+
+    def follow_log(self, observe: Callable[[TableUpdate], None]) -> None:
+        """Pass on what each record since the last `read` does, also if a newer checkpoint has it."""
+        ends = self._admin.last_stable_offsets((self._topic, number) for number in self._current)
+        self._advance({number: end for (_, number), end in ends.items()}, observe)
 
     def read_checkpoints(self) -> dict[int, TablePartition]:
         """Return all partitions as their newest checkpoints have them, without comparing these with declaration and log.
@@ -262,7 +267,7 @@ class TableReader:
                 f"{self._topic}[{number}] has lost records that table {name} has stored", hint=APPLY_HINT
             )
 
-    def _advance(self, end_offsets: Mapping[int, int]) -> None:
+    def _advance(self, end_offsets: Mapping[int, int], observe: Callable[[TableUpdate], None]) -> None:
         """Replace partitions after each batch, so that an interrupted read is not in vain."""
         ranges = {
             number: (partition.next_offset, end_offsets[number])
@@ -278,17 +283,19 @@ class TableReader:
                     f"which table {self._step.table.name} has not stored",
                     hint="start the workers, and wait for a checkpoint; `fluvial plan` shows what can be restored",
                 )
-        _run_to_end(self._read_log(ranges))
+        _run_to_end(self._read_log(ranges, observe))
 
-    async def _read_log(self, ranges: Mapping[int, tuple[int, int]]) -> None:
+    async def _read_log(self, ranges: Mapping[int, tuple[int, int]], observe: Callable[[TableUpdate], None]) -> None:
         async with LogReader(self._settings.kafka, {self._topic}, wait_ms=FETCH_WAIT_MS) as log:
             async for batch in read_batches(log, self._topic, ranges):
                 self.check()
                 _, end = ranges[batch.partition]
                 records = before_offset(batch.columns(), end)
-                self._current[batch.partition] = self._apply(self._current[batch.partition], records)
+                self._current[batch.partition] = self._apply(self._current[batch.partition], records, observe)
 
-    def _apply(self, partition: TablePartition, records: RecordColumns) -> TablePartition:
+    def _apply(
+        self, partition: TablePartition, records: RecordColumns, observe: Callable[[TableUpdate], None]
+    ) -> TablePartition:
         """Do with a batch what the stage of a worker does."""
         records = select_records(records, np.flatnonzero(records.offset >= partition.next_offset))
         records = without_erased(records, self._erased)
@@ -302,8 +309,8 @@ class TableReader:
         batch = self._rebuilds[records.partition].skip_old_events(self._step.name, batch)
         flow = Flow(records, batch, records.next_offset, StageOutput())
         table = partition.table.fork()
-        for _ in apply_slices(table, flow, cut_batch(flow, ())):
-            self.check()
+        for update in apply_slices(table, flow, cut_batch(flow, ())):
+            observe(update)
         return replace(partition, table=table, next_offset=records.next_offset)
 
 

@@ -208,16 +208,24 @@ class EpochInput:
         return not self.is_local or self._is_blocked(_TABLE_SENDER) or bool(self._recent)
 
     def receive_erasure(self, removals: pa.Table, table: StoredTable) -> None:
-        """Take the rows that were erased from the table."""
+        """Take the rows that were erased from the table. A purge then removes their traces from all stores."""
+        self._receive_removals(removals, table)
+        if self._dataflow.reads_table:
+            self.receive(_TABLE_SENDER, Purge())
+
+    def receive_deletion(self, removals: pa.Table, table: StoredTable, time_ms: int) -> None:
+        """Take the events that a mark with this broker time has deleted. No earlier epoch may include that."""
+        self._receive_removals(removals, table)
+        self._recent.note_bypassed(time_ms)
+
+    def _receive_removals(self, removals: pa.Table, table: StoredTable) -> None:
         self._queue_collected()
         self._pass_rows(self._recent.take_all())
         if not self._dataflow.reads_table:
             self._is_epoch_open = True
-            return
-        if len(removals):
+        elif len(removals):
             inputs = self._dataflow.inbox.projection.project_erasure(removals, table)
             self.receive(_TABLE_SENDER, Changes(serialize_rows(inputs)))
-        self.receive(_TABLE_SENDER, Purge())
 
     def receive(self, sender: Sender, message: Changes | Purge) -> None:
         """Take a message. It waits if it follows a barrier."""

@@ -79,6 +79,11 @@ class RecentChanges:
         """Note changes that the nodes get."""
         self.taken_ms = max(self.taken_ms, _find_newest(changes))
 
+    def note_bypassed(self, time_ms: int) -> None:
+        """Note the broker time of changes that have not waited here."""
+        self.newest_ms = max(self.newest_ms, time_ms)
+        self.taken_ms = max(self.taken_ms, time_ms)
+
     def take_epoch(self, time_ms: int, max_time_ms: float) -> list[pa.Table] | None:
         """Like `take_through`, but return None if later changes have left already. Wrong times are forgotten afterwards."""
         if time_ms < self.taken_ms <= max_time_ms:

@@ -91,7 +91,7 @@ class Traits:
         key: the columns by which users would look a row up.
         is_unique: whether no two rows have the same key.
         not_null: the columns that are never null.
-        is_changing: whether rows are removed, other than by an erasure.
+        is_changing: whether rows are removed, other than by an erasure. To nodes, a DELETE of events is one too.
     """
 
     place: str

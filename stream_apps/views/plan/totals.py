@@ -78,7 +78,7 @@ class TotalPlanner:
         self._double_sums: dict[str, tuple[str, str, str]] = {}
         # Aggregates over all that is merged into a group, which the merges can read.
         self._group_values: list[str] = []
-        # Only an erasure removes events, which is too rare to keep further columns for.
+        # Only an erasure or a DELETE removes events, which is too rare to keep further columns for.
         self._stale_conditions = ["false" if node.traits.is_changing else "true"]
         self._rows = self._add_partial("BIGINT", SIGN, "sum({})")
         self._partials = {self._rows: Partial("count")}

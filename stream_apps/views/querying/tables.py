@@ -16,6 +16,7 @@ from fluvial.serving.sql.sandbox import POLL_SECONDS
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.settings import Settings
 from fluvial.storage.duckdb_connections import connect_duckdb
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.deployment.table_reader import TableReader
@@ -117,3 +118,17 @@ class StoredTableSource(Source):
         self._idle_timer = threading.Timer(IDLE_SECONDS, self.close)
         self._idle_timer.daemon = True
         self._idle_timer.start()
+
+
+class DeletableEventsSource(StoredTableSource):
+    """A table of events as a ``DELETE`` has read it, with `ID` and `POSITION` as further columns."""
+
+    #: Its partitions and what they lack. The caller sets this before a scan.
+    content: "tuple[list[StoredTable], TableLacks]"
+
+    def __init__(self, settings: Settings, catalog: Catalog, name: str) -> None:
+        super().__init__(settings, catalog, name)
+        self.schema = pa.schema([*self.schema, (ID, pa.int64()), (POSITION, pa.int64())])
+
+    def read_partitions(self, check: Callable[[], None]) -> "tuple[list[StoredTable], TableLacks]":
+        return self.content

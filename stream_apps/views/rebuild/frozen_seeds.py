@@ -61,7 +61,7 @@ class FrozenSeeds:
     def _apply_update(self, states: Iterable[FrozenState], first_offset: int, update: TableUpdate, offset: int) -> None:
         for state in states if offset >= first_offset else ():
             if update.erased is not None and update.records.erasure is not None:
-                state.erase(update.records.erasure, update.erased)
+                state.erase(update.records.erasure, update.open_erased())
             if update.before_expiry is not None:
                 state.add_events(update.before_expiry.scan_before(update.records.horizon_ms), self._memory_mb)
 

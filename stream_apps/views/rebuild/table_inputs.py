@@ -15,7 +15,7 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition, FormerTable
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
 from fluvial.stream_apps.views.tables.completeness import TableLacks, find_lacks
-from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.history import BEFORE_LOG, TableHistory
 from fluvial.transport.deployment import Rebuild
 
 
@@ -107,17 +107,30 @@ class TableInputs:
                 async for batch in source.read({number: (log_start, end)}):
                     yield before_offset(batch.columns(), end)
 
+    def skip_deletions(self, former: FormerPartition, first: int) -> int:
+        """Return the first offset at or after another from which the records bring no deleted event back."""
+        for span in self._convert_history(former).deletions:
+            may_revive = span.first_offset < 0 or bool(self.recipe.step.table.identity)
+            if may_revive and span.first_offset < first <= span.mark_offset < former.next_offset:
+                return span.mark_offset + 1
+        return first
+
     def _find_lacks(self, histories: Iterable[TableHistory]) -> TableLacks:
         return find_lacks(self.recipe.step.table, self.schema, histories, self.registry)
 
     def _convert_history(self, former: FormerPartition) -> TableHistory:
         history = replace(former.history, missing_records=0) if self.recipe.forgets_gaps else former.history
-        return self.former.edit.convert_history(history, self.registry) if self.recipe.converts else history
+        if not self.recipe.converts:
+            return history
+        history = self.former.edit.convert_history(history, self.registry)
+        if history.deletions and self.former.edit.changes_keys:  # the repetitions of deleted events might count now
+            return history.with_deletion(BEFORE_LOG, history.deletions[-1].mark_offset)
+        return history
 
     def _choose_input(self, former: FormerPartition) -> PartitionInput:
         available = self.available_offsets[former.number]
         history = self._convert_history(former)
-        first = max(available, self._find_least_offset(former))
+        first = self.skip_deletions(former, max(available, self._find_least_offset(former)))
         if first >= former.next_offset:
             return PartitionInput(former, first, history.with_missing(first - former.next_offset))
         has_rows_of_lost_log = bool(self.last_rebuild.keeps_below)
@@ -138,6 +151,9 @@ class TableInputs:
         was_changing = "primary key" in self.former.description
         if not self.recipe.rereads or (was_changing and not table.primary_key and not is_whole):
             return former.next_offset
+        # Rows that have moved are read again in all partitions or in none.
+        if is_whole and last.combines_partitions:
+            is_whole = not any(self._convert_history(one).has_unrepeatable_deletion for one in self.former.partitions)
         # The log does not say which of two partitions has the newer version of a key.
         if is_whole and not (last.combines_partitions and table.primary_key):
             return 0

@@ -24,6 +24,7 @@ from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.plan.nodes import ID
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 from fluvial.stream_apps.views.rebuild import rewriting
+from fluvial.stream_apps.views.rebuild.deletions import require_fitting_deletions
 from fluvial.stream_apps.views.rebuild.edits.conversion import RowConversion
 from fluvial.stream_apps.views.rebuild.edits.counts import EditCounts, count_conversion, count_differences
 from fluvial.stream_apps.views.rebuild.edits.replay import EditReplay, record_edit
@@ -161,6 +162,8 @@ class TableRows:
         if self._recipe.log == "recreated":
             histories.append(TableHistory(missing_records=self._inputs.skipped_records))
         targets = list(map(self._new_table, range(count), rewriting.combine_histories(histories, count)))
+        for source, target in zip(sources, targets, strict=False) if self._recipe.log == "same" else ():
+            target.history = replace(target.history, deletions=source.history.deletions)
         choose: rewriting.ChoosePartitions = rewriting.keep_partition
         if self._recipe.redistributes or count != len(sources):
             choose = rewriting.partition_like_producers(self._step.table, self._inputs.schema, count)
@@ -195,9 +198,10 @@ class TableRows:
             return converted.rows
 
         events = map(convert, self._read_events(stored, table))
-        return TablePartition(
-            table, rewriting.copy_events_before(events, table, source.first_offset, former.next_offset)
-        )
+        next_offset = rewriting.copy_events_before(events, table, source.first_offset, former.next_offset)
+        if (safe_offset := self._inputs.skip_deletions(former, next_offset)) > next_offset:
+            return self._keep_rows(replace(source, first_offset=safe_offset), invalid_ids)
+        return TablePartition(table, next_offset)
 
     def _read_events(self, stored: StoredTable, target: StoredTable) -> Iterator[pa.Table]:
         for number, run in enumerate(stored.store.runs):
@@ -248,6 +252,8 @@ class TableRows:
         operator.observe = listener.observe
         first = stage.next_offset
         async for records in self._inputs.read(stage.partition, first, end):
+            if not self._recipe.accepts_losses:
+                require_fitting_deletions(operator.table.declared, records, first)
             output = await asyncio.to_thread(stage.process, records, end)
             if output.dead and listener.publish_letters:
                 await listener.publish_letters(output.dead)

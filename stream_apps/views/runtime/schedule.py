@@ -1,4 +1,4 @@
-"""Where in the log views are refreshed: at their marks, at erasures, and after so many bytes of records."""
+"""Where in the log views are refreshed: at their marks, at erasures and deletions, and after so many bytes of records."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,6 +11,7 @@ import numpy as np
 from fluvial.formats.columnar.records import EARLIEST_MS, I64
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED
 from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, read_deletion_marks
 from fluvial.stream_apps.views.messages.expiry_marks import read_horizons
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.storage.hashing import mix
@@ -65,7 +66,7 @@ class BatchSlice:
         checksum: see `sum_offsets`, of its events.
         newest_ms: the latest broker time of its events, or 0.
         first_record: the row of its first record in `Flow.records`, and ``last_record`` that of the last.
-        erasure: the last record, if it is one.
+        erasure: the last record, if it is a mark that removes rows.
         horizon_ms: that of the last record, if it is an expiry mark.
     """
 
@@ -76,7 +77,7 @@ class BatchSlice:
     filtered: int
     first_record: int
     last_record: int
-    erasure: ErasureMark | None
+    erasure: ErasureMark | DeletionMark | None
     refreshes: Mapping[RefreshSchedule, RefreshCause]
     horizon_ms: int = 0
 
@@ -98,7 +99,7 @@ def list_refreshes(flow: Flow, schedule: RefreshSchedule, own_rows: I64 | None) 
 
 
 def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | None = None) -> list[BatchSlice]:
-    """Cut a batch after each erasure and expiry mark, and wherever one of some views refreshes. Their schedules move past it.
+    """Cut a batch after each mark that removes rows, and wherever one of some views refreshes. Their schedules move past it.
 
     With ``own_rows``, only the bytes of these events count.
     """
@@ -107,10 +108,12 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
     record_rows = np.arange(len(batch)) if len(batch) == len(records) else records.offset.searchsorted(batch.offset)
     is_event = batch.kind == EVENT
     [mark_rows] = (~is_event & (batch.tick == EARLIEST_MS)).nonzero()
-    erasures = {
+    erasures: dict[int, ErasureMark | DeletionMark] = {
         int(batch.offset.searchsorted(offset)): mark
         for offset, mark in read_erasure_marks(records, record_rows[mark_rows]).items()
     }
+    if len(mark_rows) and (deletions := read_deletion_marks(records)):
+        erasures |= {row: deletions[batch.offset[row]] for row in mark_rows.tolist() if batch.offset[row] in deletions}
     horizons = read_horizons(records) if len(mark_rows) else {}
     expiry_rows = [row for row in mark_rows.tolist() if batch.offset[row] in horizons] if horizons else []
     is_counted = is_event if own_rows is None else np.bincount(own_rows, minlength=len(batch))

@@ -6,10 +6,12 @@ from typing import Any, Self
 
 from fluvial.diagnostics import metrics
 from fluvial.formats.avro.change_fields import describe_doubt
+from fluvial.formats.versions import FORMAT_FIELD
 from fluvial.plan.digests import Fingerprint
 from fluvial.stream_apps.checkpoints.frozen_states import FROZEN, summarize_frozen
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_updates import (
@@ -25,6 +27,9 @@ from fluvial.stream_apps.views.storage.lost_files import naming_lost_files
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 
 log = logging.getLogger(__name__)
+
+# An earlier release would bring deleted events back in a rebuild.
+DELETIONS_CHECKPOINT_FORMAT = 6
 
 # Takes an update, and the offset of its last record.
 ObserveUpdate = Callable[[TableUpdate, int], None]
@@ -72,7 +77,7 @@ class TableOperator(Operator):
             self.observe(update, int(flow.records.offset[update.records.last_record]))
         if update.before_expiry is not None:
             self.rescued_states = {}
-        self.erasures += update.erased is not None
+        self.erasures += update.erased is not None and isinstance(update.records.erasure, ErasureMark)
         return update
 
     def process(self, flow: Flow) -> None:
@@ -90,6 +95,8 @@ class TableOperator(Operator):
 
     def summarize(self) -> dict[str, Any]:
         summary: dict[str, Any] = {"history": self.table.history.to_json(), "rows": self.table.count_rows()}
+        if self.table.history.deletions:
+            summary[FORMAT_FIELD] = DELETIONS_CHECKPOINT_FORMAT
         if self.table.doubts:
             summary["doubts"] = self.table.doubts
         if digests := sorted({name.partition(".")[0] for name in self.rescued_states}):

@@ -1,8 +1,9 @@
 """Applies a fetched batch to a stored table, slice by slice."""
 
+import logging
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 
 import pyarrow as pa
 from numpy.lib.stride_tricks import sliding_window_view
@@ -12,6 +13,7 @@ from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.stream_apps.operators.protocol import Flow
 from fluvial.stream_apps.validation import Rejection
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -24,8 +26,10 @@ from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.changing import ChangingTable
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.stream_apps.views.tables.events import EventTable
-from fluvial.stream_apps.views.tables.history import Period
+from fluvial.stream_apps.views.tables.history import BEFORE_LOG, Period
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME, StoredTable
+
+log = logging.getLogger(__name__)
 
 # The type of the dead letters of events behind the horizon.
 EXPIRED = "Expired"
@@ -44,7 +48,7 @@ class TableUpdate:
 
     Attributes:
         changes: those that its events cause, with `RECORD_OFFSET` and `RECORD_TIME`; None if it has no events.
-        erased: the removals at its end; None if it does not end with an erasure of one of the table's columns.
+        erased: the removals at its end; None unless that erases by one of the table's columns, or deletes any of its events.
         table: a fork after both, because the table has processed the whole batch before a view begins.
         before_expiry: a fork without the expiry, if it ends with a mark that moves the horizon.
         refused_rows: the rows in `Flow.batch` of its events behind the horizon.
@@ -53,11 +57,15 @@ class TableUpdate:
 
     records: BatchSlice
     changes: pa.Table | None
-    erased: pa.Table | None
+    erased: pa.Table | Segment | None
     table: StoredTable
     before_expiry: EventTable | None
     refused_rows: I64
     store_changes: Callable[[], Segment] | None = None
+
+    def open_erased(self) -> pa.Table:
+        """Return ``erased``, which must not be None."""
+        return self.erased.open() if isinstance(self.erased, Segment) else self.erased
 
     def concerns(self, schedule: RefreshSchedule) -> bool:
         """Return whether the view with this schedule has anything to do."""
@@ -82,12 +90,12 @@ def apply_slices(
     for batch_slice in (_rename_erased_column(table, one) for one in slices):
         rows, refused_rows = _divide_at_horizon(table, flow, batch_slice.event_rows)
         changes = _apply_events(table, flow, rows, read_events) if len(rows) else None
-        erased = None if batch_slice.erasure is None else erase_rows(table, batch_slice.erasure)
+        erased = _remove_rows(table, flow, batch_slice)
         before_expiry = None
         if isinstance(table, EventTable) and batch_slice.horizon_ms > table.history.horizon_ms:
             before_expiry = table.fork()
             table.expire(batch_slice.horizon_ms)
-        if fork is None or changes is not None or erased is not None or before_expiry is not None:
+        if fork is None or changes is not None or batch_slice.erasure is not None or before_expiry is not None:
             fork = table.fork()
         yield TableUpdate(batch_slice, changes, erased, fork, before_expiry, refused_rows)
         flow.report_progress()
@@ -122,9 +130,25 @@ def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:
     return table.erase(lambda rows: mark.matches(rows[mark.column].combine_chunks()))
 
 
+def _remove_rows(table: StoredTable, flow: Flow, batch_slice: BatchSlice) -> pa.Table | Segment | None:
+    """Apply the mark at the end of a slice, and return `TableUpdate.erased`."""
+    mark = batch_slice.erasure
+    if not isinstance(mark, DeletionMark):
+        return None if mark is None else erase_rows(table, mark)
+    declared = table.declared
+    offset = int(flow.records.offset[batch_slice.last_record])
+    if not mark.fits(declared):
+        place = f"{declared.topic}[{table.partition}]@{offset}"
+        log.warning("the DELETE at %s is for another declaration of %s, and may miss events", place, declared.name)
+    if not isinstance(table, EventTable):
+        return None
+    table.history = table.history.with_deletion(BEFORE_LOG if mark.hashed_columns else int(mark.events[0]), offset)
+    return table.delete(partial(mark.matches, declared), mark.find_positions(declared))
+
+
 def _rename_erased_column(table: StoredTable, batch_slice: BatchSlice) -> BatchSlice:
     """A mark has the name that its column had when it was written."""
-    if batch_slice.erasure is None or batch_slice.erasure.column not in table.declared.new_names:
+    if not isinstance(batch_slice.erasure, ErasureMark) or batch_slice.erasure.column not in table.declared.new_names:
         return batch_slice
     return replace(
         batch_slice, erasure=replace(batch_slice.erasure, column=table.declared.new_names[batch_slice.erasure.column])

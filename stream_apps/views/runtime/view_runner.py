@@ -25,6 +25,7 @@ from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, Refreshed, Ref
 from fluvial.stream_apps.views.dataflow.expiry import NodeExpiry
 from fluvial.stream_apps.views.epochs.input import EpochInput
 from fluvial.stream_apps.views.epochs.outbox import Outbox
+from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import (
     LOCAL_EPOCH,
@@ -256,10 +257,14 @@ class ViewRunner:
             if update.changes is not None:
                 self._extend_lineage(records.checksum)
                 self.input.receive_rows(update.changes, update.store_changes)
-            if update.erased is not None and records.erasure is not None:
-                self.expiry.erase_frozen(records.erasure, update.erased)
-                self.input.receive_erasure(update.erased, update.table)
             row = records.last_record
+            if update.erased is not None and records.erasure is not None:
+                removals = update.open_erased()
+                self.expiry.erase_frozen(records.erasure, removals)
+                if isinstance(records.erasure, DeletionMark):
+                    self.input.receive_deletion(removals, update.table, int(flow.records.timestamp[row]))
+                else:
+                    self.input.receive_erasure(removals, update.table)
             if update.before_expiry is not None:
                 self.expiry.freeze(update.before_expiry, records.horizon_ms, flow.report_progress)
                 self.input.horizons.add_mark(int(flow.records.offset[row]), records.horizon_ms)

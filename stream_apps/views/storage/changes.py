@@ -320,6 +320,12 @@ def is_among(numbers: I64, others: I64) -> Mask:
     return is_present
 
 
+def is_among_sorted(numbers: I64, ascending: I64) -> Mask:
+    """Like `is_among`, but without the cost of an index. ``ascending`` must not be empty."""
+    is_present: Mask = ascending.take(ascending.searchsorted(numbers), mode="clip") == numbers
+    return is_present
+
+
 def compile_changes() -> None:
     """Compile the kernels that only updates and large batches need."""
     changes = pa.table({ID: [0], "text": pa.array(["x"], pa.large_string())})

@@ -49,6 +49,8 @@ MERGE_STEP_BYTES = 128 << 20
 MIN_FAN_IN = 8
 # The results of small merges get no files while segments use less than this share of their memory.
 MERGED_MEMORY_SHARE = 0.25
+# Those that an int64 can have.
+ALL_POSITIONS = range(-(1 << 63), 1 << 63)
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,7 +244,7 @@ class Store:
         if self._list.totals[-1].removals:
             self.compact()
 
-    def cut_out(self, select: Callable[[pa.Table], Mask]) -> pa.Table:
+    def cut_out(self, select: Callable[[pa.Table], Mask], positions: range = ALL_POSITIONS) -> pa.Table:
         """Rewrite the segments that have selected rows without them, and return these. The store must have no removals."""
         selected = [self.empty]
 
@@ -251,12 +253,17 @@ class Store:
             selected.append(take_rows(rows, is_selected))
             return is_selected
 
-        self.drop_rows(collect)
+        self.drop_rows(collect, positions)
         return pa.concat_tables(selected)
 
-    def drop_rows(self, select: Callable[[pa.Table], Mask]) -> None:
-        """Forget stored changes. Those of one key must be selected together."""
-        self._list.replace_pages(lambda page: self._filter_page(page, select))
+    def drop_rows(self, select: Callable[[pa.Table], Mask], positions: range = ALL_POSITIONS) -> None:
+        """Forget stored changes. Those of one key must be selected together, and all must have one of the positions."""
+
+        def filter_page(page: Page) -> list[Page]:
+            may_have_rows = page.greatest_position >= positions.start and page.least_position < positions.stop
+            return self._filter_page(page, select) if may_have_rows else [page]
+
+        self._list.replace_pages(filter_page, positions.stop)
         self._long_merge = None
 
     def drop_before(self, position: int) -> None:

@@ -1,4 +1,4 @@
-"""A table of events: rows are only appended, and repetitions are dropped.
+"""A table of events: rows are never updated, and repetitions are dropped.
 
 An event's position is its time, and its id follows from its offset. Runs are only merged with their neighbours, so all ids of
 a run are below those of the next. If the identity includes the time, the scope is a hash of its other parts, and the rows are
@@ -15,12 +15,22 @@ import pyarrow.compute as pc
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
 from fluvial.stream_apps.views.storage.age_layers import Expiry
-from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, numbers_of, take_rows, with_columns, with_sign
+from fluvial.stream_apps.views.storage.changes import (
+    ADDED,
+    REMOVED,
+    is_among_sorted,
+    numbers_of,
+    take_rows,
+    with_columns,
+    with_sign,
+)
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
+from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, find_valid, hash_rows, positions_of
 from fluvial.stream_apps.views.storage.kernels import sort_keys
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
+from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.stream_apps.views.storage.store import ALL_POSITIONS, KEY_COLUMNS, MergePolicy, Store
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, RECORD_OFFSET, ROWS, StoredTable, match_names
 
 # Wide rows fill a file before they are many.
@@ -34,6 +44,11 @@ _PARTITION_BITS = 16
 def offset_of_event(ids: I64) -> I64:
     """Return the offsets of the events with some ids. Those of renumbered events are negative."""
     return ids >> _PARTITION_BITS
+
+
+def partition_of_event(ids: I64) -> I64:
+    """Return the partitions that store the events with some ids."""
+    return ids & ((1 << _PARTITION_BITS) - 1)
 
 
 class EventTable(StoredTable):
@@ -70,12 +85,22 @@ class EventTable(StoredTable):
             self.store.write(match_names(with_columns(events, keys), self.store.schema))
         return events
 
-    def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
-        changes = with_sign(self.store.cut_out(find_erased), REMOVED).sort_by(ID)
+    def erase(self, find_erased: Callable[[pa.Table], Mask], positions: range = ALL_POSITIONS) -> pa.Table:
+        changes = with_sign(self.store.cut_out(find_erased, positions), REMOVED).sort_by(ID)
         if len(changes) and IDENTITIES in self.stores:
             erased_ids = numbers_of(changes, ID)
-            self.stores[IDENTITIES].cut_out(lambda entries: np.isin(numbers_of(entries, ID), erased_ids))
+            self.stores[IDENTITIES].cut_out(lambda entries: is_among_sorted(numbers_of(entries, ID), erased_ids))
         return changes.drop_columns([SCOPE, POSITION])
+
+    def delete(self, find_deleted: Callable[[pa.Table], Mask], positions: range) -> Segment | None:
+        """Like `erase`, but the changes can leave the memory: one batch of marks may remove millions. None if there are none."""
+
+        def find_within(rows: pa.Table) -> Mask:
+            times = numbers_of(rows, POSITION)
+            return find_deleted(rows) & (times >= positions.start) & (times < positions.stop)
+
+        changes = self.erase(find_within, positions)
+        return Segment(self._workspace, serialize_rows(changes), is_brief=True) if len(changes) else None
 
     def expire(self, horizon_ms: int) -> None:
         """Drop the events before a later horizon."""

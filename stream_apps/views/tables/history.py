@@ -12,6 +12,10 @@ from fluvial.transport.deployment import DeploymentRecord
 
 # They are only stored unless they are 0.
 _EXPIRY_FIELDS = ("horizon_ms", "retention_ms", "imported_ms")
+# The first offset of a `DeletionSpan` whose mark cannot be repeated, even with the whole log.
+BEFORE_LOG = -1
+# Beyond so many, the oldest spans are united.
+MAX_DELETION_SPANS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +36,14 @@ class Period:
 
 
 @dataclass(frozen=True, slots=True)
+class DeletionSpan:
+    """The offsets from a deleted event through its mark. Whoever begins to read between them takes a repetition for new."""
+
+    first_offset: int
+    mark_offset: int
+
+
+@dataclass(frozen=True, slots=True)
 class TableHistory:
     """Part of the state of a table, and of its component in a manifest.
 
@@ -41,6 +53,7 @@ class TableHistory:
         horizon_ms: it neither has nor accepts events before this time. 0: none have expired.
         retention_ms: the one with which it was first declared.
         imported_ms: before the first horizon, Kafka's timestamp of the last event that was older than the retention.
+        deletions: ascending, disjoint spans that cover all of its deletions. They are only stored if there are any.
     """
 
     types: Mapping[str, str] = field(default_factory=dict)
@@ -49,6 +62,7 @@ class TableHistory:
     horizon_ms: int = 0
     retention_ms: int = 0
     imported_ms: int = 0
+    deletions: tuple[DeletionSpan, ...] = ()
 
     def with_records(self, period: Period) -> Self:
         """Return the history after further records of the log."""
@@ -63,15 +77,36 @@ class TableHistory:
         """Return the history after a gap of so many offsets."""
         return replace(self, missing_records=self.missing_records + records)
 
+    def with_deletion(self, first_offset: int, mark_offset: int) -> Self:
+        """Return the history after a deletion mark. A rebuild may read one again."""
+        spans: list[DeletionSpan] = []
+        for span in sorted(
+            [*self.deletions, DeletionSpan(first_offset, mark_offset)], key=lambda one: one.first_offset
+        ):
+            if spans and span.first_offset <= spans[-1].mark_offset:
+                spans[-1] = replace(spans[-1], mark_offset=max(spans[-1].mark_offset, span.mark_offset))
+            else:
+                spans.append(span)
+        if len(spans) > MAX_DELETION_SPANS:
+            spans[:2] = [DeletionSpan(spans[0].first_offset, spans[1].mark_offset)]
+        return replace(self, deletions=tuple(spans))
+
+    @property
+    def has_unrepeatable_deletion(self) -> bool:
+        """Whether only its rows are sure to show which events were deleted."""
+        return any(span.first_offset < 0 for span in self.deletions)
+
     def to_json(self) -> dict[str, Any]:
         """Return the stored form."""
-        return {name: value for name, value in asdict(self).items() if value or name not in _EXPIRY_FIELDS}
+        optional = (*_EXPIRY_FIELDS, "deletions")
+        return {name: value for name, value in asdict(self).items() if value or name not in optional}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Self:
         """Return the history whose stored form this is."""
         expiry = (stored.get(name, 0) for name in _EXPIRY_FIELDS)
-        return cls(stored["types"], tuple(map(_read_period, stored["periods"])), stored["missing_records"], *expiry)
+        history = cls(stored["types"], tuple(map(_read_period, stored["periods"])), stored["missing_records"], *expiry)
+        return replace(history, deletions=tuple(DeletionSpan(**span) for span in stored.get("deletions", ())))
 
 
 def find_accepted_retention(table: str, histories: Iterable[TableHistory], deployment: DeploymentRecord) -> int:

@@ -18,6 +18,7 @@ from fluvial.stream_apps.shared_state import SOURCE
 from fluvial.stream_apps.views.dataflow.checkpoint import StoredLimits
 from fluvial.stream_apps.views.dataflow.dataflow import RefreshRequest
 from fluvial.stream_apps.views.epochs.input import EpochInput
+from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import EpochMark, ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.messages.shuffle import Routes, Sender, name_recipient
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -110,9 +111,9 @@ class EarlyPlanOperator(ViewOperator):
         own_slices = [replace(one, erasure=None) if self._ignores(one.erasure) else one for one in slices]
         return super().store_rows(flow, own_slices)
 
-    def _ignores(self, erasure: ErasureMark | None) -> bool:
+    def _ignores(self, erasure: ErasureMark | DeletionMark | None) -> bool:
         """A view of 0.3 could only erase by the columns that it needed."""
-        if erasure is None or erasure.is_for_all_views:
+        if not isinstance(erasure, ErasureMark) or erasure.is_for_all_views:
             return False
         table = self.view.tables[self._step.place]
         return table.new_names.get(erasure.column, erasure.column) not in self.view.fields_of(table.name)

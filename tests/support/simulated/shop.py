@@ -100,6 +100,17 @@ class Shop:
         self._orders = [order for order in self._orders if order["customer"] != name]
         del self._customers[name]
 
+    def take_back(self, remainder: int) -> list[Row]:
+        """Forget every third order. Return some of them with other cents, which must be sent after their deletion."""
+        deleted = [order for order in self._orders if order["id"] % 3 == remainder]
+        corrected = [order | {"cents": self._rng.randint(1, 1_000)} for order in deleted[::2]]
+        self._orders = [order for order in self._orders if order not in deleted] + corrected
+        return corrected
+
+    def draw_order_id(self) -> int:
+        """Return an id between those of earlier and later orders."""
+        return next(self._order_ids)
+
     def readmit_customers(self) -> list[str]:
         """Return the erased customers. Their further rows count as usual."""
         self.customer_names = [*RESIDENTS, *TRAVELLERS]

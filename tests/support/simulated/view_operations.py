@@ -17,6 +17,7 @@ from fluvial import Declaration
 from fluvial.diagnostics.progress import no_report
 from fluvial.errors import FluvialError
 from fluvial.operations.erase import Erasure
+from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.operations.provision.topics import ensure_topics, topic_specs
 from fluvial.operations.rebuild.changes import PlanOptions
 from fluvial.plan.graph import Catalog
@@ -29,6 +30,7 @@ from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, PARTITIONS
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.gaps import MissingOffsetsError
+from support.deletions import select_events
 from support.deployment import configured
 from support.simulated.operations import draw_long_plan
 from support.simulated.runs import START_MS
@@ -69,7 +71,7 @@ def declare(sql: str) -> Deployment:
 
 
 class OperatedViews(SqlDeployment):
-    """Takes steps in turn: some of `STEPS`, and "expire", in which Kafka deletes what was processed."""
+    """Takes steps in turn: some of `STEPS`, those of deletions, and "expire", in which Kafka deletes what was processed."""
 
     def __init__(self, seed: int, steps: Sequence[str]) -> None:
         self._steps = steps
@@ -165,6 +167,27 @@ class OperatedViews(SqlDeployment):
         for table in sorted(VIEWS.keys() & (self.cassandra.tables.keys() - absent_views)):
             if any(row.get("customer") == name for row in self._read_rows(table)):
                 raise ViolationError(f"{table} has rows of {name} after the erasure")
+
+    async def _delete(self) -> None:
+        def delete() -> None:
+            EventDeletion(self.settings, self.catalog, "orders").run(lambda tables, _: select_events(tables, condition))
+
+        remainder = self._choices.randrange(3)
+        async with self._traffic:
+            condition = f"id % 3 = {remainder} AND id < {self._shop.draw_order_id()}"
+            corrected = self._shop.take_back(remainder)
+        self._highest_cents = None
+        await self.run_command("delete", delete)
+        await self._send([self._encode("orders", order) for order in corrected])
+
+    async def _leave_out_and_delete(self) -> None:
+        self._restart_with_fewer_views()
+        await self._delete()
+        await asyncio.sleep(EPISODE_SECONDS)
+        self._restart(self._file)
+
+    async def _rebuild_table(self) -> None:
+        await self._run_apply(PlanOptions(rebuild=("orders",)))
 
     async def _expire(self, absent_views: Collection[str] = ()) -> None:
         await self._delete_processed_records(absent_views)

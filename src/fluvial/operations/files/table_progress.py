@@ -19,6 +19,7 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
 from fluvial.stream_apps.loading import load_catalog_quietly
+from fluvial.stream_apps.views.messages.deletion_marks import DELETION_HEADER
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress
@@ -130,7 +131,7 @@ class TableProgress:
             return None
         for _, record in read_range(self._settings.kafka, position.topic, {position.partition: (next_offset, end)}):
             is_mark = record.value is None and TICK_HEADER in dict(record.headers)
-            if is_mark:
+            if is_mark and DELETION_HEADER not in dict(record.headers):
                 continue
             if record.offset < position.committed:
                 return Lag(

@@ -25,6 +25,8 @@ from fluvial.serving.sql import Database, LimitError, Options, StatementError
 from fluvial.serving.sql.zones import duckdb_zone
 from fluvial.serving.web.keys import raw_permission
 from fluvial.storage.duckdb_connections import connect_duckdb
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION
+from fluvial.stream_apps.views.querying.tables import DeletableEventsSource
 
 # Subqueries must not take the empty table for the stored one, so it is outside of the default schema.
 _TYPED_SCHEMA = "typed"
@@ -78,8 +80,20 @@ def find_deletions(delete: Delete, database: Database, options: Options) -> pa.T
         for column in table.columns
         if column.name in (*table.primary_key, *table.version)
     ]
-    source = f"{quote_name(raw_permission(table.name))} AS {delete.alias} {delete.selection}"
-    selected = f"DISTINCT {', '.join(columns)}, true AS {TOMBSTONE}"
+    return _select_deleted(delete, [*columns, f"true AS {TOMBSTONE}"], database, options)
+
+
+def find_deleted_events(
+    delete: Delete, source: DeletableEventsSource, database: Database, options: Options
+) -> pa.Table:
+    """Return the `ID` and `POSITION` of each selected event. It raises the same errors."""
+    options = replace(options, sources={raw_permission(delete.table.name): source})
+    return _select_deleted(delete, [f"{delete.alias}.{name}" for name in (ID, POSITION)], database, options)
+
+
+def _select_deleted(delete: Delete, columns: list[str], database: Database, options: Options) -> pa.Table:
+    source = f"{quote_name(raw_permission(delete.table.name))} AS {delete.alias} {delete.selection}"
+    selected = f"DISTINCT {', '.join(columns)}"
     query = f"{delete.common_tables} SELECT {selected} FROM {source}"  # noqa: S608 (the user's own statement)
     return _run_query(query, database, options)[0]
 

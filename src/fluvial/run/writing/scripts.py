@@ -20,7 +20,7 @@ _TRANSACTION_HINT = "remove it: there are no transactions, and each statement ta
 # What to do instead of a statement, by its first word.
 _UNSUPPORTED = {
     "UPDATE": "insert the changed rows, which replace those of their primary key: "
-    "INSERT INTO t SELECT * REPLACE (new_value AS column_name) FROM t WHERE …",
+    "INSERT INTO t SELECT * REPLACE (new_value AS column_name) FROM t WHERE …. To change events, DELETE them first",
     "MERGE": "use INSERT, which replaces the row of a primary key, and DELETE",
     "TRUNCATE": "use DELETE FROM and the table",
     "COPY": "read files with `fluvial import`, and write them with --output",
@@ -154,11 +154,12 @@ def _take_matching(cursor: Cursor) -> list[Token]:
 
 def _read_delete(cursor: Cursor, catalog: Catalog, common_tables: str, location: Location) -> Delete:
     table, name = _read_table(cursor, catalog)
-    if not table.primary_key:
+    plan = catalog.plans()[table.topic]
+    if not table.primary_key and len(plan.steps) > len(plan.tables) + len(plan.views):
         name.location.refuse(
-            f"{table.name} is a table of events, whose rows cannot be deleted one by one",
-            f"remove all that is stored under an id with `fluvial erase --key {table.key or 'COLUMN'}=ID`, "
-            "or old events with the option retention",
+            f"pipelines read {table.name}, and their results cannot follow a deletion of events",
+            "replace them with views, or remove all that is stored under an id with "
+            f"`fluvial erase --key {table.key or 'COLUMN'}=ID`",
         )
     has_alias = cursor.accept("AS") or not cursor.is_at("USING", "WHERE", "RETURNING", ";")
     alias = cursor.take() if has_alias else name

@@ -29,12 +29,13 @@ from fluvial.producers.ticks import event_clock
 from fluvial.run.horizon_check import HorizonCheck, may_have_horizon
 from fluvial.run.importing import build_worker_check
 from fluvial.run.writing.ignored_rows import explain_ignored_rows, find_ignored_rows, may_ignore_rows
-from fluvial.run.writing.rows import compute_inserted_rows, find_deletions
+from fluvial.run.writing.rows import compute_inserted_rows, find_deleted_events, find_deletions
 from fluvial.run.writing.scripts import Delete, Insert
 from fluvial.serving.sql import Database, Options, StatementError
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.querying.tables import StoredTableSource
+from fluvial.stream_apps.views.querying.tables import DeletableEventsSource, StoredTableSource
+from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.publisher import Publisher
@@ -99,6 +100,8 @@ class TableWriter:
             PublishError: a row was not acknowledged.
             FluvialError: see `Database.stream`; or the table's topic or schema is missing.
         """
+        if isinstance(statement, Delete) and not statement.table.primary_key:
+            return self._delete_events(statement, options)
         topic = statement.table.topic
         if topic not in self._destinations:
             self._destinations[topic] = self._describe(statement.table)
@@ -127,6 +130,19 @@ class TableWriter:
         return WriteResult(
             max(result.rows - horizon_check.published_expired, 0), (*result.warnings, *horizon_check.list_notes())
         )
+
+    def _delete_events(self, delete: Delete, options: Options) -> WriteResult:
+        from fluvial.operations.erase.deletion import EventDeletion  # an INSERT needs none of that package
+
+        source = DeletableEventsSource(self._settings, self._catalog, delete.table.name)
+
+        def select_events(partitions: list[StoredTable], lacks: TableLacks) -> pa.Table:
+            source.content = partitions, lacks
+            return find_deleted_events(delete, source, self._database, options)
+
+        with source.keep_files():
+            result = EventDeletion(self._settings, self._catalog, delete.table.name).run(select_events)
+        return WriteResult(result.rows, result.warnings)
 
     def _describe(self, table: SqlTable) -> _Destination:
         name = table.topic

@@ -83,6 +83,7 @@ class Options:
         warn: gets each reason why the result may be incomplete or unexpected, before its first row.
         wait_seconds: first wait so long at most, until its views have all events that are acknowledged now.
         before_reading: gets the names of the tables that the statement is about to read.
+        sources: what this statement reads instead of some tables, by name in lower case.
     """
 
     zone: str | None = None
@@ -101,6 +102,7 @@ class Options:
     warn: Callable[[str], None] = log.warning
     wait_seconds: float | None = None
     before_reading: Callable[[Collection[str]], None] = lambda _: None
+    sources: Mapping[str, Source] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,7 +315,7 @@ class Database:
                 options.warn(f"{name} is not the declared table of that name, which is {quote_name(raw_name)} here")
         for name, table in readable.items():
             if name in references.tables or (references.lists_tables and table.is_listed()):
-                sources.setdefault(name, table.source())
+                sources.setdefault(name, options.sources.get(name) or table.source())
         for call in references.filled:
             sources[call.name] = FilledResultTable(readable[call.table.lower()].source(), call)
         return sources

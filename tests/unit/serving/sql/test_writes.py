@@ -297,7 +297,6 @@ VALID = "INSERT INTO readings VALUES ('m1', '2026-03-01', 1)"
         # The form of all statements is checked before the first runs.
         (f"{VALID};\nINSERT INTO lines VALUSE (1)", 'line 2, column 19: syntax error at or near "VALUSE"'),
         (f"{VALID}; INSERT INTO reading VALUES (1)", "did you mean readings?"),
-        (f"{VALID}; DELETE FROM readings WHERE meter = 'm1'", "`fluvial erase --key meter=ID`"),
         (f"{VALID}; INSERT INTO peaks VALUES ('a', 1)", "write to what it reads: readings"),
         (f"{VALID}; DELETE FROM dear", "dear is a view"),
         (f"{VALID}; DELETE FROM copied", "a copy of the external topic shop.items"),
@@ -349,7 +348,7 @@ def test_the_prompt_writes_again_after_kafka_has_failed(commands, kafka, monkeyp
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("statement", [VALID, "DELETE FROM lines", "WITH a AS (SELECT 1) INSERT INTO series FROM a"])
+@pytest.mark.parametrize("statement", [VALID, "DELETE FROM readings", "WITH a AS (SELECT 1) INSERT INTO series FROM a"])
 async def test_the_api_and_the_mysql_protocol_only_read(database, store, kafka, statement):
     grant = Grant("admins", tables=("raw:all",))
     with (

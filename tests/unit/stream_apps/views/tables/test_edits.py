@@ -12,6 +12,7 @@ from fluvial import Declaration
 from fluvial.errors import PipelineError
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.library.events import encode_table_rows
+from fluvial.operations.rebuild import ChangeError
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log
@@ -27,8 +28,10 @@ from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_updates import apply_slices, open_table
 from fluvial.transport.deployment import DeploymentRecord, Rebuild, pack_deployment, unpack_deployment
+from fluvial.transport.messages import PlainRecord, columns_of
+from support.deletions import list_deletion_marks
 from support.table_edits import EditedTable, Loss
-from support.table_rows import records_of, workspace
+from support.table_rows import workspace
 
 NOW_MS = 1_800_000_000_000
 
@@ -39,6 +42,7 @@ class Deployment:
     def __init__(self, sql):
         self.schemas = {}
         self.values = []
+        self.headers = {}
         self.log_start = 0
         self.rebuild = Rebuild("", 0)
         self._declare(sql)
@@ -55,6 +59,18 @@ class Deployment:
     def store(self):
         rows, _ = self._open_rows(TableRecipe(self.step))
         self.partition = rows.read_log(self.partition, len(self.values), LogListener())
+
+    def delete(self, condition):
+        self.store()
+        for _, mark in list_deletion_marks([self.partition], condition):
+            self.headers[len(self.values)] = mark.as_record(self.catalog.plans()["t"], 0).headers
+            self.values.append(None)
+
+    def renumber(self):
+        self.store()
+        rows, _ = self._open_rows(TableRecipe(self.step))
+        [table], _ = rows.redistribute([self.partition.table], 1)
+        self.partition = replace(self.partition, table=table)
 
     def edit(self, sql, source="files"):
         self._declare(sql)
@@ -95,11 +111,14 @@ class Deployment:
             workspace=workspace(),
             open_unedited=open_unedited,
         )
-        values = self.values
+        records = [
+            PlainRecord(offset, NOW_MS + offset, None, value, self.headers.get(offset, ()))
+            for offset, value in enumerate(self.values)
+        ]
 
         class Inputs(TableInputs):
             async def read(self, number, first, end):
-                yield replace(records_of(values[:end]), timestamp=NOW_MS + np.arange(end))
+                yield columns_of("t", 0, records[:end], end)
 
         inputs = Inputs(Settings(), StaticSchemas(self.schemas), self.schema, former, self.rebuild, recipe)
         rows = TableRows(inputs, self.catalog.plans()["t"], 0)
@@ -242,3 +261,51 @@ def test_erasure_under_a_former_name_still_removes_rows():
     part = BatchSlice(np.zeros(0, np.int64), 0, 0, 0, 0, first_record=0, last_record=0, erasure=mark, refreshes={})
     list(apply_slices(deployment.partition.table, mock.Mock(), [part]))
     assert deployment.read() == [{"id": 2, "customer": "b"}]
+
+
+WITH_IDENTITY = "CREATE TABLE t (id INT, a INT) WITH (identity = 'id')"
+WITHOUT_IDENTITY = "CREATE TABLE t (id INT, a INT)"
+
+
+@pytest.mark.parametrize("sql", [WITH_IDENTITY, WITHOUT_IDENTITY])
+@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(8, 60))])
+def test_no_rebuild_revives_deleted_events(sql, seed):
+    chance = random.Random(seed)
+    deployment = Deployment(sql)
+    expected = []
+    for step in range(5):
+        rows = [{"id": chance.randrange(9), "a": chance.randrange(3)} for _ in range(8)]
+        deployment.publish(rows)
+        for row in rows:
+            if "identity" not in sql or row["id"] not in dict(expected):
+                expected.append((row["id"], row["a"]))
+        if step == 0 and seed % 2:
+            deployment.renumber()
+        value = chance.randrange(3)
+        deployment.delete(f"a = {value}")
+        expected = [row for row in expected if row[1] != value]
+        if step == 3 or chance.random() < 0.7:
+            deployment.store()
+        if chance.random() < 0.5:
+            deployment.log_start = chance.randint(deployment.log_start, deployment.partition.next_offset)
+        deployment.edit(sql if step < 3 else sql.replace("a INT", "a DOUBLE"), "log")
+        assert sorted(tuple(row.values()) for row in deployment.read()) == sorted(expected)
+
+
+@pytest.mark.parametrize("sql", [WITHOUT_IDENTITY, "CREATE TABLE t (id INT PRIMARY KEY, a INT)"])
+def test_repetitions_of_deleted_events_do_not_count_under_other_keys(sql):
+    deployment = Deployment(WITH_IDENTITY)
+    deployment.publish([{"id": 1, "a": 9}, {"id": 1, "a": 9}, {"id": 2, "a": 0}])
+    deployment.delete("a = 9")
+    deployment.store()
+    for _ in range(2):
+        deployment.edit(sql, "log")
+        assert deployment.read() == [{"id": 2, "a": 0}]
+
+
+def test_edit_is_refused_until_a_deletion_that_it_would_break_is_stored():
+    deployment = Deployment(WITH_IDENTITY)
+    deployment.publish([{"id": 1, "a": 9}] * 2)
+    deployment.delete("a = 9")
+    with pytest.raises(ChangeError, match=r"no checkpoint of table t has the DELETE at t\[0\]@2"):
+        deployment.edit(WITHOUT_IDENTITY, "log")

@@ -1,0 +1,155 @@
+"""``DELETE`` on a table of events: read the table, let a query select events, and write the marks that remove them.
+
+Each mark is complete in itself. So an interruption leaves a part of the events deleted, and the statement can be repeated.
+"""
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+import pyarrow as pa
+
+from fluvial.errors import DeletionError, FluvialError, PublishError, TransportError
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
+from fluvial.stream_apps.shared_state import SOURCE_HISTORY
+from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.erase.deleted_events import DeletedEvents
+from fluvial.stream_apps.views.messages.deletion_marks import DELETION_FORMAT, DeletionMark
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
+from fluvial.stream_apps.views.tables.completeness import TableLacks
+from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.transport.admin import KafkaAdmin, partition_counts
+from fluvial.transport.deployment import read_deployment
+from fluvial.transport.erased import announce_deletions
+from fluvial.transport.publisher import Publisher
+
+# Takes all partitions of a table and what they lack. Returns the `ID` and `POSITION` of distinct events.
+SelectEvents = Callable[[list[StoredTable], TableLacks], pa.Table]
+
+# So long does a statement wait for the workers to say which release they are.
+REBALANCE_SECONDS = 60
+_REPEAT_HINT = "some events may have been deleted; repeat the statement before you send corrected ones"
+
+
+@dataclass(frozen=True, slots=True)
+class DeletionResult:
+    """How many events a statement has removed, and what it could not reach."""
+
+    rows: int
+    warnings: tuple[str, ...]
+
+
+class EventDeletion:
+    """Runs one statement. Blocking."""
+
+    def __init__(self, settings: Settings, catalog: Catalog, name: str) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._table = catalog.tables[name]
+        self._statement = secrets.token_hex(8)
+
+    def run(self, select_events: SelectEvents) -> DeletionResult:
+        """Return when Kafka has acknowledged all marks.
+
+        Raises:
+            PublishError: only some of the events may be deleted.
+            FluvialError: the table cannot be read, a worker is too old, or Kafka denies access.
+        """
+        name = self._table.name
+        generation = self._read_generation()
+        with TableReader(self._settings, self._catalog, name) as reader:
+            partitions = list(reader.read().values())
+            tables = [partition.table for partition in partitions]
+            selected = select_events(tables, reader.find_lacks(tables))
+            warnings = tuple(self._list_warnings(tables))
+            if not len(selected):
+                return DeletionResult(0, warnings)
+            marks = DeletedEvents(partitions, selected, self._statement).list_marks()
+            self._exclude_old_releases()
+            try:
+                asyncio.run(self._publish(marks))
+                rows = self._count_removed(reader)
+                is_rebuilt = self._read_generation() != generation
+            except FluvialError as error:
+                raise PublishError(error.message, hint=_REPEAT_HINT) from None
+        if is_rebuilt:
+            raise PublishError(f"`fluvial apply` has rebuilt table {name} meanwhile", hint=_REPEAT_HINT)
+        if missed := len(selected) - rows:
+            warnings += (f"{missed:,} of the selected events have expired meanwhile, or were removed by others",)
+        return DeletionResult(rows, warnings)
+
+    def _read_generation(self) -> int:
+        return read_deployment(self._settings).generation(TABLE_PREFIX + self._table.name)
+
+    def _exclude_old_releases(self) -> None:
+        """0.4 would pass over the marks. So none of its workers may be running, and none may start from now on."""
+        admin = KafkaAdmin.connect(self._settings.kafka)
+        deadline = time.monotonic() + REBALANCE_SECONDS
+        group = admin.describe_group(self._settings.worker.group)
+        while None in group.mark_formats.values() and time.monotonic() < deadline:
+            time.sleep(1)
+            group = admin.describe_group(self._settings.worker.group)
+        for member, mark_format in group.mark_formats.items():
+            if mark_format is None:
+                raise DeletionError("the workers are rebalancing, so nothing was deleted", hint="repeat the statement")
+            if mark_format < int(DELETION_FORMAT):
+                raise DeletionError(
+                    f"the worker on {group.members[member]} is of a release that cannot delete events",
+                    hint="upgrade all workers, and repeat the statement; nothing was deleted",
+                )
+        try:
+            announce_deletions(self._settings.kafka, self._table.topic)
+        except TransportError as error:
+            error.hint = "nothing was deleted; like `fluvial erase`, DELETE of events needs an administrator of Kafka"
+            raise
+
+    async def _publish(self, marks: Sequence[tuple[int, DeletionMark]]) -> None:
+        topic = self._table.topic
+        plan = self._catalog.plans()[topic]
+        async with Publisher(self._settings.kafka) as publisher:
+            for partition, mark in marks:
+                await (await publisher.publish_records(topic, [mark.as_record(plan, partition)]))
+
+    def _count_removed(self, reader: TableReader) -> int:
+        """Apply the marks as workers do, because an expiry or another statement may have come before them."""
+        counts = []
+
+        def count_own(update: TableUpdate) -> None:
+            mark = update.records.erasure
+            if isinstance(mark, DeletionMark) and mark.statement == self._statement and update.erased is not None:
+                counts.append(len(update.open_erased()))
+
+        reader.follow_log(count_own)
+        return sum(counts)
+
+    def _list_warnings(self, tables: Sequence[StoredTable]) -> Iterator[str]:
+        name = self._table.name
+        if horizon_ms := max(table.history.horizon_ms for table in tables):
+            yield f"the events of {name} before {iso_from_ms(horizon_ms)} have expired, and stay in the results of views"
+        for view in sorted(self._find_views_with_old_copies(len(tables))):
+            yield (
+                f"view {view} still has its own copy of {name} from version 0.3, which may keep deleted events; "
+                f"check it with `fluvial audit {view} --recompute`"
+            )
+
+    def _find_views_with_old_copies(self, partitions: int) -> set[str]:
+        kafka = self._settings.kafka
+        worker = self._settings.worker
+        topic = kafka.topic(checkpoint_topic(worker.group))
+        places = [StateId(self._table.topic, number, worker.generation) for number in range(partitions)]
+        manifests = CheckpointFollower(kafka, topic, partition_counts(kafka, {topic})[topic], places).poll()
+        return {
+            view
+            for manifest in manifests.values()
+            for view, component in manifest.values["components"].items()
+            if SOURCE_HISTORY in component
+            and any(period.schema_ids is None for period in TableHistory.from_json(component[SOURCE_HISTORY]).periods)
+        }

@@ -1,0 +1,118 @@
+"""A bad import is taken back with `fluvial sql`, and no reader of the log brings it back."""
+
+import subprocess
+
+import pytest
+
+from fluvial.diagnostics import failpoints
+from fluvial.operations.erase.deletion import EventDeletion
+from fluvial.transport.admin import KafkaAdmin
+from support.commands import stop
+from support.deletions import select_events
+from support.old_releases import RELEASE_0_4, build_command, extract_release, started_release
+from support.view_deployments import ViewDeployment, deployed_views
+from support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+TABLE = """
+CREATE TABLE readings (meter VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, power INTEGER)
+WITH (key = 'meter', time = 'event_time', identity = 'meter, event_time');
+"""
+VIEWS = """
+CREATE MATERIALIZED VIEW days AS
+SELECT meter, event_time::DATE AS day, count(*) AS n, max(power) AS peak FROM readings GROUP BY ALL;
+CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n, max(power) AS peak FROM readings;
+"""
+
+
+def import_day(views: ViewDeployment, day: int, power: int) -> None:
+    lines = [f"m{meter},2024-03-{day:02}T{hour:02}:00:00Z,{power}" for meter in range(10) for hour in range(20)]
+    path = views.commands.folder / f"{day}-{power}.csv"
+    path.write_text("\n".join(["meter,event_time,power", *lines]))
+    views.commands.run("import", "readings", str(path))
+
+
+def test_bad_import_is_replaced_and_stays_away(cluster_settings, tmp_path, monkeypatch):
+    def check(rows: int, peak: int) -> None:
+        assert views.read("total").to_pylist() == [{"n": rows, "peak": peak}]
+        assert sum(views.read("days")["n"].to_pylist()) == rows
+
+    with deployed_views(cluster_settings, tmp_path, TABLE + VIEWS) as views:
+        run = views.commands.run
+        topic = views.catalog.tables["readings"].topic
+        archive = str(tmp_path / "archive")
+        import_day(views, 1, power=5)
+        import_day(views, 2, power=7_000)
+        import_day(views, 2, power=8_000)  # only repetitions
+        with views.commands.started("run") as services:
+            until(lambda: views.read("total")["n"].to_pylist() == [400], 300)
+            delete = "DELETE FROM readings WHERE event_time >= '2024-03-02'"
+            printed = run("sql", "--wait", f"{delete}; {delete}")
+            assert printed.out == "200 rows deleted from readings\n0 rows deleted from readings\n"
+            check(200, peak=5)
+            import_day(views, 2, power=7)
+            until(lambda: views.read("total")["n"].to_pylist() == [400], 300)
+            stop(services)
+
+        views.catch_up()
+        assert "21 rows of views are equal" in (audit := run("audit", "--recompute").out)
+        assert "instead of the log" not in audit
+        run("archive", topic, "--to", archive)
+        views.expire([topic])
+        views.add_partition([topic])
+        run("apply", "--yes", "--rebuild", "readings", "--archive", archive)
+        check(400, peak=7)
+
+        # These events have moved, and lost their offsets.
+        delete = "DELETE FROM readings r USING total WHERE r.power = total.peak AND meter < 'm5'"
+        assert run("sql", delete).out == "100 rows deleted from readings\n"
+        run("apply", "--yes", "--rebuild", "readings", "--archive", archive)
+        check(300, peak=7)
+
+        def delete_during_apply(name: str) -> None:
+            if name == "apply.after-seed":
+                deletion = EventDeletion(views.settings, views.catalog, "readings")
+                assert deletion.run(lambda tables, _: select_events(tables, "power = 7")).rows == 100
+
+        with monkeypatch.context() as patch:
+            patch.setattr(failpoints, "hit", delete_during_apply)
+            assert "were deleted meanwhile" in run("apply", "--yes", "--rebuild", "readings", code=1).err
+        (tmp_path / "views.sql").write_text(TABLE.replace("INTEGER", "INTEGER CHECK (power > 0)") + VIEWS)
+        run("apply", "--yes", "--rebuild", "readings", "--archive", archive)
+        check(200, peak=5)
+        assert "11 rows of views are equal" in run("audit", "--recompute").out
+
+
+def test_overtaken_statement_reports_only_its_own_rows(cluster_settings, tmp_path):
+    def select_before_another_statement(tables, _):
+        assert deletions[1].run(lambda tables, _: select_events(tables, "meter = 'm1'")).rows == 20
+        return select_events(tables, "true")
+
+    with deployed_views(cluster_settings, tmp_path, TABLE) as views:
+        import_day(views, 1, power=5)
+        deletions = [EventDeletion(views.settings, views.catalog, "readings") for _ in range(2)]
+        result = deletions[0].run(select_before_another_statement)
+        assert result.rows == 180
+        assert "20 of the selected events" in result.warnings[0]
+
+
+def test_no_worker_of_0_4_passes_over_a_deletion(cluster_settings, tmp_path, tmp_path_factory):
+    source = extract_release(RELEASE_0_4, tmp_path_factory)
+    with deployed_views(cluster_settings, tmp_path, TABLE) as views:
+        commands = views.commands
+        admin = KafkaAdmin.connect(views.settings.kafka)
+        import_day(views, 1, power=5)
+        command = build_command(source, "from fluvial.cli import main; main(['worker'])")
+        with subprocess.Popen(command, env=commands.environment, cwd=tmp_path) as worker:
+            try:
+                until(lambda: any(admin.describe_group(views.settings.worker.group).assignments.values()), 600)
+                assert "upgrade all workers" in commands.run("sql", "DELETE FROM readings", code=1).err
+            finally:
+                worker.terminate()
+        until(lambda: not admin.describe_group(views.settings.worker.group).members, 120)
+
+        assert commands.run("sql", "DELETE FROM readings").out == "200 rows deleted from readings\n"
+
+        with started_release(source) as old:
+            assert "KeyError: 'offsets'" in old.run(commands, "run", "--until-caught-up", code=1)
