@@ -5,9 +5,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
-from fluvial.errors import FluvialError, StorageError
+from fluvial.errors import FluvialError, LostFileError, StorageError
 from fluvial.stream_apps.checkpoints.storage import FileStorage
-from fluvial.stream_apps.checkpoints.table_lists import LISTS, ListedTable, choose_newest_list, write_list
+from fluvial.stream_apps.checkpoints.table_lists import (
+    LISTS,
+    ListedTable,
+    choose_newest_list,
+    read_list,
+    replace_lists,
+    write_list,
+)
 
 # Under traffic, a partition gets lists at this interval.
 LIST_SECONDS = 30.0
@@ -50,9 +57,21 @@ def _write_lists(storage: FileStorage, tables: Sequence[ListedTable]) -> list[st
         if not earlier_paths:  # otherwise, the storage is evidently there
             storage.require_marker()
         paths += earlier_paths
-        if choose_newest_list(earlier_paths)[1] < table.version:
+        _, newest_version = choose_newest_list(earlier_paths)
+        if newest_version < table.version:
             _write_list(storage, table)
+        elif newest_version > table.version and _is_rebuilt_since_list(storage, folder, table):
+            replace_lists(storage, table)  # Kafka was set back, and with it the offsets from which versions follow
     return paths
+
+
+def _is_rebuilt_since_list(storage: FileStorage, folder: str, table: ListedTable) -> bool:
+    generation = table.component.get("generation", 0)
+    try:
+        listed = read_list(storage, folder) if generation else None
+    except LostFileError:
+        return False
+    return listed is not None and listed.component["generation"] < generation
 
 
 def _write_list(storage: FileStorage, table: ListedTable) -> None:

@@ -64,8 +64,8 @@ from fluvial.stream_apps.checkpoints.snapshots import Blocks, Immutable, Segment
 from fluvial.stream_apps.checkpoints.stamps import StampWriter, require_current_storage
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import (
-    LISTS,
     ListedTable,
+    drop_lists,
     find_table,
     format_version,
     list_tables_of,
@@ -404,19 +404,10 @@ class CheckpointStore:
         table = find_table(self.storage, name, partition, topic_id) if self.storage else None
         return table.with_segments(self.segments.keep) if table else None
 
-    def load_tables(self, places: Iterable[StateId]) -> Iterator[ListedTable]:
-        """Yield the tables of the newest checkpoints, as their next lists will have them. Blocking."""
-        for group in self.load_in_groups(places):
-            for place in group:
-                yield from self._lines[place].lists.pending
-
     def drop_listed_table(self, name: str) -> None:
         """Delete the lists of a table, so that its files are removed once no checkpoint has them. Blocking."""
-        if self.storage is None:
-            return
-        for folder in self.storage.list_folders(self.storage.table_folder(name, 0).rpartition("/")[0]):
-            for path in sorted(self.storage.list_sizes(f"{folder}/{LISTS}")):
-                self.storage.delete(path)
+        if self.storage is not None:
+            drop_lists(self.storage, name)
 
     def check_storage(self) -> None:
         """See `require_same_storage` and `require_current_storage`."""

@@ -7,8 +7,8 @@ yet are in it twice: as the arrays of the checkpoint, and as a Parquet file for 
     _lists/VERSION-recent-N.parquet
     _groups/NAME.json                 hundreds of files of a large table, for all lists that have these
 
-Workers never replace a list: the one with the greatest name counts. The version follows from the offset of the checkpoint's
-manifest, so a former owner cannot set a table back, however late its upload arrives.
+Within a generation, workers never replace a list: the one with the greatest name counts. The version follows from the offset of
+the checkpoint's manifest, so a former owner cannot set a table back, however late its upload arrives.
 """
 
 import json
@@ -91,6 +91,21 @@ class ListedTable:
         """Its groups, by their names in the state."""
         return {name: part for name, part in self.component["arrays"].items() if isinstance(part, StoredGroup)}
 
+    @property
+    def progress(self) -> tuple[int, int]:
+        """Its generation and next offset, by which the newer of two states is the greater."""
+        return self.component["generation"], self.component["next_offset"]
+
+    def as_checkpoint(self) -> dict[str, Any]:
+        """Return the content of a checkpoint that has only this table."""
+        step = TABLE_PREFIX + self.name
+        return {
+            "topic_id": self.topic_id,
+            "partitions": self.partitions,
+            "declared": {step: self.description},
+            "components": {step: self.component},
+        }
+
     def is_in_folder(self, folder: str) -> bool:
         """Return whether all its files are in a folder."""
         has_groups_there = all(group.folder == folder for group in self.groups.values())
@@ -140,6 +155,22 @@ def rewrite_list(storage: FileStorage, table: ListedTable) -> None:
             storage.delete(path)
 
 
+def replace_lists(storage: FileStorage, table: ListedTable) -> None:
+    """Make a list the only one of its partition, also if others have higher versions. Blocking."""
+    lists = f"{storage.table_folder(table.name, table.partition)}/{LISTS}"
+    rewrite_list(storage, table)
+    for path in sorted(storage.list_sizes(lists)):
+        if not path.startswith(f"{lists}/{table.version}-"):
+            storage.delete(path)
+
+
+def drop_lists(storage: FileStorage, name: str) -> None:
+    """Delete all lists of a table. Blocking."""
+    for folder in storage.list_folders(storage.table_folder(name, 0).rpartition("/")[0]):
+        for path in sorted(storage.list_sizes(f"{folder}/{LISTS}")):
+            storage.delete(path)
+
+
 def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, bytes], None]) -> str:
     folder = storage.table_folder(table.name, table.partition)
     files = {
@@ -171,7 +202,7 @@ def _write_list(storage: FileStorage, table: ListedTable, put: Callable[[str, by
         "recent": recent_files,
         "state": {name: value for name, value in table.component.items() if name != "arrays"},
         "segments": files,
-        "arrays": {name: _encode_array(array) for name, array in arrays.items()},
+        "arrays": {name: encode_array(array) for name, array in arrays.items()},
     }
     if groups:
         document |= {FORMAT_FIELD: GROUPED_FORMAT, "groups": groups}
@@ -242,7 +273,7 @@ def _read_group(storage: FileStorage, folder: str, name: str, checksum: int, siz
 
 
 def _decode_list(storage: FileStorage, folder: str, document: Mapping[str, Any], version: str) -> ListedTable:
-    arrays: dict[str, Any] = {name: _decode_array(*encoded) for name, encoded in document["arrays"].items()}
+    arrays: dict[str, Any] = {name: decode_array(*encoded) for name, encoded in document["arrays"].items()}
     for part, (name, checksum, size_bytes, stored_bytes) in document["segments"].items():
         arrays[part] = StoredFile(f"{folder}/{name}", checksum, size_bytes, stored_bytes, None, storage)
     for part, entry in document.get("groups", {}).items():
@@ -271,7 +302,7 @@ def find_table(storage: FileStorage, name: str, partition: int, topic_id: str) -
     tables = [read_list(other, other.table_folder(name, partition)) for other in storage.list_other_deployments()]
     return max(
         (table for table in tables if table is not None and table.topic_id == topic_id),
-        key=lambda table: (table.component["generation"], table.component["next_offset"]),
+        key=lambda table: table.progress,
         default=None,
     )
 
@@ -340,11 +371,13 @@ def list_tables_of(snapshot: Mapping[str, Any], topic: str, partition: int, vers
     ]
 
 
-def _encode_array(array: NDArray[Any]) -> tuple[str, tuple[int, ...], str]:
+def encode_array(array: NDArray[Any]) -> tuple[str, tuple[int, ...], str]:
+    """Return the type, shape and content of an array, for JSON."""
     return array.dtype.str, array.shape, b64encode(pack_block(array, shuffled=False)).decode()
 
 
-def _decode_array(dtype: str, shape: list[int], text: str) -> NDArray[Any]:
+def decode_array(dtype: str, shape: list[int], text: str) -> NDArray[Any]:
+    """Return the array whose `encode_array` this is."""
     array = np.empty(shape, dtype)
     unpack_block(b64decode(text), array, shuffled=False)
     return array

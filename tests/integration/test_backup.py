@@ -11,6 +11,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from fluvial.operations.files import table_progress
+from fluvial.operations.snapshots.capture import capture_snapshot
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
@@ -143,7 +144,7 @@ def test_state_that_does_not_fit_the_log_is_stale(shop):
     store = open_checkpoints(shop.views.settings)
     progress = table_progress.TableProgress(shop.views.settings, store, store.storage)
     partition = table_progress.TablePartition("orders", 0)
-    table = progress.load_tables()[partition]
+    table = capture_snapshot(shop.views.settings, store, "test").tables[partition]
     assert progress.find_lag(partition, table) is None
     for state, description in (
         (None, "which Kafka has deleted"),

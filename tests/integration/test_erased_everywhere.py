@@ -51,7 +51,7 @@ NOT_ASKED = {
     "alerts notify", "api", "apply", "archive", "compare", "compile", "copier", "demo", "down", "erase", "feed", "gateway",
     "import", "infer", "init", "keys add", "keys list", "keys revoke", "lookups delete", "lookups load", "lookups set",
     "plot", "promote", "push", "run", "simulate", "sink", "ticker", "up", "worker",
-    "storage backup", "storage path", "storage restore", "storage verify",
+    "storage backup", "storage path", "storage restore", "storage snapshots", "storage verify",
 }  # fmt: skip
 
 

@@ -67,9 +67,7 @@ def test_outdated_storage_is_refused_until_it_is_restored(views, tmp_path):
     assert "will become the current storage" in run("storage", "restore", own_folder, code=1).out
     assert read_files(tmp_path / "storage") == files
 
-    output = run("storage", "restore", own_folder, "--yes").out
-    if next_command := output.partition("Next: fluvial ")[2]:
-        run(*shlex.split(next_command), "--yes")
+    run("storage", "restore", own_folder, "--yes")
     order(views, range(13_990, 14_010))
     views.catch_up()
     assert views.differences() == {}

@@ -10,6 +10,7 @@ import pytest
 
 from fluvial.declare.durations import DAY_MS
 from fluvial.operations.rebuild.deployed import delete_checkpoints
+from fluvial.operations.snapshots.keeper import open_keeper
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.views.deployment.deployed_plans import record_digests
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
@@ -84,6 +85,7 @@ def test_totals_survive_more_partitions_and_lost_stores(cluster_settings, tmp_pa
         run("apply", "--yes")
         assert views.differences() == {}
         assert "rows=21" in run("sql", "SELECT 'rows=' || count(*) FROM readings").out
+        open_keeper(configured(views.settings, storage={"snapshot_days": 0})).remove_expired()
         asyncio.run(remove_unused_files(views.settings))
         assert not any(file.exists() for file in old_files)
 
@@ -92,9 +94,28 @@ def test_totals_survive_more_partitions_and_lost_stores(cluster_settings, tmp_pa
         views.expire(topics)
         delete_checkpoints(views.settings, list(views.catalog.plans()))
         shutil.rmtree(tmp_path / "storage")
-        run("storage", "restore", "backup", "--yes")
         publish(views, [35])
-        run("apply", "--yes")
+        run("storage", "restore", "backup", "--yes")
+        assert views.differences() == {}
+
+
+def test_undo_returns_the_totals_of_a_dropped_view(cluster_settings, tmp_path):
+    cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
+    with deployed_views(cluster, tmp_path, TABLE + TOTALS) as views:
+        run = views.commands.run
+        declare = (tmp_path / "views.sql").write_text
+        publish(views, [90, 70, 10])
+        move_horizons(views, 80, 80)
+        views.catch_up()
+        views.expire([views.catalog.tables["readings"].topic])
+
+        declare(TABLE)
+        snapshot_id = run("apply", "--yes", "--drop-removed").out.partition("--snapshot ")[2].split()[0]
+        publish(views, [75])
+        move_horizons(views, 60, 60)
+        views.catch_up()
+        declare(TABLE + TOTALS)
+        run("storage", "restore", "--snapshot", snapshot_id, "--yes")
         assert views.differences() == {}
 
 

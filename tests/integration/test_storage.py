@@ -2,7 +2,6 @@
 
 import json
 import re
-import shlex
 import shutil
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -47,8 +46,7 @@ def expire(views):
 
 
 def restore(views, backup):
-    output = views.commands.run("storage", "restore", backup, "--yes").out
-    views.commands.run(*shlex.split(output.partition("Next: fluvial ")[2]), "--yes")
+    views.commands.run("storage", "restore", backup, "--yes")
 
 
 def test_tables_are_read_by_other_tools_and_restored_after_each_kind_of_loss(cluster_settings, tmp_path):

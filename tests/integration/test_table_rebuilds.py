@@ -147,7 +147,9 @@ def test_a_table_keeps_its_rows_until_it_is_dropped(shop):
     files = f"{shop.views.settings.kafka.topic(shop.views.settings.worker.group)}/*/tables/sales/**/*.parquet"
     assert list(storage.glob(files))
     shop.declare(without_sales)
-    shop.run("apply --drop-removed --yes", **raised)
+    assert "No snapshot can undo" in shop.run(
+        "apply --drop-removed --yes", FLUVIAL_STORAGE__SNAPSHOT_DAYS="0", **raised
+    )
     assert shop.topics[0] not in shop.list_checkpointed_topics()
     assert not list(storage.glob(files))
 

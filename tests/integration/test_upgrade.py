@@ -3,7 +3,6 @@
 import asyncio
 import json
 import random
-import shlex
 import shutil
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -186,8 +185,7 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
 
     delete_checkpoints(views.settings, list(views.catalog.plans()))
     shutil.rmtree(tmp_path / "storage")
-    next_command = run("storage", "restore", "backup", "--yes").out.partition("Next: fluvial ")[2]
-    run(*shlex.split(next_command), "--yes")
+    run("storage", "restore", "backup", "--yes")
     assert views.differences() == {}
     assert_readings(run, MANY_READINGS + 50)
 

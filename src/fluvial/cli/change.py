@@ -117,6 +117,8 @@ def apply(
     Does what `fluvial plan` shows, and asks first if something would be lost. Running workers and sinks follow the
     change and compute the new rows, while other tables stay live. If none are running, this command does their work.
 
+    With storage.url, it first takes a snapshot of tables and views, and prints how to return to it.
+
     If it is interrupted, run it again. Exit code 3 means that the change has begun, but that it waits for something that the
     message names.
 
@@ -141,23 +143,32 @@ def confirm_losses(changes: "ChangePlan") -> None:
 def apply_changes(archive: str | None, options: "PlanOptions", ask: "Callable[[ChangePlan], None] | None") -> None:
     """Print the plan, and carry it out unless ``ask`` ends the command."""
     from fluvial.operations.rebuild import UnfinishedError
+    from fluvial.operations.rebuild.protection import protect_change
+    from fluvial.operations.snapshots.records import read_declaration_files, record_declarations
     from fluvial.run.applying import Application
 
     settings, catalog, changes = _plan(archive, options)
     _print_plan(changes)
     changes.require_applicable()
+    declarations = read_declaration_files(settings)
+    # Before the question, whose answer may depend on whether there is a way back.
+    if note := protect_change(settings, catalog, changes):
+        typer.echo(note)
     if ask is not None:
         ask(changes)
     try:
         with progress() as report:
             application = Application(settings, catalog, changes, report)
             application.start()
+            if catalog.tables:
+                record_declarations(settings, declarations)
             applied = application.finish() if options.waits else None
     except UnfinishedError as e:
         print_error(e.message, e.hint)
         raise typer.Exit(EXIT_UNFINISHED) from None
     except KeyboardInterrupt:
-        typer.echo("Interrupted. Run `fluvial apply` again to continue.", err=True)
+        command = "this command" if options.restored else "`fluvial apply`"
+        typer.echo(f"Interrupted. Run {command} again to continue.", err=True)
         raise
     if applied is not None:
         _print_result(changes, applied)

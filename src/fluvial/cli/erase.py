@@ -29,7 +29,7 @@ def erase(
 ) -> None:
     """Delete everything that is stored under one id.
 
-    This includes stored tables, result rows, raw readings, alerts, series, the given archives and those of the settings.
+    This includes tables, snapshots, result rows, raw readings, alerts, series, the given archives and those of the settings.
     Kafka cannot delete single records: sinks, replays and live rows ignore them from now on. The output lists where the id
     remains, and until when.
 
@@ -40,12 +40,15 @@ def erase(
     Example: fluvial erase --key meter=m1 --yes
     """
     from fluvial.operations.erase import Erasure
+    from fluvial.operations.erase.snapshots import SnapshotErasure
 
     name, value = _chosen(author, sensor, key)
     settings, catalog = settings_and_catalog()
     with progress() as report:
-        erasure = Erasure(settings, catalog, name, value, archive or ())
+        snapshots = SnapshotErasure(settings, catalog, name)
+        erasure = Erasure(settings, catalog, name, value, archive or (), snapshots.types.values())
         found = erasure.find(report)
+        found += snapshots.find(erasure.marked_tables)
     if found:
         typer.echo(columns(("PLACE", "STORED", "COUNT"), [(f.place, f.what, f"{f.count:,}") for f in found]))
     else:
@@ -59,7 +62,12 @@ def erase(
         )
     if erasure.awaited_views:
         typer.echo("Live streams and archives of these views lose the former versions of all rows.")
-    if dry_run or not (found or erasure.may_be_unfinished or erasure.awaited_steps):
+    has_work = found or erasure.may_be_unfinished or erasure.awaited_steps
+    if has_work and snapshots.count:
+        typer.echo(
+            f"All snapshots ({snapshots.count:,}) are replaced by a new one, so no earlier change can be undone."
+        )
+    if dry_run or not has_work:
         return
     # If Kafka has only erased records of the id, this completes an erasure that was confirmed earlier.
     is_confirmed = yes or (erasure.may_be_unfinished and not found)
@@ -67,13 +75,16 @@ def erase(
         question = "Delete all of this?" if found else "Former rows and files may have the id. Delete that history?"
         confirm(f"{question} It cannot be restored.")
     with progress() as report:
+        snapshots.remove()
         erasure.erase(report)
         if erasure.awaited_steps:
             from fluvial.run.erasing import wait_for_views  # slow to import
 
             wait_for_views(settings, catalog, erasure.awaited_steps, report)
         left = erasure.finish()
+        snapshots.remove()  # those that were taken meanwhile
         delayed = erasure.remove_former_files()
+        delayed += snapshots.finish()
     for remaining in delayed:
         typer.echo(f"\nThe id may also remain in {remaining.place}, until {remaining.until}.")
     if not found:

@@ -72,6 +72,7 @@ def init(
     """
     from fluvial.operations.provision.deployment import provision
     from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
+    from fluvial.operations.snapshots.records import record_first_declarations
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
@@ -101,6 +102,8 @@ def init(
         check_new_views(settings, catalog)
     if not report.ok:
         raise typer.Exit(1)
+    if catalog.tables:
+        record_first_declarations(settings)
 
 
 def _print_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]", output: str) -> None:

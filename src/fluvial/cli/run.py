@@ -57,6 +57,7 @@ def run(
     import asyncio
 
     from fluvial.run.deployed import run_deployed
+    from fluvial.run.snapshot_tasks import remove_expired_snapshots
     from fluvial.run.together import run_together, run_until_caught_up
     from fluvial.storage.log.replays import check_generation
     from fluvial.transport.gaps import AcceptedGaps
@@ -70,6 +71,8 @@ def run(
         if not caught_up:
             typer.echo("Interrupted before all records were processed. Run the command again to continue.", err=True)
             raise typer.Exit(EXIT_INTERRUPTED)
+        if catalog.tables:
+            remove_expired_snapshots(settings)
     else:
         run_deployed(
             settings,

@@ -1,26 +1,29 @@
 """``fluvial storage``: find, verify, back up and restore the files of tables and views."""
 
-import shlex
 import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluvial.cli.console import columns
+from fluvial.cli.console import columns, confirm
 from fluvial.cli.options import archive_place, existing_archive
-from fluvial.cli.settings import settings_and_catalog, settings_for
+from fluvial.cli.settings import settings_for
 from fluvial.errors import LostFileError, StorageError
 
 if TYPE_CHECKING:
     from fluvial.operations.files.backup import CopiedPartition
-    from fluvial.operations.files.restore import PartitionRestore
+
+SourceArgument = Annotated[
+    str | None, typer.Argument(parser=existing_archive, help="A backup, or the folder of a former deployment.")
+]
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     storage = typer.Typer(no_args_is_help=True, help="Find, verify, back up and restore the files of tables.")
-    for command in (path, verify, backup, restore):
+    for command in (path, verify, snapshots, backup, restore):
         storage.command()(command)
     app.add_typer(storage, name="storage")
 
@@ -62,37 +65,24 @@ def verify() -> None:
 def backup(
     target: Annotated[str, typer.Argument(parser=archive_place, help="A directory or URL for this backup alone.")],
 ) -> None:
-    """Copy all tables, or bring their copy up to date.
+    """Copy a snapshot of all tables and views into a backup.
 
-    Workers may run meanwhile. Files that the tables no longer have are deleted from the backup.
+    Workers may run meanwhile. Earlier snapshots stay there for storage.snapshot_days, or until an erasure.
 
     Example: fluvial storage backup s3://backups/fluvial
     """
-    from fluvial.operations.files.backup import back_up, open_backup
-    from fluvial.stream_apps.checkpoints.frozen_states import UNLISTED_VIEWS
+    from fluvial.operations.files.backup import Backup, open_backup
 
-    unlisted_views: set[str] = set()
-    outdated_tables: set[str] = set()
+    run = Backup(settings_for({}), open_backup(target))
     has_unprocessed_records = False
-    for copied in back_up(settings_for({}), open_backup(target)):
+    for copied in run.run():
         for line in _describe_copy(copied):
             typer.echo(f"{copied.partition}: {line}")
-        if copied.table is not None:
-            unlisted_views.update(copied.table.component.get(UNLISTED_VIEWS, ()))
-        if copied.failure or (copied.lag is not None and copied.lag.is_stale):
-            outdated_tables.add(copied.partition.name)
         has_unprocessed_records |= copied.lag is not None
-    if outdated_tables:
-        raise StorageError(
-            f"the backup is incomplete: it lacks the current rows of {', '.join(sorted(outdated_tables))}",
-            hint="see the lines above. If workers are behind, check their log and the storage's free space, "
-            "let them catch up, and repeat the backup",
-        )
-    if unlisted_views:
-        raise StorageError(
-            f"the backup has all tables, but lacks the frozen totals of {', '.join(sorted(unlisted_views))}",
-            hint="these views are behind: let them catch up, or rebuild or drop them, and repeat the backup",
-        )
+    if run.erased_snapshots:
+        typer.echo(f"Snapshots from before an erasure were removed: {run.erased_snapshots:,}")
+    if run.summary is not None:
+        typer.echo(f"Snapshot {run.summary.id}, complete through: {_format_time(run.summary.complete_through_ms)}")
     if has_unprocessed_records:
         typer.echo("The backup has all that workers have processed. The later records are only in Kafka.")
     else:
@@ -114,56 +104,88 @@ def _describe_copy(copied: "CopiedPartition") -> Iterator[str]:
         yield copied.lag.description
 
 
-def restore(
-    source: Annotated[
-        str, typer.Argument(parser=existing_archive, help="A backup, or the folder of a former deployment.")
-    ],
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask before tables are set back to the backup.")] = False,
-) -> None:
-    """Replace lost files, or whole tables, from a backup.
+def snapshots(source: SourceArgument = None) -> None:
+    """List the snapshots of this deployment, or of a backup.
 
-    Intact tables stay as they are. It prints the command that rebuilds the views.
-
-    Example: fluvial storage restore s3://backups/fluvial
+    Example: fluvial storage snapshots
     """
     from fluvial.operations.files.backup import open_backup
-    from fluvial.operations.files.restore import Restore
+    from fluvial.operations.files.restore import open_own_storage
+    from fluvial.operations.snapshots.folder import SnapshotFolder
 
-    restoring = Restore(*settings_and_catalog(), open_backup(source))
-    restores = restoring.plan()
-    for name in sorted(restoring.undeclared_tables):
-        typer.echo(f"Table {name} is not declared, and is not restored.")
-    if restoring.is_storage_lost:
-        typer.echo(
-            f"{restoring.storage} is lost, and will be set up again. Make sure that storage.url is right and mounted."
+    settings = settings_for({})
+    storage = open_backup(source) if source else open_own_storage(settings)
+    rows = [
+        (
+            summary.id,
+            _format_time(summary.complete_through_ms),
+            _format_time(summary.compute_expiry_ms(settings.storage.snapshot_days)),
+            f"{sum(table.rows for table in summary.tables.values()):,}",
+            summary.reason,
         )
-    if restoring.is_storage_outdated:
-        typer.echo(
-            f"{restoring.storage} is outdated, and will become the current storage. "
-            "If the files were moved, correct storage.url instead."
-        )
-    is_storage_replaced = restoring.is_storage_lost or restoring.is_storage_outdated
-    rows = [(one.table.name, one.table.partition, len(one.files), _describe(one)) for one in restores]
-    typer.echo(columns(("table", "partition", "files", "action"), rows) if rows else "No table needs the backup.")
-    is_set_back = any(one.is_set_back for one in restores)
-    if (is_set_back or is_storage_replaced) and not yes:
-        if not sys.stdin.isatty():
-            raise StorageError("nothing was restored", hint="confirm with --yes")
-        typer.confirm("Restore?", abort=True)
-    damaged_names = ",".join(restoring.run(restores))
-    for folder in restoring.repair_lists():
-        typer.echo(f"The list of {folder} is written again.")
-    options = f" --rebuild {shlex.quote(damaged_names)}" if damaged_names else ""
-    if options or is_set_back:
-        typer.echo(f"Next: fluvial apply{options}")
-    elif restores:
-        typer.echo("Restored. Restart the workers that have reported these files.")
-    elif is_storage_replaced:
-        typer.echo("The storage is set up again. Start the workers, and check all files with `fluvial storage verify`.")
+        for summary in SnapshotFolder(storage).list_summaries()
+    ]
+    headings = ("ID", "COMPLETE THROUGH", "EXPIRES", "ROWS", "TAKEN")
+    typer.echo(columns(headings, rows) if rows else f"{storage} has no snapshots.")
 
 
-def _describe(partition: "PartitionRestore") -> str:
-    if not partition.is_set_back:
-        return "replace the lost files"
-    loss = f"; {partition.lost_offsets:,} later records are lost" if partition.lost_offsets else ""
-    return f"set back to offset {partition.table.component['next_offset']:,}{loss}"
+def _confirm(question: str) -> None:
+    if not sys.stdin.isatty():
+        raise StorageError("no table was restored", hint="confirm with --yes")
+    confirm(question)
+
+
+def _format_time(time_ms: int | None) -> str:
+    return "unknown" if time_ms is None else f"{datetime.fromtimestamp(time_ms // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def restore(
+    source: SourceArgument = None,
+    snapshot: Annotated[
+        str | None, typer.Option(metavar="ID", help="Undo the changes of declarations since this snapshot.")
+    ] = None,
+    incomplete: Annotated[
+        bool, typer.Option("--incomplete", help="Go on although records or expired events are lost.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask before tables are restored.")] = False,
+) -> None:
+    """Recover from a loss, or return to a snapshot.
+
+    Finds out what Kafka and the storage have lost, and takes the newest data that is left. Restored tables then read the
+    later records from Kafka. It shows its plan, asks, and does the work of `fluvial init` and `fluvial apply`.
+
+    If it is interrupted, run it again.
+
+    Example: fluvial storage restore s3://backups/fluvial
+
+    Example: fluvial storage restore --snapshot 20260301-093000-123456
+    """
+    from fluvial.cli.change import apply_changes
+    from fluvial.operations.files.backup import open_backup
+    from fluvial.operations.files.restore import open_own_storage
+    from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
+    from fluvial.operations.rebuild.restoring import Restore, load_catalog_of
+    from fluvial.operations.snapshots.folder import SnapshotFolder
+    from fluvial.stream_apps.checkpoints.opening import lease_files
+    from fluvial.stream_apps.loading import load_catalog
+
+    def ask(plan: ChangePlan) -> None:
+        if plan.changes:
+            _confirm("Restore, and accept the losses?" if plan.has_losses else "Restore?")
+
+    settings = settings_for({})
+    folder = open_backup(source) if source else None
+    with lease_files(settings):
+        saved = None if snapshot is None else SnapshotFolder(folder or open_own_storage(settings)).read(snapshot)
+        catalog = load_catalog_of(settings, saved) if saved else load_catalog(settings)
+        restoring = Restore(settings, catalog, folder, saved)
+        for line in restoring.describe():
+            typer.echo(line)
+        if restoring.needs_setup and not yes:
+            _confirm("Set up what is missing?")
+        for repaired_folder in restoring.prepare():
+            typer.echo(f"The list of {repaired_folder} is written again.")
+        if options := restoring.extend_options(PlanOptions(incomplete=incomplete)):
+            apply_changes(None, options, None if yes else ask)
+        else:
+            typer.echo("All tables and views are intact. Start any workers that have stopped, or reported lost files.")

@@ -100,6 +100,7 @@ VIEW_FAILURES = _metric("fluvial_view_failures_total", "counter", "rows", "worke
 LEFT_OUT = _metric("fluvial_worker_left_out_offsets", "gauge", "offsets", "worker", "Offsets by which a view or pipeline is behind that has a state, but does not run.", "pipeline")
 VIEW_BYTES = _metric("fluvial_view_cache_bytes", "gauge", "bytes", "worker", "Uncompressed size of a view's state in the partitions of this process, whether it is cached or not.", "view")
 TABLE_BYTES = _metric("fluvial_table_bytes", "gauge", "bytes", "worker", "Uncompressed size of a table in the partitions of this process.", "table")
+BACKUP_COMPLETE_THROUGH = _metric("fluvial_backup_complete_through_seconds", "gauge", "seconds", "worker", "All that was acknowledged before this time is in the last backup; seconds since the epoch. One worker reports it, once there is a backup.")
 CACHE_BYTES = _metric("fluvial_cache_bytes", "gauge", "bytes", "worker", "Size of the disk cache: decoded files, and compressed ones that are unsent or uploaded.", "state")
 CACHE_LIMIT = _metric("fluvial_cache_limit_bytes", "gauge", "bytes", "worker", "The limit of the disk cache. It is below worker.view_disk_mb while the disk is full.")
 CACHE_MISSES = _metric("fluvial_cache_misses_total", "counter", "", "worker", "Reads of files of tables and views, or of parts of these, that the disk cache lacked.")

@@ -79,6 +79,7 @@ COMMIT_METADATA = StoredFormat("commit metadata", 1)
 # In the storage and in backups.
 STORAGE_FOLDER = StoredFormat("storage folder", 1)
 TABLE_LIST = StoredFormat("table list", 3, error_class=UnknownListFormatError)
+SNAPSHOT = StoredFormat("snapshot", 1)
 ROW_FILE = StoredFormat("row file", 3)
 
 # In Cassandra.

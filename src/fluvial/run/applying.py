@@ -14,9 +14,10 @@ from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.sql_types import SQL_TABLE
 from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.files.undo import is_shorter
 from fluvial.operations.provision.alterations import alter_table, replace_schema
 from fluvial.operations.provision.deployment import provision
-from fluvial.operations.provision.table_subjects import register_as_latest
+from fluvial.operations.provision.table_subjects import register_as_latest, withdraw_incompatible_versions
 from fluvial.operations.provision.tables import DDL_SECONDS
 from fluvial.operations.provision.topics import delete_topics, ensure_topics, topic_specs
 from fluvial.operations.rebuild import ChangeError, UnfinishedError
@@ -103,6 +104,7 @@ class Application:
             change.action not in ("finish", "configure") for change in self._plan.changes
         )
         self._settings = with_kept_partitions(self._settings, self._catalog)
+        self._restore_retentions()
         self._store_seeds()
         for change in self._plan.copies:
             if change.new_copy is None:
@@ -171,6 +173,26 @@ class Application:
         return self._applied
 
     # --- stored tables
+
+    def _restore_retentions(self) -> None:
+        """End a mistaken retention before the seeds are made. Its marks after their offsets would remove the rows again."""
+        tables = [recipe.step.table for recipe in self._plan.recipes if recipe.restored]
+        if not tables:
+            return
+        recorded = read_deployment(self._settings)
+        retentions = {
+            table.name: table.retention_ms
+            for table in tables
+            if is_shorter(recorded.retentions.get(table.name, 0), table.retention_ms)
+        }
+        if retentions:
+            planned = self._deployment
+            self._deployment = replace(
+                recorded, retentions={**recorded.retentions, **retentions}, revision=planned.revision
+            )
+            self._announce_and_wait()
+            self._deployment = replace(planned, revision=self._deployment.revision)
+            self._plan = replace(self._plan, deployment=self._deployment)
 
     def _store_seeds(self) -> None:
         if not self._plan.recipes:
@@ -350,6 +372,8 @@ class Application:
         with Registry(s.registry) as registry:
             for table in self._catalog.tables.values():
                 if SQL_TABLE in (schema := self._catalog.schema_of(table.topic)):
+                    if table.name in self._plan.undone_tables:
+                        withdraw_incompatible_versions(registry, f"{table.topic}-value", schema)
                     register_as_latest(registry, f"{table.topic}-value", schema)
         for finding in provision(s.kafka, s.registry, s.cassandra, s.worker.group, self._catalog).findings:
             if finding.kind != "table" or finding.name not in (*altered, *self._list_held_views()):

@@ -51,7 +51,6 @@ from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import (
     APPLY_HINT,
     DeploymentRecord,
-    Rebuild,
     RebuildInput,
     RecordedEdit,
     read_deployment,
@@ -125,8 +124,10 @@ class _PlanSeeding:
             step = recipe.step
             topic = step.table.topic
             checkpoints = FormerCheckpoints(self.settings, self.recorded)
-            former = FormerTable(checkpoints, catalog.plans()[topic], step, self.registry)
-            last_rebuild = self.recorded.rebuilds.get(step.name, Rebuild("", 0))
+            former = FormerTable(checkpoints, catalog.plans()[topic], step, self.registry, recipe.restored)
+            if recipe.log in ("truncated", "recreated"):
+                former.prefer_newer_lists()
+            last_rebuild = former.last_rebuild
             inputs = TableInputs(self.settings, self.registry, catalog.schema_of(topic), former, last_rebuild, recipe)
             seeding = TableSeeding(catalog, plan.deployment, inputs, running, self.report)
             for name, seeded in seeding.store(number).items():
@@ -134,6 +135,8 @@ class _PlanSeeding:
                 rebuilds[name] = replace(rebuilds[name], tables=tables)
             if recipe.is_rebuilt:
                 rebuilds[step.name] = replace(rebuilds[step.name], edits=seeding.list_lasting_edits())
+            if seeding.has_skipped_expiry:  # no later rebuild may read these marks
+                rebuilds[step.name] = replace(rebuilds[step.name], keeps_below=plan.deployment.generation(step.name))
             expired[step.table.name] = seeding.expired
             seeded_inputs.append(inputs)
             failpoints.hit("apply.after-seed")
@@ -237,6 +240,11 @@ class TableSeeding:
             for name in names
         }
 
+    @property
+    def has_skipped_expiry(self) -> bool:
+        """See `TableRows`."""
+        return self._rows.has_skipped_expiry
+
     def list_lasting_edits(self) -> tuple[RecordedEdit, ...]:
         """Return the edits that later rebuilds must know to get the same rows from the log."""
         if self._recipe.log != "same":
@@ -251,6 +259,8 @@ class TableSeeding:
     def _fill(self, source: PartitionInput) -> TablePartition:
         former = source.former
         read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
+        if self._former.is_undone:  # the undone declaration may have accepted them
+            read_offset = former.next_offset
         listener = LogListener(self._frozen.observe(former), partial(self._publish_letters, read_offset))
         return self._rows.fill(source, listener)
 

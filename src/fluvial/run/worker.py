@@ -28,6 +28,7 @@ from fluvial.run.memory import reuse_batch_memory
 from fluvial.run.overtaken import run_without_overtaken
 from fluvial.run.reloading import FollowRevisions, Revision, ignore_revisions
 from fluvial.run.repair import DeferredLog
+from fluvial.run.snapshot_tasks import SnapshotTasks
 from fluvial.settings import Settings, load_settings, secrets_of
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints, open_checkpoints_for_writing
@@ -161,7 +162,12 @@ def building_worker(
             find_split_keys=partial(_find_split_keys, settings, catalog),
         )
         services = WorkerServices(
-            extensions=(ViewTasks, pipeline_tasks, partial(TopicTrimmer, settings=settings)),
+            extensions=(
+                ViewTasks,
+                pipeline_tasks,
+                partial(TopicTrimmer, settings=settings),
+                partial(SnapshotTasks, settings=settings),
+            ),
             guard=guard,
             check_stores=partial(_check_stores, settings, catalog, deployment),
             erased=erased,

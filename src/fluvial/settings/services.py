@@ -84,6 +84,13 @@ class StorageSettings(Section):
         description="directory, or s3://, gs://, az:// or hdfs:// URL, that all workers, APIs and commands share; "
         "unset: Kafka holds the files",
     )
+    snapshot_days: float = Field(
+        7,
+        ge=0,
+        le=36_500,
+        description="for how long the storage and backups keep a snapshot, but no longer than the shortest retention "
+        "of its tables; 0: only backups take one",
+    )
 
     @field_validator("url")
     @classmethod

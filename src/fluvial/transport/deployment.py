@@ -223,6 +223,10 @@ class DeploymentRecord:
         rebuild = self.rebuilds.get(pipeline)
         return rebuild.raised_by if rebuild else 0
 
+    def is_removed(self, pipeline: str) -> bool:
+        """Return whether `fluvial apply` has removed a pipeline, view or table."""
+        return pipeline in self.rebuilds and self.rebuilds[pipeline].status == "removed"
+
     def is_held(self, pipeline: str) -> bool:
         """Return whether a pipeline's table keeps its former rows for now."""
         return pipeline in self.rebuilds and self.rebuilds[pipeline].is_held

@@ -94,6 +94,11 @@ class ViewErasure:
         self.awaited: list[PlannedView] = []
         self.awaited_tables: list[TableStep] = []
 
+    @property
+    def marked_tables(self) -> list[str]:
+        """The names of the tables that get a mark, after `find`."""
+        return [table.name for table in self._marked]
+
     def find(self, bounds: Bounds, topics_with_id: Collection[str], report: ReportProgress) -> Iterator[Found]:
         """Yield what tables and views have of the id. ``bounds`` are the records that were searched for it."""
         self._bounds = bounds

@@ -7,11 +7,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from itertools import chain
 from typing import Any
 
-from fluvial.errors import StorageUnavailableError
+from fluvial.errors import LostFileError, StorageUnavailableError
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.provision.table_subjects import read_table_schemas
+from fluvial.operations.snapshots.model import RestoredTable
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
@@ -36,7 +38,7 @@ from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.deployment import DeploymentRecord, Rebuild
 
 Snapshot = Mapping[str, Any]
 
@@ -123,9 +125,18 @@ class FormerTable:
     Attributes:
         snapshots: those with the table's own state, by partition.
         is_out_of_reach: whether one of them is not among the checkpoints and seeds of this ``worker.generation``.
+        restored: the rows that take the place of the present ones.
+        is_undone: whether these return it to a snapshot.
     """
 
-    def __init__(self, checkpoints: FormerCheckpoints, plan: TopicPlan, step: TableStep, registry: Registry) -> None:
+    def __init__(
+        self,
+        checkpoints: FormerCheckpoints,
+        plan: TopicPlan,
+        step: TableStep,
+        registry: Registry,
+        restored: RestoredTable | None = None,
+    ) -> None:
         settings = checkpoints.settings
         worker = settings.worker
         self.step = step
@@ -133,11 +144,34 @@ class FormerTable:
         self._checkpoints = checkpoints
         self._plan = plan
         self._registry = registry
-        self.snapshots = checkpoints.load_component(plan.topic, step.name)
+        self.restored = restored
+        self.is_undone = restored is not None and restored.rebuild is not None
+        self.snapshots = {} if restored else checkpoints.load_component(plan.topic, step.name)
         # After the checkpoints, so that none of them covers more than the log has.
         self.log = read_logs(settings, [plan.topic]).get(plan.topic, Log())
-        self._add_listed_partitions()
+        if restored is None:
+            self._add_listed_partitions()
+        else:
+            keep = checkpoints.store.segments.keep
+            self.snapshots = {one.partition: one.with_segments(keep).as_checkpoint() for one in restored.partitions}
         self.is_out_of_reach = any(one.get("generation") != worker.generation for one in self.snapshots.values())
+
+    def prefer_newer_lists(self) -> None:
+        """Replace the checkpoints that were set back together with the log. Call it before anything else."""
+        for number, snapshot in self.snapshots.items() if self.restored is None else ():
+            component = snapshot["components"][self.step.name]
+            with suppress(LostFileError):
+                listed = self._checkpoints.store.load_listed_table(self.step.table.name, number, self.log.topic_id)
+                if listed is not None and listed.progress > (component["generation"], component["next_offset"]):
+                    self.snapshots[number] = listed.as_checkpoint()
+
+    @property
+    def last_rebuild(self) -> Rebuild:
+        """The table's last one. After an undo, it has the edits and the origin of the snapshot's rows."""
+        last = self._checkpoints.deployment.rebuilds.get(self.step.name, Rebuild("", 0, "done"))
+        if self.restored is None or self.restored.rebuild is None:
+            return last
+        return replace(self.restored.rebuild, earlier_digests=(*last.earlier_digests, last.digest))
 
     @cached_property
     def _shapes(self) -> list[Snapshot]:
@@ -172,6 +206,10 @@ class FormerTable:
     def edit(self) -> TableEdit:
         """How its declaration has changed, if at all."""
         schemas = read_table_schemas(self._registry, f"{self._plan.topic}-value")
+        if self.restored is not None and self.restored.schema is not None:
+            schemas = chain([self.restored.schema], schemas)
+        elif self.is_undone:  # its declaration was set back, and the newest schemas are those of the mistake
+            schemas = iter(())
         return find_edit(self.step.table, schemas, self.own_components, self.description)
 
     @property
@@ -193,6 +231,8 @@ class FormerTable:
 
     def list_forks(self, view: str) -> list[FormerPartition]:
         """Return the rows that a view has of its own, where the log is shortened but continues them."""
+        if self.restored is not None:
+            return []
         forks = []
         for number, snapshot in self._checkpoints.load_component(self._plan.topic, view).items():
             sources = replace(self._list_sources(number), load_checkpoint=partial(dict, snapshot))
@@ -246,12 +286,7 @@ class FormerTable:
             if number not in self.snapshots:
                 listed = self._checkpoints.store.load_listed_table(self.step.table.name, number, self.log.topic_id)
                 if listed is not None and listed.component["generation"] >= generation:
-                    self.snapshots[number] = {
-                        "topic_id": listed.topic_id,
-                        "partitions": listed.partitions,
-                        "declared": {self.step.name: listed.description},
-                        "components": {self.step.name: listed.component},
-                    }
+                    self.snapshots[number] = listed.as_checkpoint()
             number += 1
 
     def _list_sources(self, number: int) -> TableSources:
@@ -269,7 +304,7 @@ class FormerTable:
         )
 
     def _load_copies(self, number: int) -> Snapshot | None:
-        if self._checkpoints.deployment.raised_by(self.step.name):
+        if self.restored or self._checkpoints.deployment.raised_by(self.step.name):
             return None  # they may be of a table that was replaced or dropped
         manifests = self._checkpoints.list_manifests(self._plan.topic)
         return self._checkpoints.load([one for one in manifests if one[0].place.partition == number]).get(number)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fluvial.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE
 from fluvial.operations.provision.alterations import compare_table
 from fluvial.operations.provision.retention import find_short_retentions
-from fluvial.operations.provision.table_subjects import is_latest
+from fluvial.operations.provision.table_subjects import is_latest, list_later_versions
 from fluvial.operations.provision.topics import required_retentions
 from fluvial.operations.rebuild.changes import Change, PlanOptions, table_effects
 from fluvial.operations.rebuild.compare import describe_changes, has_state, view_changes
@@ -291,7 +291,7 @@ def forget_repaired_losses(rebuilds: Mapping[str, Rebuild], tables: "Collection[
     return records
 
 
-def find_altered_tables(sources: PlanSources) -> Iterator[Change]:
+def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[Change]:
     """Yield a change for each table whose schema is not the latest one. `CopyPlanner` compares the external ones."""
     for table in sources.catalog.tables.values():
         schema = sources.catalog.schema_of(table.topic)
@@ -313,7 +313,13 @@ def find_altered_tables(sources: PlanSources) -> Iterator[Change]:
         reasons = reasons or ["its options, constraints or defaults, or the order of its columns, have changed"]
         needs = [] if is_compatible else [_READABLE_RECORDS]
         effect = "register its new schema; gateways follow the workers, and other producers use it after a restart"
-        yield Change(table.name, "alter", 0, tuple(reasons), (effect,), needs=tuple(needs))
+        change = Change(table.name, "alter", 0, tuple(reasons), (effect,), needs=tuple(needs))
+        is_undone = table.name in options.restored and options.restored[table.name].rebuild is not None
+        if needs and is_undone and (versions := list_later_versions(sources.registry, subject, schema)):
+            withdrawal = f"soft-delete the later versions of subject {subject}: {', '.join(map(str, sorted(versions)))}"
+            loss = "the records of these versions that its columns cannot read; they become dead letters"
+            change = replace(change, effects=(withdrawal,), losses=(loss,), needs=())
+        yield change
 
 
 def plan_retentions(sources: PlanSources) -> Iterator[Change]:

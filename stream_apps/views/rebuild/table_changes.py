@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from fluvial.operations.snapshots.model import RestoredTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
 
@@ -25,6 +26,7 @@ class TableRecipe:
         converts: whether its rows are converted from an edited declaration.
         alters_rows: whether the plan has shown that this removes or alters some of them.
         forgets_gaps: the user declares that the records of its accepted gaps were published again.
+        restored: the rows that take the place of its stored ones.
     """
 
     step: TableStep
@@ -39,3 +41,4 @@ class TableRecipe:
     converts: bool = False
     alters_rows: bool = False
     forgets_gaps: bool = False
+    restored: RestoredTable | None = None

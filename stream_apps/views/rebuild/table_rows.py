@@ -14,13 +14,14 @@ from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import LostFileError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.sql_types import SQL_TABLE
-from fluvial.formats.columnar.records import I64
+from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.operations.rebuild import ChangeError
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
+from fluvial.stream_apps.views.messages.expiry_marks import read_horizons
 from fluvial.stream_apps.views.plan.nodes import ID
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 from fluvial.stream_apps.views.rebuild import rewriting
@@ -36,7 +37,7 @@ from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import DeploymentRecord, RecordedEdit
-from fluvial.transport.erased import ErasedOffsets, read_skipped_by_views
+from fluvial.transport.erased import ErasedOffsets, read_skipped_by_views, select_records
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,8 @@ class TableRows:
         self._plan = replace(plan, steps=(self._step,))
         self._generation = generation
         self._report = report
+        #: Whether an undo has passed over expiry marks, so that its rows no longer follow from the log.
+        self.has_skipped_expiry = False
 
     # --- before
 
@@ -130,7 +133,8 @@ class TableRows:
         log = self._former.log
         end = log.end_offsets[former.number]
         # Workers only know the present declaration and the present partitions.
-        if not self._is_edited and not self._recipe.redistributes and self._recipe.log == "same":
+        is_read_otherwise = self._is_edited or self._former.is_undone
+        if not is_read_otherwise and not self._recipe.redistributes and self._recipe.log == "same":
             read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
             end = min(max(read_offset, log.first_offsets[former.number]), end)
         return end
@@ -235,6 +239,7 @@ class TableRows:
         if former is not None:
             schema = table_schema(former)
             plan = replace(plan, event_time=table_topic(former).event_time)
+        if former is not None or self._former.is_undone:
             # Too many dead letters may be the very reason for the edit.
             settings = settings.model_copy(update={"dead_letter_ratio": float("inf"), "dead_letter_run": sys.maxsize})
         factory = StageFactory(
@@ -247,6 +252,13 @@ class TableRows:
         )
         return continue_partition(factory, partition)
 
+    def _skip_undone_expiry(self, records: RecordColumns) -> RecordColumns:
+        """The mistake may be a retention, or a view that has frozen wrong rows. Workers write new marks afterwards."""
+        if not self._former.is_undone or not (mark_offsets := list(read_horizons(records))):
+            return records
+        self.has_skipped_expiry = True
+        return select_records(records, np.flatnonzero(~np.isin(records.offset, mark_offsets)))
+
     async def _process(self, stage: PartitionStage, end: int, listener: LogListener) -> None:
         [operator] = stage.operators_of(TableOperator)
         operator.observe = listener.observe
@@ -254,7 +266,7 @@ class TableRows:
         async for records in self._inputs.read(stage.partition, first, end):
             if not self._recipe.accepts_losses:
                 require_fitting_deletions(operator.table.declared, records, first)
-            output = await asyncio.to_thread(stage.process, records, end)
+            output = await asyncio.to_thread(stage.process, self._skip_undone_expiry(records), end)
             if output.dead and listener.publish_letters:
                 await listener.publish_letters(output.dead)
             activity = f"records of partition {stage.partition}"

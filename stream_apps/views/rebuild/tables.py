@@ -7,6 +7,7 @@ from functools import cached_property
 from fluvial.errors import LostFileError
 from fluvial.formats.avro.sql_types import SQL_TABLE
 from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.provision.table_subjects import list_endangered_columns
 from fluvial.operations.rebuild.changes import Change, PlanOptions
 from fluvial.operations.rebuild.compare import describe_changes, missed_records
 from fluvial.operations.rebuild.copies import NewCopy, PlanSources
@@ -56,9 +57,14 @@ class TablePlanner:
         self._options = options
         self._damage = damage
         self._deployment = sources.deployed.deployment
-        self._last = self._deployment.rebuilds.get(step.name, Rebuild("", 0, "done"))
+        self._restored = options.restored.get(step.table.name)
         self._new_copy: NewCopy | None = damage.new_copies.get(self._topic)
-        self._former = FormerTable(checkpoints, sources.catalog.plans()[self._topic], step, sources.registry)
+        self._former = FormerTable(
+            checkpoints, sources.catalog.plans()[self._topic], step, sources.registry, self._restored
+        )
+        if self._topic in damage.emptied:
+            self._former.prefer_newer_lists()
+        self._last = self._former.last_rebuild
         self._edit = self._former.edit
         self._is_named = not {step.name, step.table.name}.isdisjoint(options.rebuild)
         self._fate = self._find_fate()
@@ -170,7 +176,7 @@ class TablePlanner:
         if not (views or is_recorded) or not self._keeps_rows:
             return None
         has_edited_records = bool(self._edit_reasons or self._last.edits) and self._has_input
-        has_first_state = self.has_rows or self._topic in continued_topics
+        has_first_state = self.has_rows or self._restored or self._topic in continued_topics
         if not (has_first_state or self.redistributes or has_edited_records or any(self._former.log.first_offsets)):
             return None
         alters_rows = self._counts.changes_rows or self._has_lost_files
@@ -254,6 +260,7 @@ class TablePlanner:
         ends = dict(enumerate(former.log.end_offsets))
         offsets = zip(former.snapshots, former.own_components, strict=True)
         is_ahead = any(component["next_offset"] > ends.get(number, 0) for number, component in offsets)
+        is_ahead |= self._restored is not None and self._restored.is_log_truncated
         return "truncated" if is_ahead or (self._topic in self._damage.emptied and self.has_rows) else "same"
 
     def _find_moves(self) -> Iterator[str]:
@@ -288,6 +295,10 @@ class TablePlanner:
                 "copied": "is copied again",
             }
             yield f"{self._topic} {events[self._fate]}"
+        if self._restored is not None:
+            yield f"it is restored from {self._restored.origin}"
+            yield from self._edit_reasons
+            return
         if last.status == "removed":
             yield "it is declared again"
         elif not self._edit_reasons and last.digest not in ("", self.step.digest):
@@ -337,6 +348,7 @@ class TablePlanner:
             kept_until_ms=cut.deleted_until if cut and not last.keeps_below else None,
             accepts_losses=self._options.incomplete,
             forgets_gaps=self.forgets_gaps,
+            restored=self._restored,
         )
         inputs = self._open_inputs(recipe)
         if converts and self._fate == "same" and inputs.find_lacks().complete_after:
@@ -379,7 +391,8 @@ class TablePlanner:
         inputs = self._inputs
         log = self._former.log
         if any(one.history.periods for one in inputs.partitions):
-            yield "convert its stored rows" if self._counts.changes_rows else "keep its stored rows"
+            rows = "the restored rows" if self._restored else "its stored rows"
+            yield f"convert {rows}" if self._counts.changes_rows else f"keep {rows}"
             if self._edit_reasons and self._edit.may_admit_records:
                 yield "still lack the records that its former declaration has dropped, where only stored rows are left"
         if self._counts.new_rows:
@@ -413,7 +426,17 @@ class TablePlanner:
             advice = "Only accept this if they were all published again; --incomplete keeps the warning"
             yield f"the warning that it lacks up to {count:,} records. {advice}", ""
         if count := self._inputs.skipped_records:
-            yield f"up to {count:,} records that Kafka has deleted before they were stored", ALL_RECORDS
+            when = "since the restored rows" if self._restored else "before they were stored"
+            yield f"up to {count:,} records that Kafka has deleted {when}", ALL_RECORDS
+        if self._former.is_undone:
+            schema = self._sources.catalog.schema_of(self._topic)
+            if columns := list_endangered_columns(self._sources.registry, f"{self._topic}-value", schema):
+                yield (
+                    f"any values of {', '.join(columns)} in later records that do not fit the restored declaration",
+                    "",
+                )
+        if self._fate == "truncated" and self.has_rows and not self._table.identity:
+            yield "any records that were published since at the offsets of lost ones, because it has no identity", ""
         if self._fate in ("recreated", "truncated") and self.has_rows:
             newest_ms = max(period.newest_ms or 0 for one in self._former.partitions for period in one.history.periods)
             yield f"any lost records that it had not stored yet; its newest row is of {iso_from_ms(newest_ms)}", ""

@@ -339,6 +339,9 @@ class SimulatedRegistry:
         schemas = [schema for name, schema in self._versions if name == subject]
         return reversed(list(enumerate(schemas, 1)))
 
+    def has_subject(self, subject):
+        return any(self.read_versions(subject))
+
     def list_schema_ids(self, topic):
         return tuple(number for number, (subject, _) in enumerate(self._versions, 1) if subject == f"{topic}-value")
 

@@ -1,6 +1,7 @@
 """Every reader stops at a format that it does not know, and the reference page lists all formats."""
 
 import asyncio
+import gzip
 import re
 import sqlite3
 import subprocess
@@ -24,6 +25,7 @@ from fluvial.operations.cluster import state as cluster_state
 from fluvial.operations.dead_letters.letters import parse_mark
 from fluvial.operations.provision.tables import stored_table
 from fluvial.operations.rebuild import services
+from fluvial.operations.snapshots.folder import SnapshotFolder
 from fluvial.operations.stores.marks import read_marks
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external import positions
@@ -70,10 +72,15 @@ def receive_longer_barrier():
     Receiver().receive(records, np.arange(1))
 
 
-def open_storage_with(path):
+def open_storage_with(path, content=NEWER):
     bucket = Bucket()
-    bucket.files[path] = NEWER
+    bucket.files[path] = content
     return bucket.open()
+
+
+def list_snapshots():
+    storage = open_storage_with("group/1/snapshots/20260301-093000-123456.summary.gz", gzip.compress(NEWER))
+    SnapshotFolder(storage).list_summaries()
 
 
 def look_for_unused_files():
@@ -120,6 +127,7 @@ READERS = [
     ("commit metadata", lambda: decode_positions("views99:x")),
     ("commit metadata", lambda: decode_table_digest("views99:x")),
     ("storage folder", lambda: open_storage_with("group/1/_deployment").has_marker()),
+    ("snapshot", list_snapshots),
     ("table list", look_for_unused_files),
     ("row file", lambda: unpack_rows(write_parquet({"fluvial": NEWER}))),
     ("row file", lambda: unpack_rows(pa.py_buffer(b"ARROW1"))),

@@ -23,7 +23,7 @@ LAYERS = (
     {"operations.rebuild"},
     {"operations.monitoring"},
     {"serving.api", "operations.audit", "operations.erase", "operations.files"},
-    {"serving.sql"},
+    {"serving.sql", "operations.snapshots"},
     {"serving.alerts", "serving.freshness", "operations.dead_letters", "stream_apps.pipelines.replay"},
     {"stream_apps.pipelines.lookups", "operations.provision", "operations.stores"},
     {"stream_apps.pipelines.oracle", "stream_apps.views.audit.reference", "producers", "sinks", "stream_apps"},

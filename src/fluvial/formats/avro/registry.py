@@ -251,6 +251,17 @@ class Registry:
             if e.error_code != _SUBJECT_NOT_FOUND:
                 raise self._unavailable(what, e) from e
 
+    def withdraw_version(self, subject: str, version: int) -> None:
+        """Soft-delete a version. Its id still resolves, but new versions need not be compatible with it.
+
+        Raises:
+            RegistryUnavailableError: see `by_id`.
+        """
+        try:
+            self._request(f"subject {subject}", self._client.delete_version, subject, version)
+        except SchemaRegistryError as e:
+            raise self._unavailable(f"subject {subject}", e) from e
+
     def list_schema_ids(self, topic: str) -> tuple[int, ...] | None:
         """Return the sorted ids of all versions of a topic's values; None if the registry does not tell."""
         subject = f"{topic}-value"

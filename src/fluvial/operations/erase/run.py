@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -71,9 +71,17 @@ class Erasure:
     """Finds and erases what is stored under the value of a field, such as ``author_id``. Blocking."""
 
     def __init__(
-        self, settings: Settings, catalog: Catalog, name: str, value: str, archives: Sequence[Place] = ()
+        self,
+        settings: Settings,
+        catalog: Catalog,
+        name: str,
+        value: str,
+        archives: Sequence[Place] = (),
+        former_types: Iterable[str] = (),
     ) -> None:
         """Prepare it. ``archives`` are rewritten in addition to those of the settings.
+
+        ``former_types`` are those that the field has in snapshots.
 
         Raises:
             ErasureError: the field is neither a key of events nor a column that can have ids.
@@ -83,7 +91,7 @@ class Erasure:
         self._stored = StoredRows(settings, catalog, name)
         if catalog.tables and not self._stored.types:
             self._stored.read_checkpoints()  # only these know a column that is no longer declared
-        column_types = self._stored.types.values()
+        column_types = list(self._stored.types.values() or former_types)
         require_id_field(catalog, name, column_types)
         self._settings = settings
         self._catalog = catalog
@@ -162,6 +170,11 @@ class Erasure:
         self._deployment = read_deployment(self._settings)
         store_erased(kafka, NOTHING_ERASED, self._settings.worker.generation, self._delete_rows(report))
         self._aggregates.erase(max(time.time_ns() // 1_000_000, self._expected.newest_ms))
+
+    @property
+    def marked_tables(self) -> list[str]:
+        """The tables that may have, or may have had, the id."""
+        return self._views.marked_tables
 
     @property
     def awaited_views(self) -> Sequence[PlannedView]:

@@ -1,29 +1,46 @@
-"""Backups of tables. One has the layout of a deployment's folder, so other tools read it alike. All functions block.
+"""A backup is a folder with copies of snapshots, which share their files. All functions block.
 
-Views are not copied: they follow from the tables, and from the frozen states that the lists of these have. Tables are taken
-from the checkpoints, because the lists in the storage may be far behind these.
+It has the layout of a deployment's folder, with the lists of its newest tables, so other tools read it alike.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+import logging
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.errors import LostFileError, StorageError
 from fluvial.operations.files.checking import FileChecker
-from fluvial.operations.files.table_progress import Lag, TablePartition, TableProgress
+from fluvial.operations.files.table_progress import Lag, TableProgress
+from fluvial.operations.snapshots.capture import capture_snapshot
+from fluvial.operations.snapshots.folder import SnapshotFolder
+from fluvial.operations.snapshots.model import Snapshot, SnapshotSummary, TablePartition
+from fluvial.operations.snapshots.records import LastBackup, record_backup
 from fluvial.paths import object_url
 from fluvial.settings import Settings
 from fluvial.storage.archive.locations import file_client_at
+from fluvial.stream_apps.checkpoints.frozen_states import UNLISTED_VIEWS
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
-from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.checkpoints.storage import LOST_HINT, FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
-from fluvial.stream_apps.checkpoints.table_lists import LISTS, ListedTable, read_list, rewrite_list
+from fluvial.stream_apps.checkpoints.table_lists import (
+    TABLE_PREFIX,
+    ListedTable,
+    drop_lists,
+    read_list,
+    replace_lists,
+    select_listed,
+)
+
+log = logging.getLogger(__name__)
 
 CONCURRENT_COPIES = 8
-# It has the folder of the deployment that a backup is of.
-SOURCE_FILE = "_backup-of"
+# Each has the folder of the deployment that a backup is of. 0.4 would delete the files of older snapshots, but refuses a
+# backup without the second.
+SOURCE_FILE = "_snapshots-of"
+RELEASED_SOURCE_FILE = "_backup-of"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +61,11 @@ class CopiedPartition:
     lag: Lag | None = None
     failure: str = ""
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether it lacks more than the usual delay of workers explains."""
+        return bool(self.failure) or (self.lag is not None and self.lag.is_stale)
+
 
 def open_backup(location: str) -> FileStorage:
     """Return the storage whose root is a directory or URL."""
@@ -63,113 +85,189 @@ def require_storage(store: CheckpointStore) -> FileStorage:
     return store.storage
 
 
-def back_up(settings: Settings, backup: FileStorage) -> Iterator[CopiedPartition]:
-    """Bring a backup up to date, while workers run. If it is interrupted, each partition has its old or its new state."""
-    store = open_checkpoints(settings)
-    storage = require_storage(store)
-    storage.require_marker()
-    store.refuse_outdated_storage()
-    _claim_folder(backup, storage)
-    with lease_files(settings):
-        progress = TableProgress(settings, store, storage)
-        progress.wait_for_checkpoints()
-        tables = progress.load_tables()
-        for partition in sorted(tables.keys() | progress.positions.keys()):
-            table = tables.get(partition)
-            copied = _back_up_partition(partition, table, storage, backup)
-            yield replace(copied, lag=progress.find_lag(partition, table))
+def read_source_root(backup: FileStorage) -> str:
+    """Return the `FileStorage.root` of the deployment that a backup is of; empty if the folder is no backup."""
+    content = backup.get(f"{backup.root}/{SOURCE_FILE}") or backup.get(f"{backup.root}/{RELEASED_SOURCE_FILE}")
+    return (content or b"").decode(errors="replace")
 
 
-def name_copy(file: StoredFile, folder: str) -> str:
-    """Return the path of a file's copy in a folder."""
-    return f"{folder}/{file.name.rpartition('/')[2]}"
+def locate_copy(file: StoredFile, origin: FileStorage, target: FileStorage) -> StoredFile:
+    """Return a file of one folder as another would have it."""
+    return file._replace(name=target.root + file.name.removeprefix(origin.root), source=target)
 
 
-def copy_files(files: Collection[StoredFile], target: FileStorage, folder: str) -> None:
-    """Verify files, and put them into a folder, in place of any with the same names."""
-
-    def copy(file: StoredFile) -> None:
-        target.overwrite(name_copy(file, folder), file.fetch())
-
+def copy_files(files: Mapping[str, StoredFile], target: FileStorage) -> None:
+    """Verify files, and write each to the path that is its key, in place of any other."""
     with ThreadPoolExecutor(CONCURRENT_COPIES, "fluvial-copy") as pool:
-        list(pool.map(copy, files))
+        list(pool.map(lambda path: target.overwrite(path, files[path].fetch()), files))
 
 
-def replace_lists(target: FileStorage, table: ListedTable) -> None:
-    """Make a list the only one of its partition, also if others have higher versions."""
-    lists = f"{target.table_folder(table.name, table.partition)}/{LISTS}"
-    rewrite_list(target, table)
-    for path in sorted(target.list_sizes(lists)):
-        if not path.startswith(f"{lists}/{table.version}-"):
-            target.delete(path)
+class Backup:
+    """One run of `fluvial storage backup`, while workers run. If it is interrupted, the earlier snapshots are intact.
+
+    Attributes:
+        summary: that of the new snapshot, when it exists.
+        erased_snapshots: how many earlier ones were removed because of an erasure.
+    """
+
+    def __init__(self, settings: Settings, target: FileStorage) -> None:
+        self.summary: SnapshotSummary | None = None
+        self.erased_snapshots = 0
+        self._settings = settings
+        self._store = open_checkpoints(settings)
+        self._storage = require_storage(self._store)
+        self._target = target
+        self._folder = SnapshotFolder(target)
+        self._earlier_paths: set[str] = set()
+        self._copied_names: set[str] = set()
+
+    def run(self) -> Iterator[CopiedPartition]:
+        """Add a snapshot, and yield the outcome for each partition.
+
+        Raises:
+            FluvialError: a server does not answer, or the backup is incomplete. It has what could be copied then.
+        """
+        self._storage.require_marker()
+        self._store.refuse_outdated_storage()
+        self._claim_folder()
+        with lease_files(self._settings):
+            progress = TableProgress(self._settings, self._store, self._storage)
+            progress.wait_for_checkpoints()
+            snapshot = capture_snapshot(self._settings, self._store, "backup")
+            self._earlier_paths = self._list_paths()
+            self._folder.begin(snapshot, self._storage.root)
+            try:
+                yield from self._copy_snapshot(snapshot, progress)
+            finally:
+                if self.summary is None:
+                    self._folder.delete([snapshot.summary.id])
+        self._record(snapshot.summary)
+
+    def _copy_snapshot(self, snapshot: Snapshot, progress: TableProgress) -> Iterator[CopiedPartition]:
+        partitions = []
+        for partition in sorted(snapshot.tables.keys() | progress.positions.keys()):
+            table = snapshot.tables.get(partition)
+            copied = self._copy_partition(partition, table)
+            partitions.append(replace(copied, lag=progress.find_lag(partition, table)))
+            yield partitions[-1]
+        summary = snapshot.summary
+        try:
+            if not any(partition.failure for partition in partitions):
+                self._copy_views(snapshot)
+                self._folder.finish(summary)
+                self.summary = summary
+            _require_complete(partitions)
+            # Only a complete snapshot replaces others.
+            expired_ids = self._folder.list_expired(summary.taken_ms, self._settings.storage.snapshot_days)
+            self._folder.delete(expired_ids - {summary.id})
+        finally:
+            self._remove_unwanted_files(snapshot)
+
+    def _copy_partition(self, partition: TablePartition, table: ListedTable | None) -> CopiedPartition:
+        """Copy a partition unless that would lose rows. A failure leaves the other partitions their backup."""
+        if self._is_ahead(partition, table):
+            failure = (
+                "the backup has later records than the deployment, and stays as it is; "
+                "if Kafka has lost these, run `fluvial storage restore` with it"
+            )
+            return CopiedPartition(partition, failure=failure)
+        if table is None:
+            return CopiedPartition(partition)
+        if not table.is_in_folder(self._storage.table_folder(*partition)):
+            return CopiedPartition(partition, failure=f"workers have not moved all its files to {self._storage} yet")
+        try:
+            new_files = self._copy_files(list(table.files.values()))
+        except LostFileError as error:
+            failure = f"{error.message}; check storage.url, and run `fluvial storage verify`"
+            return CopiedPartition(partition, failure=failure)
+        replace_lists(self._target, table)
+        return CopiedPartition(partition, table, list(new_files.values()), len(new_files.keys() & self._earlier_paths))
+
+    def _is_ahead(self, partition: TablePartition, table: ListedTable | None) -> bool:
+        try:
+            previous = read_list(self._target, self._target.table_folder(*partition))
+        except LostFileError:  # the new list replaces the damaged one
+            return False
+        if previous is None:
+            return False
+        if table is None:
+            return bool(previous.component["rows"])
+        return previous.topic_id == table.topic_id and previous.progress > table.progress
+
+    def _copy_views(self, snapshot: Snapshot) -> None:
+        files = [file for name, file in snapshot.files.items() if name not in self._copied_names]
+        problem = "the backup has the tables, but no snapshot"
+        if not all(self._storage.owns(file.name) for file in files):
+            raise StorageError(f"{problem}: some files of views are not in {self._storage} yet", hint="let workers run")
+        try:
+            self._copy_files(files)
+        except LostFileError as error:
+            raise LostFileError(f"{problem}: {error.message}", hint=LOST_HINT) from None
+
+    def _copy_files(self, files: Sequence[StoredFile]) -> dict[str, StoredFile]:
+        """Copy the files of which the backup has no intact copy, and return them by their paths there."""
+        checker = FileChecker()
+
+        def is_intact(copy: StoredFile) -> bool:
+            return copy.name in self._earlier_paths and not checker.find_problem(copy)
+
+        copies = {locate_copy(file, self._storage, self._target): file for file in files}
+        with ThreadPoolExecutor(CONCURRENT_COPIES, "fluvial-verify") as pool:
+            verdicts = dict(zip(copies, pool.map(is_intact, copies), strict=True))
+        new_files = {copy.name: file for copy, file in copies.items() if not verdicts[copy]}
+        copy_files(new_files, self._target)
+        self._copied_names.update(file.name for file in files)
+        return new_files
+
+    def _remove_unwanted_files(self, snapshot: Snapshot) -> None:
+        """Remove the snapshots from before an erasure, the lists of dropped tables, and then all files that nothing needs."""
+        erased_ids = self._folder.list_before_erasure(snapshot.summary.erasure_number) - {snapshot.summary.id}
+        self.erased_snapshots = len(erased_ids)
+        self._folder.delete(erased_ids)
+        self._folder.delete_fragments()
+        for name in snapshot.deployment.rebuilds:
+            if name.startswith(TABLE_PREFIX) and snapshot.deployment.is_removed(name):
+                drop_lists(self._target, name.removeprefix(TABLE_PREFIX))
+        # A concurrent run has begun its snapshot before it has copied any of these.
+        paths = self._list_paths()
+        for snapshot_id in self._folder.list_ids():
+            paths.difference_update(file.name for file in self._folder.read_files(snapshot_id))
+        for path in sorted(paths - select_listed(self._target, paths)):
+            self._target.delete(path)
+
+    def _list_paths(self) -> set[str]:
+        target = self._target
+        paths = (path for folder in ("tables", "state") for path in target.list_sizes(f"{target.root}/{folder}"))
+        return {path for path in paths if "/partition=" in path}
+
+    def _claim_folder(self) -> None:
+        """After a disaster, the scheduled backup of a new, empty deployment must not replace the only copy."""
+        target = self._target
+        is_empty = not target.has_marker() and not target.list_table_folders()
+        if not is_empty and read_source_root(target) != self._storage.root:
+            raise StorageError(
+                f"{target} has tables, and is not a backup of this deployment", hint="choose an empty folder"
+            )
+        write = target.overwrite if is_empty else target.put
+        write(f"{target.root}/{SOURCE_FILE}", self._storage.root.encode())
+        target.delete(f"{target.root}/{RELEASED_SOURCE_FILE}")
+        target.mark()
+
+    def _record(self, summary: SnapshotSummary) -> None:
+        with Housekeeping(log, "`fluvial doctor` and the metrics will not show this backup").attempt():
+            record_backup(self._settings, LastBackup(summary.id, summary.complete_through_ms or summary.taken_ms))
 
 
-def _back_up_partition(
-    partition: TablePartition, table: ListedTable | None, storage: FileStorage, backup: FileStorage
-) -> CopiedPartition:
-    """Copy a partition unless that would lose rows. A failure leaves the other partitions their backup."""
-    if _is_backup_ahead(partition, table, backup):
-        failure = (
-            "the backup has later records than the deployment, and stays as it is; "
-            "if Kafka has lost these, keep this backup, and choose an empty folder"
-        )
-        return CopiedPartition(partition, failure=failure)
-    if table is None:
-        return CopiedPartition(partition)
-    folder = storage.table_folder(*partition)
-    if not table.is_in_folder(folder):
-        return CopiedPartition(partition, failure=f"workers have not moved all its files to {storage} yet")
-    try:
-        return _copy_partition(partition, table, backup)
-    except LostFileError as error:
-        return CopiedPartition(
-            partition, failure=f"{error.message}; check storage.url, and run `fluvial storage verify`"
-        )
-
-
-def _is_backup_ahead(partition: TablePartition, table: ListedTable | None, backup: FileStorage) -> bool:
-    try:
-        previous = read_list(backup, backup.table_folder(*partition))
-    except LostFileError:  # the new list replaces the damaged one
-        return False
-    if previous is None:
-        return False
-    if table is None:
-        return bool(previous.component["rows"])
-    is_same_log = previous.topic_id == table.topic_id
-    return is_same_log and previous.component["next_offset"] > table.component["next_offset"]
-
-
-def _copy_partition(partition: TablePartition, table: ListedTable, backup: FileStorage) -> CopiedPartition:
-    folder = backup.table_folder(*partition)
-    existing_paths = backup.list_sizes(folder).keys()
-    files = {name_copy(file, folder): file for file in table.files.values()}
-    missing_files = [file for path, file in files.items() if path not in existing_paths]
-    damaged_files = _find_bad_copies([file for path, file in files.items() if path in existing_paths], backup, folder)
-    new_files = [*missing_files, *damaged_files]
-    copy_files(new_files, backup, folder)
-    replace_lists(backup, table)
-    for path in existing_paths - files.keys() - table.locate_groups(folder).keys():
-        if not path.startswith(f"{folder}/{LISTS}/"):
-            backup.delete(path)
-    return CopiedPartition(partition, table, new_files, len(damaged_files))
-
-
-def _find_bad_copies(files: Sequence[StoredFile], backup: FileStorage, folder: str) -> list[StoredFile]:
-    """Return the files whose copies in a folder do not have their checksums."""
-    copies = [file._replace(name=name_copy(file, folder), source=backup) for file in files]
-    with ThreadPoolExecutor(CONCURRENT_COPIES, "fluvial-verify") as pool:
-        problems = pool.map(FileChecker().find_problem, copies)
-        return [file for file, problem in zip(files, problems, strict=True) if problem]
-
-
-def _claim_folder(backup: FileStorage, storage: FileStorage) -> None:
-    """After a disaster, the scheduled backup of a new, empty deployment must not replace the only copy."""
-    path = f"{backup.root}/{SOURCE_FILE}"
-    if not backup.has_marker() and not backup.list_table_folders():
-        backup.put(path, storage.root.encode())
-    if backup.get(path) != storage.root.encode():
+def _require_complete(partitions: Sequence[CopiedPartition]) -> None:
+    if outdated_tables := sorted({one.partition.name for one in partitions if one.is_outdated}):
         raise StorageError(
-            f"{backup} has tables, and is not a backup of this deployment", hint="choose an empty folder"
+            f"the backup is incomplete: it lacks the current rows of {', '.join(outdated_tables)}",
+            hint="see the lines above. If workers are behind, check their log and the storage's free space, "
+            "let them catch up, and repeat the backup",
         )
-    backup.mark()
+    components = [one.table.component for one in partitions if one.table is not None]
+    if unlisted_views := sorted({view for component in components for view in component.get(UNLISTED_VIEWS, ())}):
+        raise StorageError(
+            f"the backup has all tables, but lacks the frozen totals of {', '.join(unlisted_views)}",
+            hint="these views are behind: let them catch up, or rebuild or drop them, and repeat the backup",
+        )

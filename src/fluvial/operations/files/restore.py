@@ -1,216 +1,320 @@
-"""Restores tables from a backup, and changes no more than it must.
+"""Finds out what a deployment has lost, and where the newest copy of it is. It changes no more than it must.
 
-Files never change, so a lost one is simply copied back if the backup has it. Otherwise its partition is *set back*: it gets the
-backup's list, and leaves the checkpoint. That is the state after a loss of checkpoints, which workers and `fluvial apply` handle.
+Files never change, so a lost one is simply copied back if a backup has it. Otherwise its table becomes a `RestoredTable`, which
+`fluvial apply` rebuilds like an edited one: the present rows stay until the seeds with the restored ones are recorded.
 """
 
 import asyncio
-import time
-from collections.abc import Mapping, Sequence
+import logging
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 from fluvial.errors import LostFileError, OutdatedStorageError, StorageError
-from fluvial.operations.files.backup import copy_files, name_copy, replace_lists, require_storage
-from fluvial.operations.files.checking import FileChecker, list_files
+from fluvial.operations.files.backup import copy_files, locate_copy, read_source_root
+from fluvial.operations.files.checking import FileChecker
+from fluvial.operations.snapshots.capture import load_checkpoints, read_erasure_number
+from fluvial.operations.snapshots.folder import SnapshotFolder
+from fluvial.operations.snapshots.model import (
+    RestoredTable,
+    TablePartition,
+    choose_tables,
+    group_by_table,
+    list_stored_files,
+)
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
-from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.checkpoints.opening import open_checkpoints
-from fluvial.stream_apps.checkpoints.segments import replace_segments
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints, open_storage
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
-from fluvial.stream_apps.checkpoints.storage import FileStorage, locate_partition
+from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import (
     TABLE_PREFIX,
     ListedTable,
     find_newest_list,
     format_version,
-    list_tables_of,
     read_list,
     rewrite_list,
-    select_tables,
 )
-from fluvial.stream_apps.shared_state import attach_sources
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.publisher import Publisher
 
+log = logging.getLogger(__name__)
+
+_PRESENT = "its present state"
+
 
 @dataclass(frozen=True, slots=True)
-class PartitionRestore:
-    """What happens to a partition of a table.
-
-    Attributes:
-        table: as the backup has it.
-        files: those of the backup that are copied.
-        lost_offsets: how many follow the backup, and are no longer in the log.
-    """
+class _Candidate:
+    """A state of a partition. It ``is_foreign`` if another deployment has stored it, such as one whose Kafka is lost."""
 
     table: ListedTable
-    files: Sequence[StoredFile]
-    is_set_back: bool = False
-    lost_offsets: int = 0
+    origin: str
+    is_foreign: bool = False
+    schema: Mapping[str, Any] | None = None
+
+    @property
+    def layout(self) -> tuple[object, ...]:
+        """Partitions only form a table if they agree in this."""
+        table = self.table
+        return table.topic_id, table.partitions, table.component["fingerprint"], table.description.get("record key")
 
 
-class Restore:
-    """Blocking. All methods raise `FluvialError`.
+def open_own_storage(settings: Settings) -> FileStorage:
+    """Return the folder of the deployment, also if Kafka has none of its topics. Blocking."""
+    if storage := open_storage(settings, KafkaAdmin.connect(settings.kafka)):
+        return storage
+    raise StorageError(
+        "storage.url is not set", hint="set it for all services and commands; workers then move the files there"
+    )
+
+
+class Survey:
+    """What is left of a deployment, in Kafka, in its storage and in a backup. Blocking; methods raise `FluvialError`.
 
     Attributes:
+        replaces_storage: whether ``storage.url`` is lost or outdated, and becomes the current storage.
         is_storage_lost: whether ``storage.url`` lacks the folder that the deployment has used.
-        is_storage_outdated: whether it has an earlier copy of that folder.
-        undeclared_tables: those of the backup that `plan` has left out.
+        present: the states from which workers would continue.
     """
 
-    def __init__(self, settings: Settings, catalog: Catalog, backup: FileStorage) -> None:
+    def __init__(self, settings: Settings, catalog: Catalog, backup: FileStorage | None) -> None:
         self._settings = settings
         self._catalog = catalog
         self._backup = backup
-        self._store = open_checkpoints(settings)
-        self.storage = require_storage(self._store)
         self._checker = FileChecker()
-        self.undeclared_tables: set[str] = set()
-        self.is_storage_lost = not self.storage.has_marker() and self._has_other_storage()
-        self.is_storage_outdated = self.storage.was_marked and self._has_outdated_storage()
+        self.storage = open_own_storage(settings)
+        topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+        self._store = open_checkpoints(settings) if read_logs(settings, [topic]) else None
+        self.replaces_storage = self._find_storage_error() is not None
+        self.is_storage_lost = self.replaces_storage and not self.storage.was_marked
+        self._folders = self._list_folders()
+        # Lists before checkpoints, so that running workers cannot make a list look newer.
+        self._listed = [candidate for folder in self._folders for candidate in self._read_lists(folder)]
+        self.deployment = read_deployment(settings)
+        self._checkpoints = load_checkpoints(settings, self._store, self.deployment) if self._store else []
+        self.present = choose_tables(self._checkpoints, self.deployment)
+        self.logs = read_logs(settings, [table.topic for table in catalog.tables.values()])
 
-    def plan(self) -> list[PartitionRestore]:
-        """Check the present files, and return the partitions that need the backup. It changes nothing."""
-        self._backup.has_marker()  # refuses the layout of a newer release
-        tables = list(filter(None, (read_list(self._backup, folder) for folder in self._backup.list_table_folders())))
-        # A storage that was set back is a backup of that time, even if it had no tables yet.
-        is_own_folder = str(self._backup) == str(self.storage)
-        if not tables and not (is_own_folder and self.is_storage_outdated):
+    @property
+    def has_lost_checkpoints(self) -> bool:
+        """Whether their topic is missing, or a table is only left in its lists."""
+        return self._store is None or any(checkpoint.source == "list" for checkpoint in self._checkpoints)
+
+    @cached_property
+    def erasure_number(self) -> int:
+        """That of the last erasure that Kafka knows."""
+        return read_erasure_number(self._settings, self._store) if self._store else 0
+
+    def list_undeclared_tables(self) -> list[str]:
+        """Return the stored tables that cannot be restored, because they are not declared."""
+        return sorted({candidate.table.name for candidate in self._listed} - self._catalog.tables.keys())
+
+    @cached_property
+    def replacements(self) -> dict[str, StoredFile]:
+        """The intact copies that the backup has of lost files, by the paths of these."""
+        if self._backup is None:
+            return {}
+        components = (one for checkpoint in self._checkpoints for one in checkpoint.state["components"].values())
+        files = (file for component in components for file in list_stored_files(component))
+        lost_files = [file for file in files if self.storage.owns(file.name) and self._is_lost(file)]
+        copies = {file.name: locate_copy(file, self.storage, self._backup) for file in lost_files}
+        return {path: copy for path, copy in copies.items() if not self._is_lost(copy)}
+
+    def list_damaged_steps(self) -> list[str]:
+        """Return the declared views and tables (``table:NAME``) that lack files even after the `replacements`."""
+        declared = {*self._catalog.results, *(TABLE_PREFIX + name for name in self._catalog.tables)}
+        names = {
+            name
+            for checkpoint in self._checkpoints
+            for name, component in checkpoint.state["components"].items()
+            if name in declared and component["generation"] >= self.deployment.generation(name)
+            if not self._is_intact(component)
+        }
+        return sorted(names)
+
+    def choose_tables(self) -> dict[str, RestoredTable]:
+        """Return the tables of which a better state exists than the present one."""
+        if not self._listed and not self.present and (others := self.storage.list_other_deployments()):
+            # They may be of other clusters, so only the user can choose.
             raise StorageError(
-                f"{self._backup} has no tables",
-                hint="name a folder of `fluvial storage backup`, or that of a former deployment; both contain `tables`",
+                "this deployment has stored nothing",
+                hint=f"name a backup, or the folder of the lost deployment: {', '.join(map(str, others))}",
             )
-        if is_own_folder and not self.storage.was_marked:
-            raise StorageError(f"{self._backup} is the deployment's own folder", hint="name a backup")
-        declared = self._catalog.tables
-        self.undeclared_tables = {table.name for table in tables} - declared.keys()
-        tables = [replace(table, topic=declared[table.name].topic) for table in tables if table.name in declared]
-        logs = read_logs(self._settings, sorted({table.topic for table in tables}))
-        restores = [self._plan_partition(table, logs.get(table.topic, Log())) for table in tables]
-        return [restore for restore in restores if restore.files or restore.is_set_back]
+        present = group_by_table(self.present.values())
+        names = [name for name in self._catalog.tables if not self.deployment.is_removed(TABLE_PREFIX + name)]
+        return {name: table for name in names if (table := self._choose_table(name, present.get(name, [])))}
 
-    def run(self, restores: Sequence[PartitionRestore]) -> list[str]:
-        """Restore partitions; it can be repeated. Return the views and tables that still lack files."""
-        set_back_tables = [restore.table for restore in restores if restore.is_set_back]
-        if set_back_tables or self.is_storage_lost or self.is_storage_outdated:
-            self._require_stopped_workers()
-        # All files first: a damaged backup must not cost a checkpoint.
-        for restore in restores:
-            folder = self.storage.table_folder(restore.table.name, restore.table.partition)
-            copy_files(restore.files, self.storage, folder)
-            self._checker.problems |= {name_copy(file, folder): "" for file in restore.files}
+    def repair_storage(self) -> list[str]:
+        """Copy the `replacements`, and write lost lists again. Return the folders of these lists."""
+        copy_files(self.replacements, self.storage)
         if self.is_storage_lost:
             self.storage.mark()
-        if self.is_storage_lost or self.is_storage_outdated:
-            asyncio.run(self._adopt_storage())
-        deployment = read_deployment(self._settings)
-        version = format_version(0, 0, time.time_ns())  # below that of any checkpoint
-        for table in set_back_tables:
-            component = {**table.component, "generation": deployment.generation(TABLE_PREFIX + table.name)}
-            replace_lists(self.storage, replace(table, version=version, component=component))
-        asyncio.run(self._remove_from_checkpoints(set_back_tables))
-        return sorted({lost.owner for lost in self._checker.find_lost_files(self._settings, self._store)})
-
-    def repair_lists(self) -> list[str]:
-        """Write damaged lists again, and return their folders. That needs no backup, and sets no table back."""
+        asyncio.run(self._register_storage())
+        damaged_folders = FileChecker().find_damaged_lists(self.storage)
         repaired_folders = []
-        for folder in FileChecker().find_damaged_lists(self.storage):
-            try:
-                table = read_list(self.storage, folder)
-            except LostFileError:
-                table = self._list_from_checkpoint(folder)
-            if table is not None:
-                rewrite_list(self.storage, table)
-                repaired_folders.append(folder)
+        for partition, table in self.present.items():
+            folder = self.storage.table_folder(*partition)
+            path, version = find_newest_list(self.storage, folder)
+            if (folder in damaged_folders or not path) and table.is_in_folder(folder):
+                intact_list = replace(table, version=version or format_version(0, 0, 0))
+                with suppress(
+                    LostFileError
+                ):  # if only its recent rows are damaged, it may be newer than the checkpoint
+                    intact_list = read_list(self.storage, folder) or intact_list
+                if self._is_intact(intact_list.component):
+                    rewrite_list(self.storage, intact_list)
+                    repaired_folders.append(folder)
         return repaired_folders
 
-    def _list_from_checkpoint(self, folder: str) -> ListedTable | None:
-        _, partition = locate_partition(folder)
-        _, version = find_newest_list(self.storage, folder)
-        for name, declared in self._catalog.tables.items():
-            if self.storage.table_folder(name, partition) != folder:
-                continue
-            place = StateId(declared.topic, partition, self._settings.worker.generation)
-            snapshot = self._store.load([place]).get(place, {"components": {}})
-            tables = {**snapshot, "components": replace_segments(select_tables(snapshot["components"]))}
-            for table in list_tables_of(tables, declared.topic, partition, version):
-                if table.name == name:
-                    return table
+    async def _register_storage(self) -> None:
+        async with Publisher(self._settings.kafka) as publisher:
+            store = open_checkpoints(self._settings)
+            if self.replaces_storage:
+                await store.adopt_storage(publisher)
+            await store.register_storage(publisher)
+
+    def _find_storage_error(self) -> StorageError | None:
+        has_marker = self.storage.has_marker()
+        try:
+            if self._store is not None:
+                self._store.check_storage()
+        except StorageError as error:
+            if has_marker and not isinstance(error, OutdatedStorageError):
+                raise
+            return error
         return None
 
-    def _has_other_storage(self) -> bool:
-        try:
-            self._store.check_storage()
-        except StorageError:
-            return True
-        return False
+    # --- candidates
 
-    def _has_outdated_storage(self) -> bool:
-        try:
-            self._store.refuse_outdated_storage()
-        except OutdatedStorageError:
-            return True
-        return False
+    def _list_folders(self) -> dict[FileStorage, bool]:
+        """Return where tables may be, and whether each folder is of another deployment."""
+        folders = {self.storage: False} if self.storage.was_marked else {}
+        backup = self._backup
+        if backup is None or str(backup) == str(self.storage):
+            return folders
+        backup.has_marker()  # refuses the layout of a newer release
+        if not backup.list_table_folders():
+            raise StorageError(
+                f"{backup} has no tables",
+                hint="name a folder of `fluvial storage backup`, or that of a former deployment; both contain `tables`",
+            )
+        root = read_source_root(backup)
+        # If only Kafka is lost, the folder that the backup was copied from is newer.
+        folders |= {one: True for one in self.storage.list_other_deployments() if one.root == root and one.has_marker()}
+        return folders | {backup: root != self.storage.root}
 
-    def _plan_partition(self, table: ListedTable, log: Log) -> PartitionRestore:
-        folder = self.storage.table_folder(table.name, table.partition)
-        copies = {name_copy(file, folder): file for file in table.files.values()}
-        present_files = self._list_present_files(table)
-        if present_files is not None:
-            lost_names = {file.name for file in present_files if self._is_lost(file)}
-            if lost_names <= copies.keys():
-                return PartitionRestore(table, [copies[name] for name in sorted(lost_names)])
-        next_offset = table.component["next_offset"] if table.topic_id == log.topic_id else 0
-        log_start = log.first_offsets[table.partition] if table.partition < len(log.first_offsets) else 0
-        files = [file for name, file in copies.items() if self._is_lost(file._replace(name=name, source=self.storage))]
-        return PartitionRestore(table, files, is_set_back=True, lost_offsets=max(log_start - next_offset, 0))
+    def _read_lists(self, storage: FileStorage) -> Iterator[_Candidate]:
+        for folder in storage.list_table_folders():
+            try:
+                if table := read_list(storage, folder):
+                    yield _Candidate(table, str(storage), self._folders[storage])
+            except LostFileError as error:
+                log.warning("%s", error.message)
+
+    @cached_property
+    def _snapshot_candidates(self) -> list[_Candidate]:
+        candidates = []
+        for storage, is_foreign in self._folders.items():
+            folder = SnapshotFolder(storage)
+            for summary in folder.list_summaries():
+                try:
+                    snapshot = folder.read(summary.id)
+                except LostFileError as error:
+                    log.warning("%s", error.message)
+                    continue
+                origin = f"snapshot {summary.id} in {storage}"
+                tables = snapshot.tables.values()
+                candidates += [_Candidate(one, origin, is_foreign, snapshot.schemas.get(one.name)) for one in tables]
+        return candidates
+
+    # --- the choice
+
+    def _choose_table(self, name: str, present: Sequence[ListedTable]) -> RestoredTable | None:
+        candidates = [_Candidate(table, _PRESENT) for table in present]
+        candidates += [one for one in (*self._snapshot_candidates, *self._listed) if one.table.name == name]
+        own_ids = {one.table.topic_id for one in candidates if not one.is_foreign}
+        of_lost_log = [one for one in candidates if one.table.topic_id not in own_ids]
+        of_own_log = [one for one in candidates if one.table.topic_id in own_ids]
+        rebuild = self.deployment.rebuilds.get(TABLE_PREFIX + name)
+        was_restored = rebuild is not None and rebuild.keeps_below
+        has_lost_rows = any(one.table.component["history"]["periods"] for one in of_lost_log)
+        if has_lost_rows and not was_restored:
+            # What workers have stored since they were started too early is read again from the new log.
+            chosen = self._choose_partitions(of_lost_log)
+        else:
+            chosen = self._choose_partitions(of_own_log) or self._choose_partitions(of_lost_log)
+        if not chosen and (of_lost_log or (candidates and not present)):
+            problem = next(filter(None, self._checker.problems.values()), "a list is missing or damaged")
+            raise LostFileError(f"no copy of table {name} is intact: {problem}", hint="name another backup")
+        others = [one for one in chosen if one.origin != _PRESENT]
+        if not others:
+            return None
+        return RestoredTable(
+            origin=" and ".join(dict.fromkeys(one.origin for one in others)),
+            partitions=[one.table for one in chosen],
+            schema=others[0].schema if len(others) == len(chosen) else None,
+            is_log_truncated=any(self._is_ahead_of_checkpoint(one) for one in others),
+        )
+
+    def _choose_partitions(self, candidates: Sequence[_Candidate]) -> list[_Candidate]:
+        """Return the best intact state of each partition; nothing if one that may have rows has none."""
+        by_layout = defaultdict(list)
+        for candidate in sorted(candidates, key=self._rank, reverse=True):
+            by_layout[candidate.layout].append(candidate)
+        for fitting in by_layout.values():
+            chosen: dict[int, _Candidate] = {}
+            for candidate in fitting:
+                if candidate.table.partition not in chosen and self._is_intact(candidate.table.component):
+                    chosen[candidate.table.partition] = candidate
+            absent_numbers = set(range(fitting[0].table.partitions)) - chosen.keys()
+            if chosen and not any(self._may_have_rows(fitting[0], number) for number in absent_numbers):
+                return list(chosen.values())
+        return []
+
+    def _may_have_rows(self, sibling: _Candidate, number: int) -> bool:
+        """Return whether a partition without a state may have had rows that the log does not have."""
+        table = sibling.table
+        rebuild = self.deployment.rebuilds.get(TABLE_PREFIX + table.name)
+        topic_log = self._find_log(table)
+        is_whole_log = table.topic_id == topic_log.topic_id and not any(topic_log.first_offsets[number : number + 1])
+        if is_whole_log and not (rebuild and rebuild.differs_from_log):
+            return False
+        if not sibling.is_foreign and (present := self.present.get(TablePartition(table.name, number))):
+            return bool(present.component["history"]["periods"])
+        folders = [storage for storage, is_foreign in self._folders.items() if is_foreign == sibling.is_foreign]
+        return any(storage.list_sizes(storage.table_folder(table.name, number)) for storage in folders)
+
+    def _rank(self, candidate: _Candidate) -> tuple[int, ...]:
+        """A worker that was started without the storage is further, but lacks more records."""
+        table = candidate.table
+        generation, next_offset = table.progress
+        topic_log = self._find_log(table)
+        first_offsets = dict(enumerate(topic_log.first_offsets)) if topic_log.topic_id == table.topic_id else {}
+        deleted_records = max(first_offsets.get(table.partition, 0) - next_offset, 0)
+        missing_records = table.component["history"]["missing_records"] + deleted_records
+        return generation, -missing_records, next_offset
+
+    def _find_log(self, table: ListedTable) -> Log:
+        return self.logs.get(self._catalog.tables[table.name].topic, Log())
+
+    def _is_ahead_of_checkpoint(self, candidate: _Candidate) -> bool:
+        table = candidate.table
+        checkpointed = self._checkpointed.get(TablePartition(table.name, table.partition))
+        return not candidate.is_foreign and checkpointed is not None and table.progress > checkpointed.progress
+
+    @cached_property
+    def _checkpointed(self) -> dict[TablePartition, ListedTable]:
+        return choose_tables((one for one in self._checkpoints if one.source != "list"), self.deployment)
+
+    def _is_intact(self, component: Mapping[str, Any]) -> bool:
+        return all(file.name in self.replacements or not self._is_lost(file) for file in list_stored_files(component))
 
     def _is_lost(self, file: StoredFile) -> bool:
-        is_in_lost_folder = self.storage.owns(file.name) and not self.storage.was_marked
+        is_in_lost_folder = self.is_storage_lost and self.storage.owns(file.name)
         return is_in_lost_folder or bool(self._checker.find_problem(file))
-
-    def _list_present_files(self, table: ListedTable) -> list[StoredFile] | None:
-        """Return the files that a partition needs now. None if it has no state that continues that of the backup."""
-        snapshot = self._load(table)
-        component = select_tables(snapshot.get("components", {})).get(TABLE_PREFIX + table.name)
-        if component is not None:
-            return list_files(component) if snapshot["topic_id"] == table.topic_id else None
-        with suppress(LostFileError):
-            listed = read_list(self.storage, self.storage.table_folder(table.name, table.partition))
-            if listed is not None and listed.topic_id == table.topic_id:
-                return list(listed.files.values())
-        return None
-
-    async def _adopt_storage(self) -> None:
-        async with Publisher(self._settings.kafka) as publisher:
-            await self._store.adopt_storage(publisher)
-
-    async def _remove_from_checkpoints(self, tables: Sequence[ListedTable]) -> None:
-        async with Publisher(self._settings.kafka) as publisher:
-            await self._store.register_storage(publisher)
-            for table in tables:
-                snapshot = await asyncio.to_thread(self._load, table)
-                components = dict(attach_sources(snapshot.get("components", {})))
-                next_offset = min((component["next_offset"] for component in components.values()), default=0)
-                if components.pop(TABLE_PREFIX + table.name, None) is None:
-                    continue
-                remainder = {**snapshot, "components": components}
-                for _ in range(2):  # the last two checkpoints are kept
-                    await self._store.write(publisher, self._locate(table), next_offset, remainder)
-
-    def _load(self, table: ListedTable) -> Mapping[str, Any]:
-        place = self._locate(table)
-        return self._store.load([place]).get(place, {})
-
-    def _locate(self, table: ListedTable) -> StateId:
-        return StateId(table.topic, table.partition, self._settings.worker.generation)
-
-    def _require_stopped_workers(self) -> None:
-        group = self._settings.worker.group
-        if KafkaAdmin.connect(self._settings.kafka).describe_group(group).members:
-            raise StorageError(f"workers of the group {group} are running", hint="stop them, and repeat the restore")

@@ -1,4 +1,4 @@
-"""Finds the newest stored state of each table, and compares it with the log and with what workers have processed.
+"""Compares the stored state of each table with the log and with what workers have processed.
 
 Neither lists nor checkpoints show by themselves that they are stale: while the storage is full, workers go on without both.
 """
@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from operator import itemgetter
-from typing import NamedTuple
 
 from fluvial.errors import FluvialError
+from fluvial.operations.snapshots.model import TablePartition
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower, read_all_checkpoints
@@ -35,16 +35,6 @@ POLL_SECONDS = 0.5
 MAX_UNPROCESSED_SECONDS = 3_600.0
 
 
-class TablePartition(NamedTuple):
-    """The name of a table, and the number of a partition."""
-
-    name: str
-    partition: int
-
-    def __str__(self) -> str:
-        return f"{self.name}[{self.partition}]"
-
-
 @dataclass(frozen=True, slots=True)
 class Lag:
     """What a stored state lacks. It ``is_stale`` unless that is only the usual delay of workers."""
@@ -65,14 +55,14 @@ class TableProgress:
         self._store = store
         self._admin = KafkaAdmin.connect(settings.kafka)
         self._deployment = read_deployment(settings)
-        self._places = self._find_checkpointed_tables()
-        checkpointed_folders = {storage.table_folder(*partition) for partition in self._places}
+        places = self._find_checkpointed_tables()
+        checkpointed_folders = {storage.table_folder(*partition) for partition in places}
         other_folders = sorted(set(storage.list_table_folders()) - checkpointed_folders)
         # After a restore or a loss of checkpoints, workers continue from these.
-        self._listed_tables = [table for folder in other_folders if (table := read_list(storage, folder))]
+        listed_tables = [table for folder in other_folders if (table := read_list(storage, folder))]
         topics = _list_declared_topics(settings)
-        topics |= {table.name: table.topic for table in self._listed_tables}
-        topics |= {partition.name: place.topic for partition, place in self._places.items()}
+        topics |= {table.name: table.topic for table in listed_tables}
+        topics |= {partition.name: place.topic for partition, place in places.items()}
         self.positions = self._read_positions(topics)
         self._topic_ids = self._admin.topic_ids({position.topic for position in self.positions.values()})
 
@@ -98,13 +88,6 @@ class TableProgress:
             if time.monotonic() > deadline:
                 return
             time.sleep(POLL_SECONDS)
-
-    def load_tables(self) -> dict[TablePartition, ListedTable]:
-        """Return the states from which workers would continue."""
-        places = {*self._places.values(), *map(self._locate, self.positions.values())}
-        checkpointed_tables = sorted(self._store.load_tables(places), key=lambda table: table.component["generation"])
-        tables = [*self._listed_tables, *checkpointed_tables]
-        return {TablePartition(one.name, one.partition): one for one in tables if not self._is_dropped(one.name)}
 
     def find_lag(self, partition: TablePartition, table: ListedTable | None) -> Lag | None:
         """Return what the state of a partition lacks, if anything. ``table`` is None if nothing is stored."""
@@ -163,12 +146,8 @@ class TableProgress:
             TablePartition(name, position.partition): position
             for name, topic in topics.items()
             for position in positions
-            if position.topic == topic and not self._is_dropped(name)
+            if position.topic == topic and not self._deployment.is_removed(TABLE_PREFIX + name)
         }
-
-    def _is_dropped(self, table_name: str) -> bool:
-        rebuild = self._deployment.rebuilds.get(TABLE_PREFIX + table_name)
-        return rebuild is not None and rebuild.status == "removed"
 
     def _locate(self, position: GroupPosition) -> StateId:
         return StateId(position.topic, position.partition, self._settings.worker.generation)

@@ -21,6 +21,7 @@ from fluvial.operations.provision.deployment import declared_migrations
 from fluvial.operations.provision.retention import find_short_retentions
 from fluvial.operations.provision.tables import ensure_keyspace, missing_tables, verify_table
 from fluvial.operations.provision.topics import ensure_topics, required_retentions, topic_specs
+from fluvial.operations.snapshots.records import read_last_backup
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import PSEUDONYM, pseudonym_keys
 from fluvial.serving.query import describe_table, describe_tables, known_keys
@@ -204,7 +205,7 @@ def check_storage(settings: Settings) -> Iterator[Advice]:
     store.check_storage()
     storage = store.storage
     if storage is None:
-        why = "the brokers' disks grow with the tables, and `fluvial storage backup` cannot copy them"
+        why = "the brokers' disks grow with the tables, and there are neither snapshots for an undo nor backups"
         yield Advice("note", "storage", "Kafka holds the files of tables and views", why, "set storage.url")
         return
     try:
@@ -221,6 +222,7 @@ def check_storage(settings: Settings) -> Iterator[Advice]:
         yield Advice("error", "storage", problem, "backups and other tools read the lists", LOST_HINT)
     else:
         yield Advice("ok", "storage", f"{sum(sizes.values()) / 1e6:,.1f} MB in {storage}")
+    yield _check_backup(settings)
     if moving := sum(not storage.owns(name) for name in files):
         what = f"{count_of(moving, 'file')} still in Kafka, or in the folder of a former checkpoint topic"
         yield Advice("note", "storage", what, "their tables cannot be backed up", "let workers run: they move them")
@@ -232,6 +234,18 @@ def check_storage(settings: Settings) -> Iterator[Advice]:
             "erasures don't reach it",
             "in the latter case, delete it once `fluvial storage backup` has copied all tables",
         )
+
+
+def _check_backup(settings: Settings) -> Advice:
+    backup = read_last_backup(settings)
+    remedy = "run `fluvial storage backup TARGET` regularly"
+    if backup is None:
+        return Advice("note", "backup", "none is known", "the storage may have the only copy of the tables", remedy)
+    hours = max(time.time() - backup.complete_through_ms / 1_000, 0) / 3_600
+    what = f"the last is {hours:,.1f} hours old: snapshot {backup.snapshot_id}"
+    if 0 <= settings.kafka.retention_hours < hours:
+        return Advice("warning", "backup", what, "Kafka deletes records that it lacks", remedy)
+    return Advice("ok", "backup", what)
 
 
 def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:

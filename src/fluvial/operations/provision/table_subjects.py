@@ -41,6 +41,23 @@ def register_as_latest(registry: Registry, subject: str, schema: Mapping[str, An
         registry.register(subject, {**schema, _REPEATED_AFTER: version})
 
 
+def list_later_versions(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[int]:
+    """Return the versions since a table last had a schema, the newest first; none if it never had it."""
+    versions: list[int] = []
+    for version, registered in registry.read_versions(subject):
+        if isinstance(registered, dict) and TableRules.of(registered) == TableRules.of(schema):
+            return versions
+        versions.append(version)
+    return []
+
+
+def withdraw_incompatible_versions(registry: Registry, subject: str, schema: Mapping[str, Any]) -> None:
+    """Let a table return to an earlier schema that cannot read the later ones. They would also prevent all further edits."""
+    _, is_compatible = registry.compare_with_latest(subject, schema) or (None, True)
+    for version in [] if is_compatible else list_later_versions(registry, subject, schema):
+        registry.withdraw_version(subject, version)
+
+
 def list_endangered_columns(registry: Registry, subject: str, schema: Mapping[str, Any]) -> list[str]:
     """Return the columns of a table that a new schema drops, renames, converts, or no longer lets be null."""
     rules = TableRules.of(schema)

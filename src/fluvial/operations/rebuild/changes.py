@@ -7,6 +7,7 @@ from typing import Literal
 from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.copies import CopyChange
+from fluvial.operations.snapshots.model import RestoredTable
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
 from fluvial.transport.deployment import DeploymentRecord
 
@@ -30,6 +31,7 @@ class PlanOptions:
         workers_lack_archive: others will do the work, and their settings do not name the archive.
         keep_copies: changes of external topics only apply to records that are not copied yet.
         fills_tables: rebuild the stored tables that lack something of the archive, even if no view needs it.
+        restored: the tables that `fluvial storage restore` rebuilds from other rows, by name.
     """
 
     incomplete: bool = False
@@ -40,6 +42,7 @@ class PlanOptions:
     keep_copies: bool = False
     forgets_gaps: bool = False
     fills_tables: bool = False
+    restored: Mapping[str, RestoredTable] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +105,11 @@ class ChangePlan:
     continued_topics: tuple[str, ...] = ()
 
     @property
+    def undone_tables(self) -> list[str]:
+        """Those that return to a snapshot."""
+        return [one.step.table.name for one in self.recipes if one.restored and one.restored.rebuild]
+
+    @property
     def has_losses(self) -> bool:
         """Whether something cannot be restored afterwards."""
         return any(change.losses for change in self.changes)
@@ -114,9 +122,10 @@ class ChangePlan:
         """
         for change in self.changes:
             if change.needs:
-                raise ChangeError(
-                    f"cannot {change.action} {change.name}, so nothing was changed", hint=f"it needs {change.needs[0]}"
-                )
+                hint = f"it needs {change.needs[0]}"
+                if any(recipe.restored for recipe in self.recipes):
+                    hint = "see NEEDS. To accept these losses, repeat this restore with --incomplete"
+                raise ChangeError(f"cannot {change.action} {change.name}, so nothing was changed", hint=hint)
 
 
 def table_effects(table: TableChange) -> Iterator[str]:

@@ -4,6 +4,7 @@ With the default instead, workers could no longer share it, and frozen totals co
 """
 
 from collections import Counter
+from collections.abc import Mapping
 
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
@@ -11,15 +12,20 @@ from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.transport.admin import KafkaAdmin
 
 
-def with_kept_partitions(settings: Settings, catalog: Catalog) -> Settings:
-    """Return settings with the present or last number of each table for which the user has chosen none. Blocking."""
+def with_kept_partitions(
+    settings: Settings, catalog: Catalog, stored_counts: Mapping[str, int] | None = None
+) -> Settings:
+    """Return settings with the present or last number of each table for which the user has chosen none. Blocking.
+
+    ``stored_counts`` are the numbers in a backup, by topic.
+    """
     kafka = settings.kafka
     topics = {table.topic for table in catalog.tables.values() if kafka.find_chosen_partitions(table.topic) is None}
     if not topics:
         return settings
     counts = KafkaAdmin.connect(kafka).find_partition_counts(topics)
     if topics - counts.keys():
-        counts = {**_read_checkpointed_counts(settings), **counts}
+        counts = {**_read_checkpointed_counts(settings), **(stored_counts or {}), **counts}
     entries = [f"{topic}={counts[topic]}" for topic in topics if counts.get(topic)]
     topic_partitions = ",".join(filter(None, [*entries, kafka.topic_partitions]))
     return settings.model_copy(update={"kafka": kafka.model_copy(update={"topic_partitions": topic_partitions})})

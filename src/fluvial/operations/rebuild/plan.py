@@ -142,7 +142,7 @@ class _ChangePlanner:
         changes = [
             *plan_retentions(self._sources),
             *self._plan_copies(),
-            *find_altered_tables(self._sources),
+            *find_altered_tables(self._sources, self._options),
         ]
         self._find_lost_stores()
         self._find_changed_declarations()

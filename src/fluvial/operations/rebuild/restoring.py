@@ -1,0 +1,165 @@
+"""Plans `fluvial storage restore`, and does all that precedes its `fluvial apply`.
+
+Each run begins with what it finds, so one that was interrupted is finished by the next.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from fluvial.errors import PipelineError, SchemaError, SettingsError, StorageError
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.files.restore import Survey
+from fluvial.operations.files.undo import Undo, export_declarations, list_other_declarations
+from fluvial.operations.provision.deployment import provision
+from fluvial.operations.provision.table_subjects import read_table_schemas
+from fluvial.operations.rebuild.changes import PlanOptions
+from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
+from fluvial.operations.snapshots.model import RestoredTable, Snapshot
+from fluvial.operations.snapshots.records import read_declaration_files
+from fluvial.operations.stores.losses import describe_losses, find_losses
+from fluvial.operations.stores.marks import has_marks_table
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.storage.cassandra import cassandra_errors, connected
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.transport.admin import KafkaAdmin, existing_topics
+
+
+def load_catalog_of(settings: Settings, snapshot: Snapshot) -> Catalog:
+    """Return the present declarations, which must include those of a snapshot. Blocking.
+
+    Raises:
+        StorageError: they don't. Those of the snapshot are in a new folder then.
+    """
+    try:
+        catalog = load_catalog(settings)
+    except (SettingsError, PipelineError, SchemaError) as error:
+        problem = error.message
+    else:
+        # After an upgrade, the same texts may have other digests.
+        texts = sorted(snapshot.declarations.values())
+        has_same_texts = bool(texts) and texts == sorted(read_declaration_files(settings).values())
+        differences = [] if has_same_texts else list(list_other_declarations(snapshot, catalog))
+        if not differences:
+            return catalog
+        problem = f"the snapshot has another declaration of {', '.join(differences)}"
+    raise StorageError(
+        f"nothing was restored: {problem}", hint=f"{export_declarations(snapshot)}; then repeat this command"
+    )
+
+
+class Restore:
+    """One run, which returns to a snapshot, or else to the newest data. Blocking; methods raise `FluvialError`.
+
+    Attributes:
+        tables: those that are rebuilt from other rows than their present ones.
+    """
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, backup: FileStorage | None, snapshot: Snapshot | None
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._snapshot = snapshot
+        self._survey = survey = Survey(settings, catalog, backup)
+        if snapshot is not None and snapshot.summary.erasure_number < survey.erasure_number:
+            raise StorageError(
+                f"snapshot {snapshot.summary.id} is older than an erasure, and could bring the id back",
+                hint="choose a later one of `fluvial storage snapshots`",
+            )
+        with Registry(settings.registry) as registry:
+            subjects = {name: f"{table.topic}-value" for name, table in catalog.tables.items()}
+            self._schemas = {name: next(read_table_schemas(registry, one), {}) for name, one in subjects.items()}
+        self._damaged_steps = survey.list_damaged_steps()
+        self.tables = survey.choose_tables() if snapshot is None else self._choose_undone_tables(snapshot)
+        self._empty_servers = list(self._find_empty_servers())
+        self._losses = [] if self._empty_servers else describe_losses(find_losses(settings, catalog))
+
+    @property
+    def needs_setup(self) -> bool:
+        """Whether a server or the storage is empty. A wrong setting looks the same, so the user must confirm that."""
+        return bool(self._empty_servers) or self._survey.replaces_storage
+
+    def describe(self) -> Iterator[str]:
+        """Yield what is lost, and what happens about it."""
+        survey = self._survey
+        for name in survey.list_undeclared_tables():
+            yield f"Table {name} is not declared, and is not restored."
+        yield from self._empty_servers
+        if survey.is_storage_lost:
+            yield f"{survey.storage} is lost, and will be set up again. Make sure that storage.url is right and mounted."
+        elif survey.replaces_storage:
+            advice = "If the files were moved, correct storage.url instead."
+            yield f"{survey.storage} is outdated, and will become the current storage. {advice}"
+        if survey.replacements:
+            yield f"Lost files that are copied from the backup: {len(survey.replacements):,}."
+        yield from (f"Lost: {loss}." for loss in self._losses)
+        for name, table in self.tables.items():
+            rows = sum(partition.component.get("rows", 0) for partition in table.partitions)
+            yield f"Table {name} gets {rows:,} rows from {table.origin}, and the later records that Kafka has."
+        if self.tables and (self._snapshot is None or self.needs_setup):
+            yield "Afterwards, repeat any erasures that are newer than these rows, or that Kafka has lost."
+
+    def prepare(self) -> list[str]:
+        """Create what is missing on the servers and in the storage. Return the folders whose lists are written again."""
+        settings = self._settings
+        group = settings.worker.group
+        if self._survey.replaces_storage and KafkaAdmin.connect(settings.kafka).describe_group(group).members:
+            raise StorageError(f"workers of the group {group} are running", hint="stop them, and repeat the restore")
+        if self._empty_servers:
+            kafka = with_kept_partitions(settings, self._catalog, self._count_partitions()).kafka
+            provision(kafka, settings.registry, settings.cassandra, group, self._catalog)
+        return self._survey.repair_storage()
+
+    def extend_options(self, options: PlanOptions) -> PlanOptions | None:
+        """Return the options of the `fluvial apply` that must follow; None if nothing is left to do."""
+        survey = self._survey
+        restored_steps = {TABLE_PREFIX + name for name in self.tables}
+        restored_steps |= {view.name for view in self._catalog.views if view.tables.keys() & self.tables.keys()}
+        rebuilt_steps = tuple(name for name in self._damaged_steps if name not in restored_steps)
+        is_unfinished = any(rebuild.is_unfinished for rebuild in survey.deployment.rebuilds.values())
+        has_lost_state = self._empty_servers or self._losses or survey.has_lost_checkpoints
+        if self._snapshot or self.tables or rebuilt_steps or is_unfinished or has_lost_state:
+            return replace(options, rebuild=rebuilt_steps, restored=self.tables, forgets_gaps=False)
+        return None
+
+    def _choose_undone_tables(self, snapshot: Snapshot) -> dict[str, RestoredTable]:
+        present = self._survey.present.values()
+        intact = [partition for partition in present if TABLE_PREFIX + partition.name not in self._damaged_steps]
+        return Undo(snapshot, self._catalog, self._survey.deployment, self._schemas).choose_tables(intact)
+
+    def _count_partitions(self) -> Mapping[str, int]:
+        """Return how many partitions the topic of each stored table has had."""
+        tables = self._catalog.tables
+        restored = (partition for table in self.tables.values() for partition in table.partitions)
+        partitions = [*self._survey.present.values(), *restored]
+        return {tables[one.name].topic: one.partitions for one in partitions if one.name in tables}
+
+    def _find_empty_servers(self) -> Iterator[str]:
+        settings = self._settings
+        table_topics = sorted(self._count_partitions())
+        topics = {*table_topics, settings.kafka.topic(checkpoint_topic(settings.worker.group))}
+        if missing_topics := sorted(topics - existing_topics(settings.kafka)):
+            yield f"Kafka lacks {', '.join(missing_topics)}. All missing topics will be created."
+        with Registry(settings.registry) as registry:
+            unregistered_topics = [topic for topic in table_topics if not registry.has_subject(f"{topic}-value")]
+        for topic in unregistered_topics:
+            self._require_no_records(topic)
+        if unregistered_topics:
+            yield f"The registry lacks the schemas of {', '.join(unregistered_topics)}. They will be registered."
+        with cassandra_errors(), connected(settings.cassandra, "read") as session:
+            if not has_marks_table(session, settings.cassandra.keyspace):
+                yield f"Cassandra lacks the tables of {settings.cassandra.keyspace}. They will be created."
+
+    def _require_no_records(self, topic: str) -> None:
+        """A new registry gives the ids in old records to other schemas, so these would be misread."""
+        log = self._survey.logs.get(topic)
+        if log is not None and log.first_offsets != log.end_offsets:
+            raise StorageError(
+                f"the registry has lost the schemas with which the records of {topic} are written",
+                hint="restore the registry from its own backup. Without one, delete that topic and repeat this command: "
+                "the table keeps the rows that it has stored",
+            )

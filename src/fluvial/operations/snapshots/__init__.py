@@ -1,0 +1,8 @@
+"""A *snapshot* is an immutable copy of the checkpoints of tables and views. It shares their files, and needs no Kafka.
+
+model      what it consists of
+folder     how `storage.url` and backups store it
+capture    reads one from the running deployment
+records    what Kafka remembers for the next one
+keeper     takes and removes those in `storage.url`, and keeps their files
+"""

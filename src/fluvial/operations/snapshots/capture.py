@@ -1,0 +1,164 @@
+"""Reads a snapshot from the newest checkpoints, without a pause of the workers. All functions block, and write nothing."""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from fluvial.errors import LostFileError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import RegistryUnavailableError
+from fluvial.operations.provision.table_subjects import read_table_schemas
+from fluvial.operations.snapshots.folder import format_id
+from fluvial.operations.snapshots.model import (
+    SavedCheckpoint,
+    Snapshot,
+    SnapshotSummary,
+    TableSummary,
+    choose_tables,
+    group_by_table,
+)
+from fluvial.operations.snapshots.records import read_applied_declarations
+from fluvial.plan.digests import SELECT_OF
+from fluvial.settings import Settings
+from fluvial.storage.log.bounds import Log, read_logs
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, read_topic, select_newest
+from fluvial.stream_apps.checkpoints.segments import replace_segments
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
+from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
+from fluvial.stream_apps.rebuilds import list_needed_seeds
+from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
+from fluvial.stream_apps.views.messages.deletion_marks import DELETION_HEADER
+from fluvial.stream_apps.views.tables.history import TableHistory, find_accepted_retention
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.ranges import read_range
+from fluvial.transport.record_batches import TICK_HEADER
+
+# In the first partition of the checkpoint topic. Its value is the time of the last erasure in epoch ms, but always grows.
+ERASURE_KEY = "@erasure|number"
+# So many records after a checkpoint are searched for one that is not a mark.
+SEARCHED_RECORDS = 1_000
+
+
+def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) -> Snapshot:
+    """Return the present state. Nothing keeps its files yet.
+
+    Raises:
+        FluvialError: Kafka or the storage does not answer.
+    """
+    # First, so that an erasure during the other reads outdates the snapshot.
+    erasure_number = read_erasure_number(settings, store)
+    now = time.time()
+    taken_ms = int(1_000 * now)
+    deployment = read_deployment(settings)
+    checkpoints = load_checkpoints(settings, store, deployment)
+    logs = read_logs(settings, sorted({one.topic for one in checkpoints})) if checkpoints else {}
+    tables = group_by_table(choose_tables(checkpoints, deployment).values())
+    times = [_find_complete_time(settings, own, logs.get(own[0].topic, Log()), taken_ms) for own in tables.values()]
+    summary = SnapshotSummary(
+        id=format_id(now),
+        reason=reason,
+        taken_ms=taken_ms,
+        complete_through_ms=None if None in times else min(filter(None, times), default=taken_ms),
+        erasure_number=erasure_number,
+        tables={name: _summarize_table(partitions, deployment) for name, partitions in tables.items()},
+    )
+    declarations = read_applied_declarations(settings)
+    return Snapshot(summary, deployment, declarations, _read_schemas(settings, tables), logs, checkpoints)
+
+
+def read_erasure_number(settings: Settings, store: CheckpointStore) -> int:
+    """Return the value of `ERASURE_KEY`, or 0."""
+    key = ERASURE_KEY.encode()
+    records = read_topic(settings.kafka, store.topic, {0: (0, None)})
+    return max((int(record.value or 0) for record in records if record.key == key), default=0)
+
+
+def load_checkpoints(settings: Settings, store: CheckpointStore, deployment: DeploymentRecord) -> list[SavedCheckpoint]:
+    """Return all from which workers would continue tables and views."""
+    places = [
+        place
+        for place, manifest in select_newest(read_all_checkpoints(settings)).items()
+        if not place.is_seed or place.topic in list_needed_seeds(deployment, place.topic.partition("@")[0])
+        if _select_sql_components(manifest.values)
+    ]
+    checkpoints = [
+        SavedCheckpoint(
+            place.topic.partition("@")[0],
+            place.partition,
+            "seed" if place.is_seed else "checkpoint",
+            {**state, "components": replace_segments(_select_sql_components(state))},
+        )
+        for group in store.load_in_groups(sorted(places, key=str))
+        for place, state in group.items()
+        if state is not None
+    ]
+    return [*checkpoints, *(_load_other_lists(store.storage, checkpoints) if store.storage else ())]
+
+
+def _select_sql_components(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out pipelines, whose state is large, and has no files to share."""
+    descriptions = state.get("declared", {})
+    return {
+        name: component
+        for name, component in state["components"].items()
+        if name.startswith(TABLE_PREFIX)
+        or SELECT_OF + name in descriptions.get(name, {})
+        or not component.keys().isdisjoint((SHARES, SOURCE_HISTORY))
+    }
+
+
+def _load_other_lists(storage: FileStorage, checkpoints: Sequence[SavedCheckpoint]) -> Iterator[SavedCheckpoint]:
+    known_folders = {
+        storage.table_folder(table.name, one.partition) for one in checkpoints for table in one.list_tables()
+    }
+    for folder in sorted(set(storage.list_table_folders()) - known_folders):
+        with suppress(LostFileError):  # the partition has no state then, which its readers notice
+            if table := read_list(storage, folder):
+                yield SavedCheckpoint(table.topic, table.partition, "list", table.as_checkpoint())
+
+
+def _summarize_table(partitions: Sequence[ListedTable], deployment: DeploymentRecord) -> TableSummary:
+    histories = [TableHistory.from_json(one.component["history"]) for one in partitions]
+    return TableSummary(
+        rows=sum(one.component.get("rows", 0) for one in partitions),
+        types={name: sql_type for history in histories for name, sql_type in history.types.items()},
+        retention_ms=find_accepted_retention(partitions[0].name, histories, deployment),
+    )
+
+
+def _read_schemas(settings: Settings, tables: Mapping[str, Sequence[ListedTable]]) -> dict[str, Mapping[str, Any]]:
+    schemas = {}
+    # Workers and backups need no permission for these subjects.
+    with suppress(RegistryUnavailableError), Registry(settings.registry) as registry:
+        for name, partitions in tables.items():
+            if schema := next(read_table_schemas(registry, f"{partitions[0].topic}-value"), None):
+                schemas[name] = schema
+    return schemas
+
+
+def _find_complete_time(settings: Settings, partitions: Sequence[ListedTable], log: Log, taken_ms: int) -> int | None:
+    """Return the time of the first record that a table lacks; None if the log does not continue the table."""
+    topic = partitions[0].topic
+    if not log.end_offsets or any(one.topic_id not in ("", log.topic_id) for one in partitions):
+        return None
+    stored_offsets = {one.partition: one.component["next_offset"] for one in partitions}
+    offsets = {number: stored_offsets.get(number, first) for number, first in enumerate(log.first_offsets)}
+    if not all(log.first_offsets[number] <= offset <= log.end_offsets[number] for number, offset in offsets.items()):
+        return None
+    unfinished = [(topic, number) for number, offset in offsets.items() if offset < log.end_offsets[number]]
+    stable_ends = KafkaAdmin.connect(settings.kafka).last_stable_offsets(unfinished) if unfinished else {}
+    ranges = {
+        number: (offsets[number], min(end, offsets[number] + SEARCHED_RECORDS))
+        for (_, number), end in stable_ends.items()
+        if offsets[number] < end
+    }
+    complete_ms = taken_ms
+    for number, record in read_range(settings.kafka, topic, ranges) if ranges else ():
+        is_mark = record.value is None and TICK_HEADER in dict(record.headers)
+        may_precede_events = ranges[number][1] < stable_ends[topic, number]
+        if not is_mark or DELETION_HEADER in dict(record.headers) or may_precede_events:
+            complete_ms = min(complete_ms, record.timestamp)
+    return complete_ms

@@ -1,0 +1,140 @@
+"""Takes and removes the snapshots in ``storage.url``.
+
+A snapshot keeps its files as a checkpoint does, by links in the checkpoint topic. So the removal of files needs no request for
+snapshots, and workers of 0.4 respect them too. The folder decides: links that do not fit it are written again, or deleted.
+"""
+
+import time
+from collections import defaultdict
+from collections.abc import Iterable
+
+from fluvial.declare.durations import DAY_MS
+from fluvial.errors import StorageError
+from fluvial.operations.snapshots.capture import ERASURE_KEY, capture_snapshot, read_erasure_number
+from fluvial.operations.snapshots.folder import SnapshotFolder
+from fluvial.operations.snapshots.model import SnapshotSummary
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.links import link_key, pack_link
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints
+from fluvial.stream_apps.checkpoints.reading import read_topic
+from fluvial.stream_apps.checkpoints.segments import FILES_PER_LINK
+from fluvial.stream_apps.checkpoints.storage import FileStorage, locate_partition
+from fluvial.stream_apps.checkpoints.store import CheckpointStore
+from fluvial.transport.admin import count_partitions
+from fluvial.transport.messages import write_records
+
+_LINK_PREFIX = "@snapshot|"
+
+
+class FilesElsewhereError(StorageError):
+    """A snapshot is not possible yet, because some files are in Kafka or in a former folder."""
+
+
+def open_keeper(settings: Settings) -> "SnapshotKeeper | None":
+    """Return None without ``storage.url``, and if the deployment has no folder there. Blocking."""
+    topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    if not settings.storage.url or not (partitions := count_partitions(settings.kafka, topic)):
+        return None
+    store = open_checkpoints(settings)
+    if store.storage is None or not store.storage.has_marker():
+        return None
+    store.check_storage()
+    return SnapshotKeeper(settings, store, store.storage, partitions)
+
+
+class SnapshotKeeper:
+    """The snapshots of a deployment. Several processes may have one. Blocking; methods raise `FluvialError`."""
+
+    def __init__(self, settings: Settings, store: CheckpointStore, storage: FileStorage, partitions: int) -> None:
+        self.folder = SnapshotFolder(storage)
+        self._settings = settings
+        self._store = store
+        self._partitions = partitions
+
+    def take(self, reason: str) -> SnapshotSummary | None:
+        """Take a snapshot. Return None if they are switched off, or no table is stored."""
+        if not self._settings.storage.snapshot_days:
+            return None
+        storage = self.folder.storage
+        snapshot = capture_snapshot(self._settings, self._store, reason)
+        if not snapshot.summary.tables:
+            return None
+        if not all(map(storage.owns, snapshot.files)):
+            raise FilesElsewhereError(f"workers have not moved all files to {storage} yet", hint="let them run")
+        # Until the links are written, the grace period keeps the files.
+        self.folder.begin(snapshot, storage.root)
+        self._write_links(snapshot.summary.id, snapshot.files)
+        self.folder.finish(snapshot.summary)
+        return snapshot.summary
+
+    def remove_expired(self) -> None:
+        """Remove the snapshots that are too old. Workers then remove the files that nothing else needs."""
+        if expired_ids := self.folder.list_expired(_now_ms(), self._settings.storage.snapshot_days):
+            self.folder.delete(expired_ids)
+            self._settle_links()
+
+    def remove_for_erasure(self) -> None:
+        """Remove all snapshots, and outdate those that are being taken or are in backups."""
+        number = max(_now_ms(), read_erasure_number(self._settings, self._store) + 1)
+        write_records(self._settings.kafka, self._store.topic, {ERASURE_KEY: b"%d" % number}, 0)
+        self.folder.delete(self.folder.list_ids())
+        self.folder.delete_fragments()
+        self._settle_links()
+
+    def tend(self) -> int:
+        """Do all periodic work, and return when the next snapshot is due or expires (epoch ms)."""
+        days = self._settings.storage.snapshot_days
+        self.folder.delete(self.folder.list_before_erasure(read_erasure_number(self._settings, self._store)))
+        self.folder.delete(self.folder.list_expired(_now_ms(), days))
+        self._settle_links()
+        summaries = self.folder.list_summaries()
+        if not summaries or summaries[-1].taken_ms + DAY_MS <= _now_ms():
+            summaries += filter(None, [self.take("daily")])
+        last_ms = summaries[-1].taken_ms if summaries else _now_ms()
+        return min([last_ms + DAY_MS, *(summary.compute_expiry_ms(days) for summary in summaries)])
+
+    def _name_owner(self, snapshot_id: str) -> str:
+        """With further partitions, the links of a file belong in another one."""
+        return f"{_LINK_PREFIX}{snapshot_id}/{self._partitions}"
+
+    def _write_links(self, snapshot_id: str, paths: Iterable[str]) -> None:
+        paths_by_partition = defaultdict(list)
+        for path in sorted(paths):
+            paths_by_partition[locate_partition(path)[1] % self._partitions].append(path)
+        owner = self._name_owner(snapshot_id)
+        for partition, own_paths in paths_by_partition.items():
+            links = {
+                link_key(owner, first).decode(): pack_link(own_paths[first : first + FILES_PER_LINK])
+                for first in range(0, len(own_paths), FILES_PER_LINK)
+            }
+            write_records(self._settings.kafka, self._store.topic, links, partition)
+
+    def _settle_links(self) -> None:
+        # The topic before the folder: a snapshot that is being taken is in the folder before it has links.
+        links = self._read_links()
+        ids_by_owner = {self._name_owner(snapshot_id): snapshot_id for snapshot_id in self.folder.list_ids()}
+        self.folder.storage.require_marker()  # an unmounted directory looks empty
+        for owner in sorted(ids_by_owner.keys() - links.values()):  # as after Kafka was set back
+            snapshot_id = ids_by_owner[owner]
+            self._write_links(snapshot_id, (file.name for file in self.folder.read_files(snapshot_id)))
+        tombstones = defaultdict[int, dict[str, None]](dict)
+        for (partition, key), owner in links.items():
+            if owner not in ids_by_owner:
+                tombstones[partition][key] = None
+        for partition, values in tombstones.items():
+            write_records(self._settings.kafka, self._store.topic, values, partition)
+
+    def _read_links(self) -> dict[tuple[int, str], str]:
+        """Return the owners of the links of snapshots, by partition and key."""
+        spans = dict.fromkeys(range(self._partitions), (0, None))
+        exists = {
+            (record.partition, record.key.decode()): record.value is not None
+            for record in read_topic(self._settings.kafka, self._store.topic, spans)
+            if record.key.startswith(_LINK_PREFIX.encode())
+        }
+        return {(partition, key): key.rpartition("|")[0] for partition, key in exists if exists[partition, key]}
+
+
+def _now_ms() -> int:
+    return int(1_000 * time.time())

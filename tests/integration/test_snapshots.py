@@ -1,0 +1,171 @@
+"""Undo, erasure, backups and recovery with snapshots, as docs/storage.md describes them."""
+
+import asyncio
+import re
+import shutil
+import time
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from fluvial.operations.provision.topics import delete_topics
+from fluvial.operations.snapshots import capture, keeper
+from fluvial.run.snapshot_tasks import SnapshotTasks
+from fluvial.stream_apps.checkpoints.opening import remove_unused_files
+from fluvial.transport.admin import admin_client, existing_topics
+from support.commands import Commands, environment
+from support.deployment import configured, separate_deployment
+from support.minio import minio_server
+from support.view_deployments import deployed_views
+
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+NOW = datetime.now(UTC)
+ORDERS = """
+CREATE TABLE orders (id BIGINT NOT NULL, customer VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, cents BIGINT)
+WITH (key = 'customer', time = 't', identity = 'id');
+CREATE MATERIALIZED VIEW spent AS SELECT customer, count(*) AS n, sum(cents)::BIGINT AS cents FROM orders GROUP BY ALL;
+"""
+NOTES = """
+CREATE TABLE notes (id BIGINT PRIMARY KEY, author VARCHAR);
+CREATE MATERIALIZED VIEW notes_copy AS SELECT id, author FROM notes;
+"""
+# So many that each partition gets a file.
+MANY_ORDERS = 4_000
+
+
+def order(views, first, end):
+    rows = [
+        {"id": number, "customer": "abcdefg"[number % 7], "t": NOW - timedelta(days=3), "cents": 2**30 + number}
+        for number in range(first, end)
+    ]
+    views.publish("orders", rows)
+
+
+def store_and_expire(views):
+    views.catch_up()
+    views.expire([table.topic for table in views.catalog.tables.values()])
+
+
+@pytest.fixture
+def views(cluster_settings, tmp_path):
+    cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
+    with deployed_views(cluster, tmp_path, ORDERS + NOTES) as views:
+        order(views, 0, MANY_ORDERS)
+        views.publish("notes", [{"id": 1, "author": "ada"}])
+        store_and_expire(views)
+        yield views
+
+
+def apply(views, sql):
+    """Return the arguments of the printed undo."""
+    (views.commands.folder / "views.sql").write_text(sql)
+    output = views.commands.run("apply", "--yes", "--drop-removed").out
+    return re.search(r"fluvial (storage restore --snapshot \S+)", output)[1].split()
+
+
+def list_ids(views, *source):
+    return re.findall(r"\d{8}-\d{6}-\d{6}", views.commands.run("storage", "snapshots", *source).out)
+
+
+def test_rounding_type_and_dropped_table_are_undone(views, tmp_path):
+    run = views.commands.run
+    mistake = ORDERS.replace("cents BIGINT", "cents FLOAT") + NOTES
+    order(views, -10, 0)
+    undo = apply(views, mistake)
+    assert views.differences().keys() == {"spent"}
+    asyncio.run(remove_unused_files(views.settings))
+
+    advice = run(*undo, "--yes", code=1).err
+    assert (tmp_path / "views.sql").read_text() == mistake
+    saved_file, own_file = re.search(r"copy (\S+) to (\S+);", advice).groups()
+    shutil.copy(tmp_path / saved_file, own_file)
+    assert "--yes" in run(*undo, code=1).err
+    assert "Unchanged: notes_copy" in run(*undo, "--yes").out
+    assert views.differences() == {}
+    assert "No changes" in run("plan").out
+
+    undo = apply(views, NOTES)
+    shutil.copy(tmp_path / saved_file, own_file)
+    order(views, -20, -10)
+    run(*undo, "--yes")
+    assert views.differences() == {}
+
+    views.expire([views.catalog.tables["orders"].topic])
+    assert re.search(r"up to \d+ records that Kafka has deleted since", run(*undo, "--yes", code=1).out)
+    Path(own_file).write_text(ORDERS.replace("cents BIGINT", "cents BIGINT, note VARCHAR") + NOTES)
+    run("apply")
+
+
+def test_erasure_reaches_a_dropped_table_in_snapshots_and_backups(views, tmp_path):
+    run = views.commands.run
+    run("storage", "backup", "backup")
+    undo = apply(views, NOTES)
+    run("storage", "backup", "backup")
+    first_id, _ = list_ids(views, "backup")
+    assert list(tmp_path.glob("backup/tables/orders/*/*.parquet"))
+
+    assert "dropped table orders" in run("erase", "--key", "customer=a", "--yes").out
+    [new_id] = list_ids(views)
+    assert new_id > undo[-1]
+    (tmp_path / "views.sql").write_text(ORDERS + NOTES)
+    assert "has no snapshot" in run(*undo, "--yes", code=1).err
+    assert "older than an erasure" in run("storage", "restore", "backup", "--snapshot", first_id, code=1).err
+    assert "before an erasure were removed: 2" in run("storage", "backup", "backup").out
+    assert not [path for path in tmp_path.glob("**/tables/orders/**/*") if path.is_file()]
+
+
+def test_workers_keep_a_week_of_snapshots_and_report_the_backup(views, monkeypatch):
+    views.commands.run("storage", "backup", "backup")
+    assert "0.0 hours old" in views.commands.run("doctor", code=None).out
+    start = now = time.time()
+    clock = SimpleNamespace(time=lambda: now)
+    monkeypatch.setattr(keeper, "time", clock)
+    monkeypatch.setattr(capture, "time", clock)
+    plans = views.catalog.plans()
+    context = SimpleNamespace(
+        clients=SimpleNamespace(is_simulated=True, wall_clock=clock.time),
+        factory=SimpleNamespace(plans=plans),
+        stages={topic: SimpleNamespace(plan=plan, partition=0) for topic, plan in plans.items()},
+    )
+    tasks = SnapshotTasks(SimpleNamespace(context=context), views.settings)
+    for days, count in ((0, 1), (0.5, 1), (1.1, 2), (7.1, 2), (15, 1)):
+        now = start + days * 86_400
+        asyncio.run(tasks._poll())
+        assert len(list_ids(views)) == count
+    [metric] = tasks.collect_metrics()
+    assert NOW.timestamp() < metric.samples[()] < start
+
+
+def test_lost_kafka_is_restored_from_the_newer_storage_and_only_once(views):
+    run = views.commands.run
+    run("storage", "backup", "backup")
+    order(views, -10, 0)
+    views.catch_up()
+    kafka = views.settings.kafka
+    delete_topics(admin_client(kafka), [name for name in existing_topics(kafka) if name.startswith(kafka.topic_prefix)])
+    assert "the folder of the lost deployment" in run("storage", "restore", code=1).err
+
+    run("storage", "restore", "backup", "--yes")
+    order(views, -20, 10)
+    store_and_expire(views)
+    assert "are intact" in run("storage", "restore", "backup", "--yes").out
+    assert views.differences() == {}
+
+
+def test_backup_in_s3_is_restored_into_new_deployments(views, tmp_path):
+    with minio_server(tmp_path / "minio") as minio:
+        Commands({**views.commands.environment, **minio.environment}, tmp_path).run("storage", "backup", minio.url)
+        cluster = configured(views.settings, storage={"url": f"{minio.url}-new"})
+        for has_early_workers in (False, True):
+            with separate_deployment(cluster, "restored") as settings:
+                run = Commands(environment(settings, **minio.environment), tmp_path).run
+                if has_early_workers:
+                    run("init")
+                    run("sql", "INSERT INTO orders VALUES (-1, 'a', now(), 1)")
+                    run("run", "--until-caught-up")
+                run("storage", "restore", minio.url, "--yes")
+                assert f"n={MANY_ORDERS + has_early_workers}" in run("sql", "SELECT 'n=' || sum(n) FROM spent").out
+                assert "ada" in run("sql", "FROM notes_copy").out
