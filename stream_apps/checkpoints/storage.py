@@ -2,6 +2,7 @@
 
     GROUP/ID/tables/NAME/partition=N/     the files of a table, and its lists (`table_lists`)
     GROUP/ID/state/partition=N/           those of views, by the partition of the checkpoint topic
+    GROUP/ID/views/NAME/                  the saved rows of a view, which no checkpoint links (`views.saved.folder`)
     GROUP/ID/_deployment                  the *marker*: all processes have agreed on this folder (`registration`)
     GROUP/ID/_stamps/                     what tells this folder from its earlier copies (`stamps`)
 

@@ -45,6 +45,7 @@ def verify() -> None:
     Example: fluvial storage verify
     """
     from fluvial.operations.files.checking import FileChecker
+    from fluvial.operations.files.saved_rows import verify_saved_rows
     from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
     from fluvial.stream_apps.checkpoints.storage import LOST_HINT
 
@@ -56,6 +57,7 @@ def verify() -> None:
         problems = [f"{lost.owner}: {lost.problem}" for lost in checker.find_lost_files(settings, store)]
         if store.storage is not None:
             problems += checker.find_damaged_lists(store.storage).values()
+            problems += verify_saved_rows(store.storage)
     if problems:
         typer.echo("\n".join(problems))
         raise LostFileError("files are missing or damaged", hint=LOST_HINT)

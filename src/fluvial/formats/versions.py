@@ -81,6 +81,7 @@ STORAGE_FOLDER = StoredFormat("storage folder", 1)
 TABLE_LIST = StoredFormat("table list", 3, error_class=UnknownListFormatError)
 SNAPSHOT = StoredFormat("snapshot", 1)
 ROW_FILE = StoredFormat("row file", 3)
+VIEW_LIST = StoredFormat("view list", 1)
 
 # In Cassandra.
 VIEW_LAYOUT = StoredFormat("view layout", 1)

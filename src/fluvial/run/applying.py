@@ -21,7 +21,7 @@ from fluvial.operations.provision.table_subjects import register_as_latest, with
 from fluvial.operations.provision.tables import DDL_SECONDS
 from fluvial.operations.provision.topics import delete_topics, ensure_topics, topic_specs
 from fluvial.operations.rebuild import ChangeError, UnfinishedError
-from fluvial.operations.rebuild.changes import ChangePlan
+from fluvial.operations.rebuild.changes import ChangePlan, Refill
 from fluvial.operations.rebuild.deployed import Deployed, delete_checkpoints, delete_unused_seeds, read_deployed
 from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
 from fluvial.operations.rebuild.progress import RebuildProgress
@@ -101,9 +101,10 @@ class Application:
         """
         self._plan.require_applicable()
         needs_revision = bool(self._plan.notes) or any(
-            change.action not in ("finish", "configure") for change in self._plan.changes
+            change.action not in ("finish", "configure", "restore") for change in self._plan.changes
         )
         self._settings = with_kept_partitions(self._settings, self._catalog)
+        self._refill_tables()
         self._restore_retentions()
         self._store_seeds()
         for change in self._plan.copies:
@@ -132,6 +133,7 @@ class Application:
             else:
                 self._announce()
             failpoints.hit("apply.after-start")
+        self._confirm_refills([refill for refill in self._plan.refills if not refill.is_exact])
 
     def finish(self) -> Applied:
         """Wait for the rows, repeat replays, and delete the rows that were not written again.
@@ -144,6 +146,7 @@ class Application:
         views = self._views_with_status("log")
         tables = self._tables_with_status("log")
         if not steps and not views and not tables:
+            self._save_tables()
             self._clean_up()
             return self._applied
         pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, PlannedPipeline)]
@@ -167,10 +170,38 @@ class Application:
         if alert_views:
             self._hand_over_alerts(alert_views)
         self._wait_for_sinks()
+        self._save_tables()
         self._advance("log", "done")
         self._record()
         self._clean_up()
         return self._applied
+
+    # --- rows that cannot be computed again
+
+    def _refill_tables(self) -> None:
+        if refills := self._plan.refills:
+            from fluvial.stream_apps.views.rebuild.refill import refill_tables  # loads DuckDB
+
+            self._applied.notes += refill_tables(self._settings, self._catalog, refills, self._report)
+            self._confirm_refills([refill for refill in refills if refill.is_exact])
+
+    def _confirm_refills(self, refills: Sequence[Refill]) -> None:
+        if refills:
+            from fluvial.stream_apps.views.rebuild.refill import confirm_refills  # loads DuckDB
+
+            confirm_refills(self._settings, refills)
+
+    def _save_tables(self) -> None:
+        if views := [view for view in self._catalog.views if view.name in self._plan.saved_views]:
+            from fluvial.stream_apps.views.rebuild.saved_rows import save_tables  # loads DuckDB
+
+            save_tables(self._settings, views, self._names_with_status("log"), self._report)
+
+    def _drop_saved_rows(self) -> None:
+        if self._plan.dropped_topics and self._settings.storage.url:
+            from fluvial.stream_apps.views.rebuild.saved_rows import drop_saved_rows  # loads DuckDB
+
+            drop_saved_rows(self._settings, self._plan.dropped_tables)
 
     # --- stored tables
 
@@ -302,6 +333,7 @@ class Application:
         self._report(ProgressStep("tables", "altering tables, topics and schemas"))
         used_topics = [s.kafka.topic(SHARED_SHUFFLE_TOPIC)] if self._deployment.live_former_views else []
         delete_checkpoints(s, [*rekeyed, *(topic for topic in self._plan.lost_topics if topic not in used_topics)])
+        self._drop_saved_rows()
         delete_topics(self._admin, [*rekeyed, *self._plan.dropped_topics])
         for copy in self._new_copies.values():
             copy.delete()

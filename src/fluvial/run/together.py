@@ -27,6 +27,7 @@ from fluvial.sinks.app import Sink
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
+from fluvial.stream_apps.views.saved.task import RowSaver
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.gaps import AcceptedGaps
@@ -135,7 +136,11 @@ async def _run_bounded(
 
         endings = [asyncio.create_task(catch_up()), asyncio.create_task(outlast_traffic())]
         await run_apps([worker.app, *(sink.apps if sink.topics else ())], *endings)
-    return any(ending.done() and not ending.cancelled() for ending in endings)
+    has_caught_up = any(ending.done() and not ending.cancelled() for ending in endings)
+    for extension in worker.context.extensions:
+        if has_caught_up and isinstance(extension, RowSaver):
+            await extension.save_all_views()
+    return has_caught_up
 
 
 @asynccontextmanager

@@ -49,6 +49,7 @@ from fluvial.stream_apps.views.deployment.shuffle_starts import settle_shuffle_s
 from fluvial.stream_apps.views.rebuild.edits.required_columns import add_required_columns
 from fluvial.stream_apps.views.rebuild.edits.unapplied import UnappliedEdits
 from fluvial.stream_apps.views.rebuild.plan_versions import settle_versions
+from fluvial.stream_apps.views.saved.task import RowSaver
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.views.scheduling.trimming import TopicTrimmer
 from fluvial.stream_apps.warm_up import warm_up
@@ -166,6 +167,7 @@ def building_worker(
                 ViewTasks,
                 pipeline_tasks,
                 partial(TopicTrimmer, settings=settings),
+                partial(RowSaver, settings=settings),
                 partial(SnapshotTasks, settings=settings),
             ),
             guard=guard,

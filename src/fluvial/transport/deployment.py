@@ -75,11 +75,12 @@ class AcceptedLoss:
     Attributes:
         kind: "deleted": the first records of the topic. "lost": records of which its offsets show nothing, as in a topic that was
             created again. "split": a key has records in several partitions. "former": only the replaced rows lack it.
-        topic: that of the table; empty for "former".
+            "frozen": rows that Cassandra has lost, and whose events have expired.
+        topic: that of the table; empty for "former", and the result topic for "frozen".
         description: continues the words "it lacks".
     """
 
-    kind: Literal["deleted", "lost", "split", "former"]
+    kind: Literal["deleted", "lost", "split", "former", "frozen"]
     topic: str
     description: str
 

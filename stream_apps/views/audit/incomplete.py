@@ -28,6 +28,9 @@ from fluvial.transport.groups import GroupProgress
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.sink_gaps import read_sink_gaps
 
+# Part of the description of each loss of frozen rows.
+CASSANDRA_LOSS = "that Cassandra has lost"
+
 
 @dataclass(frozen=True, slots=True)
 class IncompleteView:
@@ -44,6 +47,8 @@ class IncompleteView:
     @property
     def hint(self) -> str:
         """How to complete it."""
+        if all(CASSANDRA_LOSS in lack for lack in self.lacks):
+            return f"nothing can compute these rows again; `fluvial apply --rebuild {self.view}` ends this warning"
         return (
             f"`fluvial apply --rebuild {self.view}` completes it, if its tables or an archive (--archive) have all records. "
             f"{REPAIR_HINT}"

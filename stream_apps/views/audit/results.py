@@ -33,7 +33,7 @@ class AuditedView:
         differences: the first of these.
         not_compared: how many more differ for a reason that is no error, by that reason.
         doubts: why the audit cannot decide. If there are any, the differences need not be errors.
-        is_incomplete: a loss of its input was accepted, which the doubts describe. No row is compared.
+        is_incomplete: a loss of its input or of its rows is known, which the doubts describe. No row is compared.
     """
 
     view: str

@@ -2,13 +2,16 @@
 
 import asyncio
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+
+import pyarrow as pa
 
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.erase.remaining import Remaining
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.views.erase.tables import SubjectView
 from fluvial.stream_apps.views.messages.result_records import publish_deletions
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
@@ -20,6 +23,9 @@ from fluvial.stream_apps.views.plan.results import view_schema
 from fluvial.stream_apps.views.read.versions import VERSION
 from fluvial.stream_apps.views.results.rows import restore_rows
 from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
+from fluvial.stream_apps.views.saved.folder import retry_if_replaced
+from fluvial.stream_apps.views.saved.history import read_declared_history
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.publisher import Publisher
 
 
@@ -28,21 +34,31 @@ def delete_frozen_rows(settings: Settings, view: PlannedView, table: SubjectView
 
     The deletions are published first, so that the result topic and its archives lose these rows too.
     """
+    if not table.can_have_id:
+        return
     layout = view.layout
     frozen = Completeness(view, horizons, {}, int(1000 * time.time())).find_incomplete_rows()
     with Registry(settings.registry) as registry:
         schema = view_schema(layout)
         encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
 
-    async def delete() -> None:
+    async def delete(parts: Iterable[pa.Table]) -> None:
         async with Publisher(settings.kafka) as publisher:
-            for cells in filter(len, table.scan_rows(layout.cql_types)):
+            for cells in filter(len, parts):
                 rows = cells if frozen is None else cells.filter(find_frozen(restore_rows(layout, cells), frozen))
                 if len(rows):
                     await publish_deletions(publisher, encoder, view, rows, rows[VERSION].to_numpy() + 1)
                     table.delete_rows(rows.select([*layout.partition_key, *layout.clustering, VERSION]).to_pylist())
 
-    asyncio.run(delete())
+    def delete_from_history() -> None:
+        """If Cassandra has lost some of the rows, `fluvial apply` would bring them back."""
+        history = read_declared_history(settings, open_storage(settings, KafkaAdmin.connect(settings.kafka)), layout)
+        if history.saved.layout == layout:
+            with history.open_rows() as parts:
+                asyncio.run(delete(map(table.select_rows, parts)))
+
+    asyncio.run(delete(table.scan_rows(layout.cql_types)))
+    retry_if_replaced(delete_from_history)
 
 
 def list_frozen_remains(view: PlannedView, field: str, horizons: Mapping[str, int]) -> Iterator[Remaining]:

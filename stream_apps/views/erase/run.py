@@ -51,6 +51,7 @@ from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_m
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
+from fluvial.stream_apps.views.saved.folder import list_saved_views
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import MarkedViews
@@ -91,6 +92,7 @@ class ViewErasure:
         # The deployed views whose rows may have, or may have had, something of the id.
         self._affected: list[PlannedView] = []
         self._unreached: list[Remaining] = []
+        self._unreached_saved_rows: list[Remaining] = []
         self.awaited: list[PlannedView] = []
         self.awaited_tables: list[TableStep] = []
 
@@ -218,7 +220,8 @@ class ViewErasure:
     def remove_former_files(self) -> list[Remaining]:
         """Remove the files that the awaited tables and views have replaced. Return what has to stay for now."""
         steps: list[TableStep | PlannedView] = [*self.awaited_tables, *self.awaited]
-        return remove_former_files(self._settings, steps, self._mark_offsets) if steps else []
+        former_files = remove_former_files(self._settings, steps, self._mark_offsets) if steps else []
+        return [*former_files, *self._unreached_saved_rows]
 
     def finish(self) -> list[Found]:
         """Clean histories, the catalogue of series and tables without a view. Return the rows that still have the id."""
@@ -245,7 +248,27 @@ class ViewErasure:
             for view in self.awaited:
                 with open_history(view.result_topic, view.layout, registry) as history:
                     erase_history(self._settings.kafka, history, self._archives)
+        if self._settings.storage.url:
+            self._unreached_saved_rows = list(self._erase_saved_rows())
         return left
+
+    def _erase_saved_rows(self) -> Iterator[Remaining]:
+        from fluvial.stream_apps.views.erase.saved_rows import SavedRowErasure  # loads DuckDB
+
+        storage = open_storage(self._settings, KafkaAdmin.connect(self._settings.kafka))
+        assert storage is not None
+        views = {view.name: view for view in self._catalog.views}
+        field = self._subject.field
+        # A worker may be saving the first rows of a view just now.
+        expiring_names = [view.name for view in self.awaited if any(one.retention_ms for one in view.tables.values())]
+        for name in sorted({*list_saved_views(storage), *expiring_names}):
+            view = views.get(name)
+            columns = id_columns_of_view(view, field) if view else [field]
+            erasure = SavedRowErasure(self._settings, storage, name, self._subject, columns)
+            if view in self.awaited:
+                yield from erasure.follow_view()
+            elif view is None or any(table.name in view.tables for table in self._marked):
+                yield from erasure.delete_rows()
 
     def find_computed_alerts(self) -> frozenset[tuple[str, str]]:
         """Return the view and key of the alerts that name the id in a computed key column.

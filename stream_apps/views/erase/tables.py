@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 from cassandra.concurrent import execute_concurrent_with_args
 
+from fluvial.formats.columnar.records import Mask
 from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.operations.erase.tables import CONCURRENCY, DAY_MS
 from fluvial.operations.erase.topics import Subject, arrow_has_id
@@ -23,6 +24,15 @@ from fluvial.stream_apps.views.read.versions import VERSION, scan_versions
 from fluvial.stream_apps.views.results.layout import ViewLayout
 
 
+def find_rows_with_id(cells: pa.Table, columns: Iterable[str], ids: Iterable[str]) -> Mask:
+    """Return which rows have one of the ids in one of the columns."""
+    encoded_ids = [text.encode() for text in ids]
+    has_id = np.zeros(len(cells), np.bool_)
+    for name in columns:
+        has_id |= arrow_has_id(cells[name].combine_chunks(), encoded_ids)
+    return has_id
+
+
 class SubjectView:
     """One table of the session's keyspace, whose ``columns`` can have the id. Blocking; raises the driver's errors."""
 
@@ -33,6 +43,11 @@ class SubjectView:
         self._subject = subject
         self._ids = subject.ids
 
+    @property
+    def can_have_id(self) -> bool:
+        """Whether any of its columns can."""
+        return bool(self._columns)
+
     def find_rows(self) -> list[dict[str, Any]]:
         """Return the primary key and the version of each row with the id."""
         return [row for cells in self.scan_rows(()) for row in cells.to_pylist()]
@@ -41,10 +56,12 @@ class SubjectView:
         """Like `find_rows`, in parts and with further cells."""
         if not self._columns:
             return
-        ids = [text.encode() for text in self._ids]
         for cells in scan_versions(self._session, self._session.keyspace, self._layout, [*self._columns, *columns]):
-            has_id = np.any([arrow_has_id(cells[name].combine_chunks(), ids) for name in self._columns], axis=0)
-            yield cells.filter(pa.array(has_id))
+            yield self.select_rows(cells)
+
+    def select_rows(self, cells: pa.Table) -> pa.Table:
+        """Return those of some rows that have the id."""
+        return cells.filter(find_rows_with_id(cells, self._columns, self._ids))
 
     def delete_rows(self, rows: Iterable[Mapping[str, Any]]) -> None:
         """Delete the stored versions of such rows. A view that is declared again continues with higher ones."""

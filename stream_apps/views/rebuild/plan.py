@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from fluvial.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE
-from fluvial.operations.provision.alterations import compare_table
+from fluvial.operations.provision.alterations import TableChange, compare_table
 from fluvial.operations.provision.retention import find_short_retentions
 from fluvial.operations.provision.table_subjects import is_latest, list_later_versions
 from fluvial.operations.provision.topics import required_retentions
@@ -30,6 +30,7 @@ from fluvial.transport.deployment import AcceptedLoss, Rebuild
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput
+    from fluvial.stream_apps.views.rebuild.lost_table import LostTable
     from fluvial.stream_apps.views.rebuild.tables import TablePlanner
 
 _LOST_RECORDS = f"the stored table (`fluvial storage restore`), or `fluvial apply --incomplete`. {REPAIR_HINT}"
@@ -59,7 +60,14 @@ class Damage:
 class ViewPlanner:
     """Compares one view with what is deployed. Blocking; raises a `FluvialError` if a server does not answer."""
 
-    def __init__(self, view: PlannedView, sources: PlanSources, rebuilds: RebuildPlanner, options: PlanOptions) -> None:
+    def __init__(
+        self,
+        view: PlannedView,
+        sources: PlanSources,
+        rebuilds: RebuildPlanner,
+        options: PlanOptions,
+        lost_table: "LostTable | None" = None,
+    ) -> None:
         from fluvial.stream_apps.views.rebuild.edits.view_columns import ViewEdit  # loads DuckDB
 
         self.view = view
@@ -72,10 +80,16 @@ class ViewPlanner:
         spec = sources.catalog.results[view.name].spec
         self._table = compare_table(sources.rows.session, sources.settings.cassandra.keyspace, spec, self._generation)
         self._edit = ViewEdit.find(view, sources.rows)
+        self._lost_table = lost_table
+        if lost_table is not None and lost_table.refill.writes_rows:  # that comes first, and makes the table fit
+            self._table = TableChange()
+            self._edit = ViewEdit(view, view.layout)
         self._change_of_frozen_rows = self._edit.adjust_change(self._table) if self._edit else self._table
         self._has_state = has_state(view, sources.deployed)
         # Of rows that no checkpoint accounts for.
         self._generation_of_rows = None if self._has_state else sources.rows.highest_generation(view.name)
+        if lost_table is not None and not self._has_state:
+            self._generation_of_rows = max(self._generation_of_rows or 0, lost_table.refill.generation)
         self._is_new = not self._has_state and self._generation_of_rows is None
 
     @property
@@ -106,6 +120,8 @@ class ViewPlanner:
             reasons.append("it is declared again")
         elif not self._is_new:
             reasons.append("its table has rows, but the workers have no state of it")
+        if self._lost_table is not None and (reasons or not self._lost_table.refill.is_exact):
+            reasons.append(self._lost_table.reason)
         return reasons
 
     def choose_version(self, tables: "Sequence[TablePlanner]", digests: Collection[str]) -> PlannedView:
@@ -139,7 +155,8 @@ class ViewPlanner:
         raised_by = generation - self._sources.settings.worker.generation
         rebuild = self._rebuilds.plan_view(self.view, raised_by, [table.plan_input() for table in tables])
         inputs = " and ".join(f"table {table}" for table in self.view.tables) or "its constants"
-        effects = [*table_effects(self._table), f"compute all rows, from {inputs}"]
+        effects = self._lost_table.list_effects() if self._lost_table else []
+        effects += [*table_effects(self._table), f"compute all rows, from {inputs}"]
         if self._edit is not None and self._edit.converts_rows:
             effects += [f"keep the values of {old} as {new}" for old, new in self._edit.new_names.items()]
         input_losses = list(self._find_gaps(damage, tables))
@@ -149,6 +166,7 @@ class ViewPlanner:
             for loss in self._find_earlier_losses()
             if loss not in input_losses and (loss.kind, loss.topic) not in ended_losses
         ]
+        frozen_losses = [loss for loss in self._last.losses if loss.kind == "frozen" and not self._is_new]
         losses = []
         # Only the user knows whether the records were published again.
         is_declared_complete = name in self._options.rebuild and not self._options.incomplete
@@ -158,6 +176,9 @@ class ViewPlanner:
                 losses.append(f"the warning that it lacks {loss.description}")
             else:
                 input_losses.append(loss)
+        if is_declared_complete:
+            losses += [f"the warning that it lacks {loss.description}" for loss in frozen_losses]
+            frozen_losses = []
         needs = dict.fromkeys(_NEEDS[loss.kind] for loss in input_losses)
         losses += [loss.description for loss in input_losses if loss.kind == "split"]
         gaps = [loss.description for loss in input_losses if loss.kind != "split"]
@@ -170,6 +191,9 @@ class ViewPlanner:
         if self.view not in self._sources.catalog.newest.views:
             effects.append(self._explain_earlier_plan(tables))
         row_losses = {} if self._is_new else self._list_row_losses(expired)
+        if self._lost_table is not None:
+            row_losses |= self._lost_table.list_losses(expired.frozen_rows)
+            frozen_losses += self._lost_table.list_lasting_losses(expired.frozen_rows)
         losses += row_losses
         if expired.frozen_rows and self._has_stopped():
             losses.append("any changes of its frozen rows that it has missed while it did not run")
@@ -192,6 +216,7 @@ class ViewPlanner:
         )
         if keeps_table and not input_losses:
             input_losses = self._find_former_losses()
+        input_losses += dict.fromkeys(frozen_losses)
         is_held = self._options.waits and not (self._is_new or self._table.is_missing)
         return replace(rebuild, is_held=is_held, losses=tuple(input_losses), frozen_rows=expired.frozen_rows), change
 
@@ -234,6 +259,7 @@ class ViewPlanner:
         """Return one above all of its rows and states. Workers may have begun a new view without a checkpoint."""
         name = self.view.name
         used = [damage.generations.get(name, 0), self._generation_of_rows or 0]
+        used += [self._lost_table.refill.generation] if self._lost_table else []
         # A pipeline of this name may have left rows in the result topic.
         used += [replay.generation for replay in self._sources.rows.replays(name)]
         if not self._deployed.is_generation_raised:

@@ -49,7 +49,12 @@ async def run_blocking(function: Callable[[], Any]) -> Any:
 def wait_for(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Replace `asyncio.run`."""
     call = greenlet.getcurrent()
-    assert isinstance(call, _BlockingCall), "only the main thread of a simulated command can run an event loop"
+    if isinstance(call, _Thread):
+        task = asyncio.ensure_future(coroutine)
+        while not task.done():
+            sleep_in_any_thread(0.1)
+        return task.result()
+    assert isinstance(call, _BlockingCall), "only a simulated command or thread can run an event loop"
     return call.parent.switch(coroutine)
 
 

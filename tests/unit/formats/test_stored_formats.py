@@ -42,6 +42,7 @@ from fluvial.stream_apps.checkpoints.table_lists import select_listed
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import _read_messages
 from fluvial.stream_apps.views.freshness.positions import decode_positions, decode_table_digest
 from fluvial.stream_apps.views.messages.shuffle import Receiver
+from fluvial.stream_apps.views.saved.folder import ViewFolder
 from fluvial.stream_apps.views.storage.file_format import unpack_rows
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.deployment import open_worker_records, unpack_deployment
@@ -131,6 +132,7 @@ READERS = [
     ("table list", look_for_unused_files),
     ("row file", lambda: unpack_rows(write_parquet({"fluvial": NEWER}))),
     ("row file", lambda: unpack_rows(pa.py_buffer(b"ARROW1"))),
+    ("view list", lambda: ViewFolder(open_storage_with(f"group/1/views/sales/{1:020}.json"), "sales")),
     ("view layout", lambda: read_layout(NEWER.decode())),
     ("view layout", lambda: read_layout('{"name": "sales", "tiers": 2}')),
     ("sink mark", lambda: read_marks(make_session(topics="{}", written=NEWER), "keyspace", "sales")),

@@ -73,7 +73,7 @@ PARTS = {name: name for names in LAYERS for name in names}
 PARTS |= {member: name for name, members in MEMBERS.items() for member in members}
 # The packages of views, from the top: operations, the runtime, and then storage and plans. Each imports only later ones.
 VIEW_PACKAGES = (
-    *("rebuild", "erase", "audit", "querying", "deployment"),
+    *("rebuild", "erase", "audit", "querying", "saved", "deployment"),
     *("scheduling", "upgrade", "runtime", "epochs", "dataflow", "nodes", "freshness", "messages"),
     *("tables", "storage", "plan", "read", "results", "declare"),
 )

@@ -29,6 +29,8 @@ from fluvial.operations.audit.ledger import (
 )
 from fluvial.operations.audit.options import RowAuditOptions, RowSelection, WindowStarts
 from fluvial.operations.audit.split_keys import SplitTopic, find_split_topics, split_pipeline
+from fluvial.operations.stores.losses import find_losses
+from fluvial.operations.stores.saved_views import SavedViews
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan, plan_topics
 from fluvial.settings import CassandraSettings, Settings
@@ -56,7 +58,7 @@ from fluvial.stream_apps.views.audit.results import AuditedView
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.transport.admin import partition_counts
-from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress, Patience
 
 if TYPE_CHECKING:
@@ -386,8 +388,11 @@ class Auditor:
 
     def _audit_views(self, rows: RowAuditOptions | None) -> Iterator[AuditedView]:
         incomplete_views = {one.view: one for one in find_incomplete_views(self._settings, self._views)}
+        lost_tables = self._find_lost_tables() if rows and 0 in self._partitions else {}
         for view in self._views:
-            if incomplete := incomplete_views.get(view.name):
+            if loss := lost_tables.get(view.name):
+                yield AuditedView(view.name, doubts=(loss,), notes=(APPLY_HINT,), is_incomplete=True)
+            elif incomplete := incomplete_views.get(view.name):
                 doubts = tuple(f"it lacks {lack}" for lack in incomplete.lacks)
                 yield AuditedView(view.name, doubts=doubts, notes=(incomplete.hint,), is_incomplete=True)
             # A row can depend on all partitions, so one of several divided audits compares all rows.
@@ -395,6 +400,13 @@ class Auditor:
                 from fluvial.stream_apps.views.audit.auditor import ViewAuditor  # loads DuckDB
 
                 yield ViewAuditor(self._settings, self._catalog, view, rows, self._report).audit()
+
+    def _find_lost_tables(self) -> dict[str, str]:
+        """Return what has happened to the tables with frozen rows, by view. No comparison would miss these rows."""
+        saved_views = SavedViews(self._settings, self._views)
+        names = {view.name for view in saved_views.views}
+        losses = saved_views.add_losses(find_losses(self._settings, self._catalog)) if names else []
+        return {loss.pipeline: loss.reason for loss in losses if loss.kind == "table lost" and loss.pipeline in names}
 
     def _audit_part(self, names: Sequence[str], rows: RowAuditOptions | None) -> Audit:
         return Auditor(self._settings, self._catalog, names, self._report, self._partitions)._audit_pipelines(rows)

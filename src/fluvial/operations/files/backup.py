@@ -12,6 +12,7 @@ from pathlib import Path
 from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.errors import LostFileError, StorageError
 from fluvial.operations.files.checking import FileChecker
+from fluvial.operations.files.saved_rows import back_up_saved_rows
 from fluvial.operations.files.table_progress import Lag, TableProgress
 from fluvial.operations.snapshots.capture import capture_snapshot
 from fluvial.operations.snapshots.folder import SnapshotFolder
@@ -156,6 +157,7 @@ class Backup:
                 self._copy_views(snapshot)
                 self._folder.finish(summary)
                 self.summary = summary
+            back_up_saved_rows(self._settings, self._storage, self._target)
             _require_complete(partitions)
             # Only a complete snapshot replaces others.
             expired_ids = self._folder.list_expired(summary.taken_ms, self._settings.storage.snapshot_days)

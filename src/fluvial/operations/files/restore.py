@@ -16,6 +16,7 @@ from typing import Any
 from fluvial.errors import LostFileError, OutdatedStorageError, StorageError
 from fluvial.operations.files.backup import copy_files, locate_copy, read_source_root
 from fluvial.operations.files.checking import FileChecker
+from fluvial.operations.files.saved_rows import restore_saved_rows
 from fluvial.operations.snapshots.capture import load_checkpoints, read_erasure_number
 from fluvial.operations.snapshots.folder import SnapshotFolder
 from fluvial.operations.snapshots.model import (
@@ -171,6 +172,12 @@ class Survey:
                     rewrite_list(self.storage, intact_list)
                     repaired_folders.append(folder)
         return repaired_folders
+
+    def restore_saved_rows(self) -> list[str]:
+        """Copy the saved rows of views that another folder has in a better form. Return these views."""
+        storage = open_own_storage(self._settings)  # a new checkpoint topic has a new folder
+        others = [folder for folder in self._folders if folder is not self.storage]
+        return sorted({view for folder in others for view in restore_saved_rows(folder, storage)})
 
     async def _register_storage(self) -> None:
         async with Publisher(self._settings.kafka) as publisher:

@@ -167,15 +167,23 @@ def check_partitioning(settings: Settings, catalog: Catalog) -> Iterator[Advice]
 def check_stores(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return what was lost, recreated or restored since rows were written. Blocking."""
     from fluvial.operations.stores.losses import describe_losses, find_losses  # loads numba
+    from fluvial.operations.stores.saved_views import SavedViews
 
     try:
-        losses = find_losses(settings, catalog)
+        saved_views = SavedViews(settings, catalog.select_views(settings.worker.pipelines))
+        losses = saved_views.add_losses(find_losses(settings, catalog))
+        gaps = saved_views.find_gaps()
     except FluvialError as e:
         yield Advice("warning", "stores", e.message, "it is unknown whether Kafka and Cassandra fit together", e.hint)
         return
     for stops_services, why in ((True, "new rows would be wrong, so services stop"), (False, "rows are missing")):
         for cause in describe_losses([loss for loss in losses if loss.stops_services == stops_services]):
             yield Advice("error", "stores", cause, why, APPLY_HINT)
+    remedy = "run `fluvial apply`" if settings.storage.url else "set it for all services, then run `fluvial apply`"
+    for gap in dict.fromkeys(gaps.values()):
+        names = ", ".join(name for name in gaps if gaps[name] == gap)
+        problem = f"the frozen rows of {names} are not saved: {gap}"
+        yield Advice("warning", "stores", problem, "they would be lost with Cassandra", remedy)
 
 
 def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:

@@ -111,14 +111,18 @@ def _subject(registry: Registry, admin: KafkaAdmin, topic: KafkaTopic) -> Findin
     return Finding("subject", subject, "created" if known is None else "verified")
 
 
-def _tables(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog) -> list[Finding]:
+def provision_keyspace(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog) -> list[Finding]:
+    """Create the keyspace and the tables of CQL files, and let the session use it."""
     findings = [ensure_keyspace(session, cassandra)]
     # The name has been checked by the settings' pattern.
     session.execute(f"USE {cassandra.keyspace}", timeout=60.0)
-    migrations = declared_migrations(catalog)
-    findings += apply_migrations(session, cassandra.keyspace, migrations)
+    return [*findings, *apply_migrations(session, cassandra.keyspace, declared_migrations(catalog))]
+
+
+def _tables(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog) -> list[Finding]:
+    findings = provision_keyspace(session, cassandra, catalog)
     # Tables with CQL files are only verified: whoever maintains the files changes the tables.
-    own = created_tables(migrations)
+    own = created_tables(declared_migrations(catalog))
     specs = [result.spec for result in catalog.select_results()]
     return findings + [
         (verify_table if spec.name in own else ensure_table)(session, cassandra.keyspace, spec) for spec in specs

@@ -99,6 +99,8 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     erased, handled = kafka.topic(ERASED_TOPIC), kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
     events = [t for t, role in names.items() if role == "events"]
     results = [one.result_topic for one in pipelines_and_views]
+    # Workers save these rows in the storage, and an erasure deletes the frozen ones.
+    view_results = [view.result_topic for view in catalog.select_views(settings.worker.pipelines)]
     result_tables = [one.name for one in pipelines_and_views]
     alerts = [t for t, role in names.items() if role == "alerts"]
     raw = [kafka.topic(READINGS)] if settings.sink.raw_readings else []
@@ -135,7 +137,9 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     # An erasure marks the stored tables, and follows workers and sinks until they have published the consequences.
     table_topics = [table.topic for table in catalog.tables.values()]
     # Then it deletes the files that workers have replaced.
-    view_erasure = (_topics([*table_topics, checkpoints, *segments], "Write"), *observed) if catalog.tables else ()
+    view_erasure = (
+        (_topics([*table_topics, *view_results, checkpoints, *segments], "Write"), *observed) if catalog.tables else ()
+    )
     # To tell new views from existing ones, and to find the partitions that a lost topic had.
     state_readers = (
         _topics([checkpoints, deployment], "Read"),
@@ -181,7 +185,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
         ServiceRights(
             "worker",
             (
-                _topics([*plans, *joined], "Read"),
+                _topics([*plans, *joined, *view_results], "Read"),
                 _topics(worker_output, "Write"),
                 *(copier_progress if any(view.has_clock for view in catalog.views) and copied else ()),
                 *([_topics(retained_topics, "DescribeConfigs")] if retained_topics else []),

@@ -15,7 +15,8 @@ from fluvial.transport.deployment import DeploymentRecord
 # "copy": the declaration of an external topic has changed.
 # "alter": the columns of a table that is declared in SQL have changed.
 # "configure": a topic needs a longer retention.
-Action = Literal["configure", "copy", "alter", "add", "rebuild", "finish", "remove"]
+# "restore": the table of a view gets the rows back that Cassandra has lost.
+Action = Literal["configure", "restore", "copy", "alter", "add", "rebuild", "finish", "remove"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +72,24 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True)
+class Refill:
+    """How the table of a view gets the rows back that Cassandra has lost.
+
+    Attributes:
+        generation: that of the rows in the storage and the result topic.
+        writes_rows: whether these fit the declaration.
+        has_gap: whether they may lack changes.
+        is_exact: whether the table is right afterwards. Otherwise a rebuild follows.
+    """
+
+    view: str
+    generation: int
+    writes_rows: bool
+    has_gap: bool
+    is_exact: bool
+
+
+@dataclass(frozen=True, slots=True)
 class ChangePlan:
     """All changes.
 
@@ -88,6 +107,8 @@ class ChangePlan:
         left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
         tables_to_validate: those that get a NOT NULL without a rebuild; see `views.rebuild.edits.required_columns`.
         continued_topics: those of the running views with whose states new readers begin.
+        saved_views: those whose events expire, so that their rows belong in the storage.
+        refills: for those of them whose tables have lost rows.
     """
 
     changes: tuple[Change, ...] = ()
@@ -103,6 +124,8 @@ class ChangePlan:
     left_out_tables: Mapping[str, int] = field(default_factory=dict)
     tables_to_validate: tuple[str, ...] = ()
     continued_topics: tuple[str, ...] = ()
+    saved_views: tuple[str, ...] = ()
+    refills: tuple[Refill, ...] = ()
 
     @property
     def undone_tables(self) -> list[str]:

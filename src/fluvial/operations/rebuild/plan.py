@@ -25,6 +25,7 @@ from fluvial.operations.rebuild.reach import Cut, horizon_of, now_ms
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner, widest
 from fluvial.operations.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
 from fluvial.operations.stores.losses import find_losses
+from fluvial.operations.stores.saved_views import SavedViews
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
@@ -58,6 +59,7 @@ from fluvial.transport.deployment import Horizon, Rebuild, Status
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints
+    from fluvial.stream_apps.views.rebuild.lost_table import LostTable
     from fluvial.stream_apps.views.rebuild.tables import TablePlanner
 
 
@@ -132,7 +134,13 @@ class _ChangePlanner:
         self._external = {topic.name: topic for topic in catalog.external_topics(settings.worker.pipelines)}
         self._copies: list[CopyChange] = []
         self._new_copies: dict[str, NewCopy] = {}
-        self._views = {view.name: ViewPlanner(view, self._sources, self._rebuilds, options) for view in views}
+        self._saved_views = SavedViews(settings, views, self._deployed.manifests.values())
+        self._store_losses = self._saved_views.add_losses(find_losses(settings, catalog))
+        self._lost_tables = dict(self._examine_lost_tables())
+        self._views = {
+            view.name: ViewPlanner(view, self._sources, self._rebuilds, options, self._lost_tables.get(view.name))
+            for view in views
+        }
         self._added_views = {name for name, planner in self._views.items() if planner.is_added}
         # All that can be rebuilt.
         self._names = {*self._steps, *self._views}
@@ -191,6 +199,8 @@ class _ChangePlanner:
                 changes.append(replace(change, effects=effects))
             elif name in rebuilds and rebuilds[name].is_unfinished:
                 changes.append(self._describe_unfinished(name, rebuilds[name]))
+            elif name in self._lost_tables:
+                changes.append(self._lost_tables[name].describe_refill())
         removed = removed_pipelines(self._catalog, self._deployed)
         dropped = self._tables_to_drop(removed)
         for name in dict.fromkeys([*removed, *dropped, *discarded]):
@@ -234,6 +244,8 @@ class _ChangePlanner:
             left_out_tables,
             tuple(name for name, table in tables.items() if table.needs_validation),
             tuple(sorted(continued_topics)),
+            saved_views=tuple(view.name for view in self._saved_views.views),
+            refills=tuple(table.refill for table in self._lost_tables.values()),
         )
 
     @cached_property
@@ -356,13 +368,23 @@ class _ChangePlanner:
         names = {name: self._settings.kafka.topic(name) for name in self._options.rebuild if name not in self._names}
         return {name: topic for name, topic in names.items() if topic in self._external}
 
+    def _examine_lost_tables(self) -> "Iterator[tuple[str, LostTable]]":
+        for view in self._saved_views.views:
+            losses = [loss for loss in self._store_losses if loss.pipeline == view.name]
+            if any(loss.kind == "table lost" for loss in losses):
+                from fluvial.stream_apps.views.rebuild.lost_table import LostTable  # loads DuckDB
+
+                yield view.name, LostTable(self._settings, self._saved_views.storage, view, losses)
+
     def _find_lost_stores(self) -> None:
         for topic in self._plans | self._running_plans:
             if (lost := lost_checkpoints(topic, self._deployed)) is not None:
                 self._lost_topics.append(topic)
                 self._note_lost_topic(topic, lost[0], self._emptied if lost[1] else self._widened)
-        for loss in find_losses(self._settings, self._catalog):
+        for loss in self._store_losses:
             self._lost_generations[loss.pipeline] = loss.generation
+            if loss.kind == "table lost" and loss.pipeline in self._lost_tables:
+                continue  # it may need no rebuild
             # Other views may have begun in the shared topic after the loss.
             if loss.topic not in self._running_plans or loss.topic == self._settings.kafka.topic(SHARED_SHUFFLE_TOPIC):
                 self._add_reason(loss.pipeline, loss.reason)

@@ -18,7 +18,11 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
         FluvialError: Kafka or the storage does not answer.
     """
     pipelines = {pipeline.name for pipeline in catalog.pipelines}
-    changes = [one for one in plan.changes if one.action not in ("finish", "configure") and one.name not in pipelines]
+    changes = [
+        one
+        for one in plan.changes
+        if one.action not in ("finish", "configure", "restore") and one.name not in pipelines
+    ]
     has_tables = catalog.tables or any(change.name.startswith(TABLE_PREFIX) for change in changes)
     if not changes or not has_tables:
         return ""

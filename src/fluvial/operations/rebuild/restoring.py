@@ -64,6 +64,7 @@ class Restore:
         self._settings = settings
         self._catalog = catalog
         self._snapshot = snapshot
+        self._restored_views: list[str] = []
         self._survey = survey = Survey(settings, catalog, backup)
         if snapshot is not None and snapshot.summary.erasure_number < survey.erasure_number:
             raise StorageError(
@@ -112,7 +113,10 @@ class Restore:
         if self._empty_servers:
             kafka = with_kept_partitions(settings, self._catalog, self._count_partitions()).kafka
             provision(kafka, settings.registry, settings.cassandra, group, self._catalog)
-        return self._survey.repair_storage()
+        repaired_folders = self._survey.repair_storage()
+        if self._snapshot is None or self.needs_setup:
+            self._restored_views = self._survey.restore_saved_rows()
+        return repaired_folders
 
     def extend_options(self, options: PlanOptions) -> PlanOptions | None:
         """Return the options of the `fluvial apply` that must follow; None if nothing is left to do."""
@@ -121,7 +125,7 @@ class Restore:
         restored_steps |= {view.name for view in self._catalog.views if view.tables.keys() & self.tables.keys()}
         rebuilt_steps = tuple(name for name in self._damaged_steps if name not in restored_steps)
         is_unfinished = any(rebuild.is_unfinished for rebuild in survey.deployment.rebuilds.values())
-        has_lost_state = self._empty_servers or self._losses or survey.has_lost_checkpoints
+        has_lost_state = self._empty_servers or self._losses or self._restored_views or survey.has_lost_checkpoints
         if self._snapshot or self.tables or rebuilt_steps or is_unfinished or has_lost_state:
             return replace(options, rebuild=rebuilt_steps, restored=self.tables, forgets_gaps=False)
         return None

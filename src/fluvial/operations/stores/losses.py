@@ -29,8 +29,10 @@ from fluvial.plan.graph import Catalog
 from fluvial.plan.results import ResultTable
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import cassandra_errors, connected
+from fluvial.storage.cassandra.names import protect_name
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.stream_apps.views.results.layout import ROW_ID
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
 from fluvial.transport.groups import CommittedOffsets
@@ -92,6 +94,15 @@ def describe_losses(losses: Sequence[Loss]) -> list[str]:
     for loss in losses:
         pipelines.setdefault(loss.reason, []).append(loss.pipeline)
     return [f"{reason} (affects {', '.join(names)})" for reason, names in pipelines.items()]
+
+
+def describe_lost_table(keyspace: str, name: str, generation: int) -> Loss:
+    """Return the loss of rows in Cassandra."""
+    reason = (
+        f"table {keyspace}.{name} lacks rows that were written to it: "
+        "it was emptied, created again or restored from a backup"
+    )
+    return Loss(name, "table lost", reason, generation, stops_services=False)
 
 
 def require_same_log(losses: Sequence[Loss]) -> None:
@@ -262,11 +273,7 @@ class StoreCheck:
             return marks.written, losses
         written = self._check_table(pipeline, marks, current)
         if written is not None and written.is_lost:
-            reason = (
-                f"table {self._keyspace}.{pipeline.name} lacks rows that were written to it: "
-                "it was emptied, created again or restored from a backup"
-            )
-            losses.append(Loss(pipeline.name, "table lost", reason, marks.generation, stops_services=False))
+            losses.append(describe_lost_table(self._keyspace, pipeline.name, marks.generation))
         return written, losses
 
     def _check_table(self, pipeline: ResultTable, marks: Marks, current: TopicMark) -> WrittenMark | None:
@@ -292,6 +299,15 @@ class StoreCheck:
             share = sampler.missing_share(mark.partition, firsts[mark.partition], end)
             # A loss is only over when all rows are seen to be back.
             is_lost = share != 0 if mark.is_lost else share is not None and share > LOST_SHARE
-            if is_lost:
+            if is_lost or (share is None and not marks.topics and self._is_in_new_keyspace(pipeline)):
                 return replace(mark, is_lost=True)
         return replace(candidates[-1], is_lost=False)
+
+    def _is_in_new_keyspace(self, result: ResultTable) -> bool:
+        """Return whether a view that sinks have written has neither rows nor marks. That needs no record of its topic."""
+        rebuild = self._deployment.rebuilds.get(result.name)
+        is_being_replaced = rebuild is not None and rebuild.status != "done" and rebuild.frozen_rows is None
+        if result.has_final_rows or is_being_replaced or read_marks(self._session, self._keyspace, result.name):
+            return False
+        table = f"{protect_name(self._keyspace)}.{protect_name(result.name)}"
+        return self._session.execute(f"SELECT {ROW_ID} FROM {table} LIMIT 1").one() is None  # noqa: S608 (quoted)

@@ -52,6 +52,9 @@ class Marks:
     written: WrittenMark | None = None
 
 
+# After the name of a view: marks that `fluvial apply` writes, and sinks leave alone. Samples cannot show that a refill has ended.
+_REFILL_SUFFIX = ":refill"
+
 _Mark = TypeVar("_Mark", TopicMark, WrittenMark)
 
 
@@ -83,6 +86,35 @@ def write_marks(session: Any, keyspace: str, pipeline: str, marks: Marks) -> Non
     fields = asdict(marks)
     values = pipeline, marks.generation, json.dumps(fields["topics"]), json.dumps(fields["written"])
     session.execute(prepare_cached(session, query), values)
+
+
+def has_marks(session: Any, keyspace: str, pipeline: str, generation: int) -> bool:
+    """Return whether the keyspace has known a pipeline since a generation or longer. Blocking."""
+    if not has_marks_table(session, keyspace):
+        return False
+    query = f"SELECT generation FROM {_table(keyspace)} WHERE pipeline = ? AND generation <= ? LIMIT 1"  # noqa: S608
+    return session.execute(prepare_cached(session, query), (pipeline, generation)).one() is not None
+
+
+def begin_refill(session: Any, keyspace: str, view: str, generation: int) -> None:
+    """Record that the table of a view lacks rows until `end_refill`. Blocking."""
+    write_marks(session, keyspace, view + _REFILL_SUFFIX, Marks(0, {}, WrittenMark("", (), 0, is_lost=True)))
+    marks = read_marks(session, keyspace, view)
+    if marks is None or marks.generation != generation:
+        write_marks(session, keyspace, view, Marks(generation, {}))
+
+
+def end_refill(session: Any, keyspace: str, view: str) -> None:
+    """End that loss, also as sinks have noted it. Blocking."""
+    if marks := read_marks(session, keyspace, view):
+        write_marks(session, keyspace, view, dataclasses.replace(marks, written=None))
+    write_marks(session, keyspace, view + _REFILL_SUFFIX, Marks(0, {}))
+
+
+def is_refilling(session: Any, keyspace: str, view: str) -> bool:
+    """Return whether a refill has begun, and not ended. Blocking."""
+    marks = read_marks(session, keyspace, view + _REFILL_SUFFIX) if has_marks_table(session, keyspace) else None
+    return marks is not None and marks.written is not None
 
 
 def _table(keyspace: str) -> str:

@@ -1,0 +1,146 @@
+"""Finds out whether Cassandra has lost rows of a view whose events expire, also if Kafka no longer has these rows.
+
+All functions block, and raise `FluvialError`.
+"""
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.declare.durations import HOUR_MS
+from fluvial.errors import LostFileError
+from fluvial.operations.stores.losses import LOST_SHARE
+from fluvial.operations.stores.marks import has_marks, has_table, is_refilling
+from fluvial.operations.stores.rows import SAMPLE_RECORDS
+from fluvial.serving.query.cells import to_driver
+from fluvial.serving.query.tables import stored_layouts
+from fluvial.settings import Settings
+from fluvial.storage.cassandra import cassandra_errors, connected, prepare_cached
+from fluvial.storage.cassandra.names import protect_name
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.views.read.versions import VERSION
+from fluvial.stream_apps.views.results.layout import EXACT, ViewLayout
+from fluvial.stream_apps.views.results.rows import find_expired
+from fluvial.stream_apps.views.saved.entries import KEY_DIGEST, RESULT_OFFSET, RESULT_PARTITION, find_tombstones
+from fluvial.stream_apps.views.saved.folder import retry_if_replaced
+from fluvial.stream_apps.views.saved.history import RowHistory, read_declared_history
+from fluvial.transport.groups import GroupProgress
+
+
+class _SampledRow(NamedTuple):
+    """A saved row, and its version in Cassandra: None if it is not there."""
+
+    digest: bytes
+    version: int
+    table_version: int | None
+
+    @property
+    def is_missing(self) -> bool:
+        return self.table_version is None or self.table_version < self.version
+
+
+def find_lost_views(settings: Settings, storage: FileStorage | None, layouts: Sequence[ViewLayout]) -> list[str]:
+    """Return those of some declared views whose tables lack rows."""
+    # With the consistency of sinks, so that a replica that is behind is no loss.
+    with cassandra_errors(), connected(settings.cassandra, "write") as session:
+        checks = {layout.name: _TableCheck(settings, storage, session, layout) for layout in layouts}
+        return [name for name, check in checks.items() if retry_if_replaced(check.lacks_rows)]
+
+
+class _TableCheck:
+    """Compares the table of a view with samples of its saved rows."""
+
+    def __init__(self, settings: Settings, storage: FileStorage | None, session: Any, layout: ViewLayout) -> None:
+        self._settings = settings
+        self._storage = storage
+        self._session = session
+        self._keyspace = settings.cassandra.keyspace
+        self._layout = layout
+
+    def lacks_rows(self) -> bool:
+        name = self._layout.name
+        if is_refilling(self._session, self._keyspace, name):
+            return True
+        history = self._read_history()
+        saved = history.saved
+        # The marks go with the keyspace, and not with a table that a rebuild replaces.
+        has_lost_marks = not has_marks(self._session, self._keyspace, name, saved.generation)
+        if not has_table(self._session, self._keyspace, name):
+            has_had_rows = bool(saved.runs) or any(history.log.end_offsets)
+            return has_had_rows and (history.is_settled or has_lost_marks)
+        samples = list(self._draw_samples(history))
+        if not samples:
+            return False
+        is_outdated = history.is_settled and history.is_same_log and saved.generation < history.generation
+        is_being_altered = not history.is_settled and saved.layout != self._layout
+        if is_outdated or is_being_altered:
+            return has_lost_marks
+        if stored_layouts(self._session, self._keyspace, only=name).get(name) != saved.layout:
+            return has_lost_marks or (history.is_settled and not history.gap)
+        rows = [self._look_up(saved.layout, sample) for sample in samples]
+        if not any(map(_is_mostly_missing, rows)):
+            return False
+        # Only now, so that the history has every deletion that the table had.
+        rows = _drop_changed(self._read_history().skip_lost_files(), rows)
+        if not history.gap:
+            return any(map(_is_mostly_missing, rows))
+        # Unknown records may have deleted recent rows. But they hardly delete the oldest, and bring no earlier version back.
+        is_set_back = any(row.is_missing and row.table_version is not None for sample in rows for row in sample)
+        return is_set_back or _is_mostly_missing(rows[-1])
+
+    def _read_history(self) -> RowHistory:
+        return read_declared_history(self._settings, self._storage, self._layout)
+
+    def _draw_samples(self, history: RowHistory) -> Iterator[pa.Table]:
+        """Yield the newest and then the oldest rows that sinks have written, of a file of each run and of the last file."""
+        saved = history.saved
+        if not saved.runs:
+            return
+        positions = GroupProgress(self._settings.kafka).positions(self._settings.sink.group, [history.topic])
+        committed = np.array([max(position.committed, 0) for position in positions])
+        for file in dict.fromkeys([*(run[0] for run in saved.runs), saved.files[-1]]):
+            with suppress(LostFileError):  # that says nothing about Cassandra
+                [entries] = history.read_files([file])
+                is_expected = ~find_tombstones(entries)
+                is_expected &= ~find_expired(saved.layout, entries, int(1000 * time.time()) + HOUR_MS)
+                if history.is_same_log:
+                    is_expected &= entries[RESULT_OFFSET].to_numpy() < committed[entries[RESULT_PARTITION].to_numpy()]
+                if len(entries := entries.filter(is_expected)):
+                    for order in ((VERSION, "descending"), (saved.layout.time or VERSION, "ascending")):
+                        yield entries.take(pc.sort_indices(entries, [order])[:SAMPLE_RECORDS])
+
+    def _look_up(self, layout: ViewLayout, sample: pa.Table) -> list[_SampledRow]:
+        key = (*layout.partition_key, *layout.clustering)
+        table = f"{protect_name(self._keyspace)}.{protect_name(layout.name)}"
+        where = " AND ".join(f"{protect_name(name)} = ?" for name in key)
+        statement = prepare_cached(self._session, f"SELECT WRITETIME({EXACT}) FROM {table} WHERE {where}")  # noqa: S608
+        rows = []
+        for entry in sample.select([*key, KEY_DIGEST, VERSION]).to_pylist():
+            values = [to_driver(entry[name], layout.cql_types[name]) for name in key]
+            stored = self._session.execute(statement, values).one()
+            rows.append(_SampledRow(entry[KEY_DIGEST], entry[VERSION], None if stored is None else stored[0] or 0))
+        return rows
+
+
+def _is_mostly_missing(rows: Sequence[_SampledRow]) -> bool:
+    return sum(row.is_missing for row in rows) > LOST_SHARE * len(rows)
+
+
+def _drop_changed(history: RowHistory, samples: Sequence[Sequence[_SampledRow]]) -> list[list[_SampledRow]]:
+    """Return the samples without the rows that were deleted or replaced since."""
+    digests = pa.array([row.digest for sample in samples for row in sample], pa.binary())
+    newest: dict[bytes, tuple[int, bool]] = {}
+
+    def add(entries: pa.Table) -> None:
+        entries = entries.filter(pc.is_in(entries[KEY_DIGEST], digests))
+        ranks = zip(entries[VERSION].to_pylist(), find_tombstones(entries).tolist(), strict=True)
+        for digest, rank in zip(entries[KEY_DIGEST].to_pylist(), ranks, strict=True):
+            newest[digest] = max(rank, newest.get(digest, rank))
+
+    history.read_entries(add)
+    return [[row for row in sample if newest.get(row.digest) == (row.version, False)] for sample in samples]

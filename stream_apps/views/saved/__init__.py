@@ -1,0 +1,5 @@
+"""The rows of views outside of Cassandra: in their result topics, and *saved* in the storage.
+
+Expired events cannot be read again, so the rows of their views must outlive both Cassandra and Kafka's retention.
+The saved rows of a view are its result topic up to some offsets, compacted.
+"""

@@ -1,0 +1,97 @@
+"""An *entry* is one version of a row of a view: the cells of its table, and the columns below.
+
+A deletion is a *tombstone*: all its cells are null, so that nothing of an erased row is stored again.
+"""
+
+from decimal import MAX_PREC, Context, Decimal
+from functools import cache
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.columnar.arrow import arrow_type, spans_to_binary
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns, take_columns
+from fluvial.storage.log.versions import version_of
+from fluvial.stream_apps.views.plan.results import view_schema
+from fluvial.stream_apps.views.read.versions import VERSION
+from fluvial.stream_apps.views.results.layout import ViewLayout
+from fluvial.stream_apps.views.results.rows import cells_to_fields, fields_to_cells, run_query
+from fluvial.transport.deletions import is_deletion
+
+# The MD5 of the primary key in Avro.
+KEY_DIGEST = "fluvial_key_digest"
+# When the row was deleted, in epoch ms; null unless the entry is a tombstone.
+DELETED_MS = "fluvial_deleted_ms"
+# Its record in the result topic. A row that was read from Cassandra has partition 0 and offset -1.
+RESULT_PARTITION = "fluvial_result_partition"
+RESULT_OFFSET = "fluvial_result_offset"
+_EXACT = Context(prec=MAX_PREC)
+
+
+@cache
+def describe_entries(layout: ViewLayout) -> pa.Schema:
+    """Return the schema of a view's entries."""
+    cells = [(name, arrow_type(cql_type)) for name, cql_type in layout.cql_types.items()]
+    numbers = [(name, pa.int64()) for name in (VERSION, RESULT_PARTITION, RESULT_OFFSET, DELETED_MS)]
+    return pa.schema([*cells, (KEY_DIGEST, pa.binary()), *numbers])
+
+
+def decode_entries(layout: ViewLayout, decoder: Decoder, records: RecordColumns) -> pa.Table:
+    """Return the entries of result records, without those that sinks cannot read either."""
+    events = decoder.decode(records)
+    rows = np.flatnonzero(events.ok)
+    versions = version_of(events.longs("generation").values, events.longs("source_offset").values)
+    cells = fields_to_cells(layout, take_columns(events.columns, rows))
+    entries = _build_entries(layout, cells, versions[rows], records.partition, records.offset[rows])
+    return delete_entries(layout, entries, is_deletion(records)[rows], records.timestamp[rows])
+
+
+def convert_scanned_rows(layout: ViewLayout, cells: pa.Table) -> pa.Table:
+    """Return the entries of what `scan_versions` has read, with all columns."""
+    return _build_entries(layout, cells, cells[VERSION].to_numpy(), 0, np.full(len(cells), -1))
+
+
+def delete_entries(layout: ViewLayout, entries: pa.Table, is_deleted: Mask, times_ms: I64 | int) -> pa.Table:
+    """Return entries of which some have become tombstones."""
+    if not is_deleted.any():
+        return entries
+    remaining_rows = pa.array(np.arange(len(entries)), mask=is_deleted)
+    columns = dict(zip(entries.schema.names, entries.columns, strict=True))
+    columns |= {name: entries[name].take(remaining_rows) for name in layout.cql_types}
+    deleted_ms = np.where(is_deleted, times_ms, entries[DELETED_MS].fill_null(0).to_numpy())
+    columns[DELETED_MS] = pa.array(deleted_ms, mask=~(is_deleted | find_tombstones(entries)))
+    return pa.table(columns, schema=entries.schema)
+
+
+def find_tombstones(entries: pa.Table) -> Mask:
+    """Return which entries delete their row."""
+    return np.asarray(entries[DELETED_MS].is_valid(), np.bool_)
+
+
+def _build_entries(layout: ViewLayout, cells: pa.Table, versions: I64, partition: int, offsets: I64) -> pa.Table:
+    columns = {name: cells[name] for name in layout.cql_types} | {
+        KEY_DIGEST: _digest_keys(layout, cells),
+        VERSION: versions,
+        RESULT_PARTITION: np.full(len(cells), partition),
+        RESULT_OFFSET: offsets,
+        DELETED_MS: pa.nulls(len(cells), pa.int64()),
+    }
+    return pa.table(columns).cast(describe_entries(layout))
+
+
+def _digest_keys(layout: ViewLayout, cells: pa.Table) -> pa.ChunkedArray:
+    keys = {name: cells[name] for name in (*layout.partition_key, *layout.clustering)}
+    for name, texts in keys.items():
+        if layout.cql_types[name] == "decimal":  # DuckDB and the driver print some differently: .00000001 and 1E-8
+            keys[name] = pa.array([f"{Decimal(text).normalize(_EXACT):f}" for text in texts.to_pylist()], pa.string())
+    encoded = _build_key_encoder(layout).encode(cells_to_fields(layout, pa.table(keys)))
+    return run_query("FROM input SELECT unhex(md5(c0))", [spans_to_binary(encoded)])[0]
+
+
+@cache
+def _build_key_encoder(layout: ViewLayout) -> Encoder:
+    schema = view_schema(layout)
+    names = {layout.fields[name] for name in (*layout.partition_key, *layout.clustering)}
+    return Encoder(schema | {"fields": [field for field in schema["fields"] if field["name"] in names]}, schema_id=0)

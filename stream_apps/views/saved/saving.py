@@ -1,0 +1,134 @@
+"""Writes the saved rows of a view. All functions block, and raise `FluvialError`.
+
+New records become a run. It is merged with the runs before it until each is more than twice as large as the next, so a row is
+written a logarithmic number of times.
+"""
+
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from fluvial.declare.durations import DAY_MS
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.views.results.rows import find_expired
+from fluvial.stream_apps.views.saved.entries import DELETED_MS
+from fluvial.stream_apps.views.saved.folder import Run, SavedRows, ViewFolder, retry_if_replaced
+from fluvial.stream_apps.views.saved.history import RowHistory, read_history
+from fluvial.stream_apps.views.saved.merging import open_merge
+
+# In memory.
+FILE_BYTES = 16 << 20
+# A longer backlog takes several steps, each of which is kept.
+MAX_STEP_RECORDS = 2_000_000
+# A delayed worker may publish a row again after its deletion.
+TOMBSTONE_MS = DAY_MS
+# Rows that are past a view's own retention leave the files after this share of it, or after a day if that is more.
+EXPIRY_SHARE = 0.25
+
+
+def save_rows(settings: Settings, storage: FileStorage, view: str, stop: threading.Event | None = None) -> str:
+    """Bring the saved rows of a view up to date. If only `fluvial apply` can, return why.
+
+    During a rebuild, they stay as they are.
+    """
+
+    def save() -> str:
+        while (history := read_history(settings, storage, view)) is not None and history.is_settled:
+            if history.gap:
+                return history.gap
+            step = _limit_step(history)
+            _extend(step, stop)
+            if step.log == history.log:
+                break
+        return ""
+
+    storage.require_marker()
+    return retry_if_replaced(save)
+
+
+def replace_rows(folder: ViewFolder, saved: SavedRows, parts: Iterable[pa.Table]) -> None:
+    """Make some entries the only content of a folder. They have each row once, as of the offsets of ``saved``."""
+    folder.storage.require_marker()
+    _commit(folder, folder.rewrite_version, replace(saved, runs=()), parts)
+    folder.delete_unfinished()
+
+
+def advance_to_end(history: RowHistory) -> SavedRows:
+    """Return the list for files that have all of a history without a gap."""
+    assert history.folder is not None
+    origin = history.folder.storage.root
+    return replace(history.saved, next_offsets=history.log.end_offsets, saved_ms=_read_clock_ms(), origin=origin)
+
+
+def _limit_step(history: RowHistory) -> RowHistory:
+    remaining_records = MAX_STEP_RECORDS
+    ends = []
+    for begin, end in history.unsaved_ranges.values():
+        ends.append(min(end, begin + remaining_records))
+        remaining_records -= ends[-1] - begin
+    return replace(history, log=replace(history.log, end_offsets=tuple(ends)))
+
+
+def _extend(history: RowHistory, stop: threading.Event | None) -> None:
+    folder = history.folder
+    assert folder is not None
+    saved = advance_to_end(history)
+    retention_ms = saved.layout.retention_ms
+    is_expiry_due = retention_ms and saved.saved_ms - saved.merged_ms > max(EXPIRY_SHARE * retention_ms, DAY_MS)
+    if history.saved == folder.saved and history.saved.next_offsets == saved.next_offsets and not is_expiry_due:
+        return
+    if sum(end - begin for begin, end in history.unsaved_ranges.values()) >= MAX_STEP_RECORDS:
+        saved = replace(saved, saved_ms=history.saved.saved_ms)  # it has not reached the present
+    with open_merge(history.settings, stop) as merge:
+        history.read_topic(merge.add)
+        row_count = merge.count_newest()
+        runs = list(saved.runs)
+        while runs and (is_expiry_due or _count_rows(runs[0]) <= 2 * row_count):
+            row_count += _count_rows(runs[0])
+            for entries in history.read_files(runs.pop(0)):
+                merge.add(entries)
+        _commit(folder, folder.version + 1, replace(saved, runs=tuple(runs)), merge.read_newest())
+
+
+def _commit(folder: ViewFolder, version: int, saved: SavedRows, parts: Iterable[pa.Table]) -> None:
+    """Write entries as a run in front of those of ``saved``."""
+    now_ms = _read_clock_ms()
+    parts = (part.filter(~find_expired(saved.layout, part, now_ms)) for part in parts)
+    if not saved.runs:  # no older entry is left for a tombstone to hide
+        parts = (part.filter(part[DELETED_MS].fill_null(now_ms).to_numpy() > now_ms - TOMBSTONE_MS) for part in parts)
+        saved = replace(saved, merged_ms=now_ms)
+    run = tuple(folder.add_file(version, _pack(entries), len(entries)) for entries in _gather_files(parts))
+    folder.commit(version, replace(saved, runs=(run, *saved.runs) if run else saved.runs))
+
+
+def _gather_files(parts: Iterable[pa.Table]) -> Iterator[pa.Table]:
+    waiting_parts: list[pa.Table] = []
+    waiting_bytes = 0
+    for part in filter(len, parts):
+        if waiting_parts and waiting_bytes + part.nbytes > FILE_BYTES:
+            yield pa.concat_tables(waiting_parts)
+            waiting_parts = []
+            waiting_bytes = 0
+        waiting_parts.append(part)
+        waiting_bytes += part.nbytes
+    if waiting_parts:
+        yield pa.concat_tables(waiting_parts)
+
+
+def _pack(entries: pa.Table) -> bytes:
+    buffer = pa.BufferOutputStream()
+    pq.write_table(entries, buffer, compression="zstd")
+    return bytes(buffer.getvalue())
+
+
+def _count_rows(run: Run) -> int:
+    return sum(file.rows for file in run)
+
+
+def _read_clock_ms() -> int:
+    return time.time_ns() // 1_000_000

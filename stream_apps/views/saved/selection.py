@@ -1,0 +1,35 @@
+"""Which views have rows that their tables may not give again. Importing this loads neither DuckDB nor Arrow."""
+
+from collections.abc import Iterable
+
+from fluvial.plan.digests import SELECT_OF
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.saved.folder import list_saved_views
+
+
+def select_saved_views(
+    views: Iterable[PlannedView], storage: FileStorage | None, manifests: Iterable[Manifest] = ()
+) -> list[PlannedView]:
+    """Return the views of tables that have a retention, or have had one. Blocking."""
+    names = {*list_saved_views(storage), *list_views_with_horizon(manifests)}
+    return [view for view in views if view.name in names or any(table.retention_ms for table in view.tables.values())]
+
+
+def list_views_with_horizon(manifests: Iterable[Manifest]) -> set[str]:
+    """Return the views whose events have begun to expire."""
+    names = set()
+    for manifest in manifests:
+        components = manifest.values["components"].values()
+        if any(component.get("history", {}).get("horizon_ms") for component in components):
+            descriptions = manifest.values.get("declared", {})
+            names |= {name for name, description in descriptions.items() if SELECT_OF + name in description}
+    return names
+
+
+def read_manifests(settings: Settings) -> list[Manifest]:
+    """Return the newest one of each partition. Blocking."""
+    return [newest.manifest for stored in read_all_checkpoints(settings) for newest in stored.complete()[:1]]

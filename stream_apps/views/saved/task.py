@@ -1,0 +1,62 @@
+"""Lets workers save the rows of their views in the background."""
+
+import asyncio
+import logging
+import threading
+from collections import defaultdict
+from collections.abc import Collection
+from functools import partial
+
+from fluvial.diagnostics.housekeeping import Housekeeping
+from fluvial.errors import StorageError
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.extensions import WorkerExtension
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.saved.selection import select_saved_views
+from fluvial.stream_apps.worker import Worker
+
+log = logging.getLogger(__name__)
+
+SAVE_SECONDS = 300.0
+_CONSEQUENCE = "rows of a view are not saved in storage.url (docs/retention.md#where-frozen-results-are)"
+
+
+class RowSaver(WorkerExtension):
+    """The owner of the first partition of a view's first table saves all its rows. A second one would only waste work."""
+
+    def __init__(self, worker: Worker, settings: Settings) -> None:
+        self._context = worker.context
+        self._settings = settings
+        # By view.
+        self._housekeeping = defaultdict[str, Housekeeping](partial(Housekeeping, log, _CONSEQUENCE))
+        if self._context.clients.storage is not None:
+            worker.app.timer(SAVE_SECONDS, name="fluvial.saved-rows")(self._save_own_views)
+
+    async def save_all_views(self) -> None:
+        """Save their rows after a bounded run, which may be too short for the timer."""
+        views = {view.name: view for plan in self._context.factory.plans.values() for view in plan.views}
+        await self._save(views.values())
+
+    async def _save_own_views(self) -> None:
+        plans = [stage.plan for stage in self._context.stages.values() if stage.partition == 0]
+        await self._save([view for plan in plans for view in plan.views if plan.topic == view.route[0]])
+
+    async def _save(self, views: Collection[PlannedView]) -> None:
+        storage = self._context.clients.storage
+        if storage is None or not views:
+            return
+        stop = threading.Event()
+        try:
+            with self._housekeeping[""].attempt():
+                for view in await asyncio.to_thread(select_saved_views, views, storage):
+                    with self._housekeeping[view.name].attempt():
+                        await asyncio.to_thread(self._save_view, storage, view.name, stop)
+        finally:
+            stop.set()  # a long merge must not delay the end of the process
+
+    def _save_view(self, storage: FileStorage, view: str, stop: threading.Event) -> None:
+        from fluvial.stream_apps.views.saved.saving import save_rows  # loads DuckDB
+
+        if gap := save_rows(self._settings, storage, view, stop):
+            raise StorageError(gap, hint="run `fluvial apply`, which saves them from Cassandra")

@@ -1,0 +1,158 @@
+"""Saved rows equal the compacted topic, and survive delayed writers, damage and copying."""
+
+import random
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from fluvial.declare.durations import DAY_MS
+from fluvial.errors import LostFileError
+from fluvial.operations.files.backup import open_backup
+from fluvial.operations.files.saved_rows import copy_saved_rows, restore_saved_rows, verify_saved_rows
+from fluvial.settings import Settings
+from fluvial.storage.log.bounds import Log
+from fluvial.stream_apps.views.read.versions import VERSION
+from fluvial.stream_apps.views.results.layout import ViewLayout
+from fluvial.stream_apps.views.results.rows import store_rows
+from fluvial.stream_apps.views.saved import saving
+from fluvial.stream_apps.views.saved.entries import convert_scanned_rows, delete_entries
+from fluvial.stream_apps.views.saved.folder import ListReplacedError, SavedRows, ViewFolder
+from fluvial.stream_apps.views.saved.history import RowHistory
+
+LAYOUT = ViewLayout("days", (("meter", "BIGINT"), ("day", "DATE")), ("meter",), "day", None, 0)
+NOTHING = SavedRows(LAYOUT, 0, "topic")
+TODAY = 20_000
+
+
+def open_marked(path):
+    storage = open_backup(str(path))
+    storage.mark()
+    return storage
+
+
+class ResultTopic:
+    """One partition, which forgets its saved records. A change is a meter, a version, and whether it is a deletion."""
+
+    def __init__(self, storage, monkeypatch):
+        self.storage = storage
+        self.layout = LAYOUT
+        self.day = TODAY
+        self._entries = []
+        self._settings = Settings()
+        monkeypatch.setattr(saving, "read_history", lambda *_: self._read_history())
+        monkeypatch.setattr(saving, "_read_clock_ms", lambda: self.day * DAY_MS)
+        monkeypatch.setattr(RowHistory, "read_topic", lambda history, add: self._read(history, add))
+
+    def save(self, changes):
+        meters, versions, deletions = np.array(changes, np.int64).reshape(-1, 3).T.copy()
+        values = pa.table({"meter": meters, "day": pa.array([self.day] * len(meters), pa.date32())})
+        cells = store_rows(self.layout, values, meters, 0).append_column(VERSION, pa.array(versions))
+        entries = convert_scanned_rows(self.layout, cells)
+        self._entries.append(delete_entries(self.layout, entries, deletions == 1, self.day * DAY_MS))
+        assert saving.save_rows(self._settings, self.storage, "days") == ""
+        return ViewFolder(self.storage, "days").saved
+
+    def read_rows(self):
+        with self._read_history().open_rows() as parts:
+            return sorted((row["meter"], row[VERSION]) for part in parts for row in part.to_pylist())
+
+    def _read_history(self):
+        folder = ViewFolder(self.storage, "days")
+        log = Log("topic", (0,), (sum(map(len, self._entries)),))
+        saved = folder.saved or replace(NOTHING, layout=self.layout)
+        return RowHistory(self._settings, folder, saved, log, is_same_log=True, rebuild=None, generation=0, gap="")
+
+    def _read(self, history, add):
+        begin, end = history.unsaved_ranges[0]
+        add(pa.concat_tables(self._entries)[begin:end])
+
+
+@pytest.fixture
+def storage(tmp_path):
+    return open_marked(tmp_path / "storage")
+
+
+@pytest.fixture
+def topic(storage, monkeypatch):
+    return ResultTopic(storage, monkeypatch)
+
+
+def test_the_highest_version_wins_and_among_equal_ones_the_deletion(topic, monkeypatch):
+    monkeypatch.setattr(saving, "MAX_STEP_RECORDS", 70)
+    monkeypatch.setattr(saving, "FILE_BYTES", 2_000)
+    rng = random.Random(1)
+    changes = []
+    for count in (200, 20, 3, 3, 60, 1):
+        changes += [(rng.randrange(90), (1 << 62) + rng.randrange(5), rng.random() < 0.3) for _ in range(count)]
+        topic.save(changes[-count:])
+        newest = {meter: (version, is_deleted) for meter, version, is_deleted in sorted(changes)}
+        assert topic.read_rows() == [(meter, version) for meter, (version, deleted) in newest.items() if not deleted]
+
+
+def test_few_changes_leave_the_large_run_alone(topic, storage):
+    [large_run] = topic.save([(meter, 0, False) for meter in range(1_000)]).runs
+    for meter in range(8):
+        saved = topic.save([(meter, 1, False)])
+    assert saved.runs[-1] == large_run
+    assert len(saved.runs) <= 4
+    assert len(storage.list_sizes(f"{storage.root}/views")) == len(saved.files) + 1
+
+
+def test_expired_rows_and_old_tombstones_leave_an_idle_view(topic):
+    topic.layout = replace(LAYOUT, retention_ms=8 * DAY_MS)
+    topic.save([(1, 0, False), (2, 0, True)])
+    topic.day += 3
+    assert [file.rows for file in topic.save([]).files] == [1]
+    topic.day += 6
+    assert topic.save([]).files == []
+
+
+def write_file(folder, version, content, **fields):
+    folder.commit(version, replace(NOTHING, runs=((folder.add_file(version, content, 1),),), **fields))
+
+
+def read_files(storage):
+    return [storage.get(path) for path in storage.list_sizes(storage.root) if path.endswith(".parquet")]
+
+
+@pytest.mark.parametrize("missed_lists", [1, 2])
+def test_a_delayed_worker_leaves_nothing_behind(storage, missed_lists):
+    zombie = ViewFolder(storage, "days")
+    for version in range(1, missed_lists + 1):
+        write_file(ViewFolder(storage, "days"), version, b"current")
+    with pytest.raises(ListReplacedError):
+        write_file(zombie, 1, b"erased")
+    assert read_files(storage) == [b"current"]
+
+
+def test_a_worker_does_not_overtake_a_rewrite_or_continue_a_dropped_view(storage):
+    command = ViewFolder(storage, "days")
+    worker = ViewFolder(storage, "days")
+    file = command.add_file(command.rewrite_version, b"clean", 1)
+    write_file(worker, 1, b"erased")
+    command.commit(command.rewrite_version, replace(NOTHING, runs=((file,),)))
+    assert read_files(storage) == [b"clean"]
+    with pytest.raises(ListReplacedError):
+        worker.fetch(worker.saved.files[0])
+    command.drop()
+    with pytest.raises(ListReplacedError):
+        write_file(worker, 2, b"dropped")
+    assert read_files(storage) == []
+
+
+def test_a_restore_keeps_newer_rows_unless_they_are_damaged(storage, tmp_path):
+    backup = open_marked(tmp_path / "backup")
+    write_file(ViewFolder(storage, "days"), 1, b"older", saved_ms=1)
+    copy_saved_rows(storage, backup, "days")
+    write_file(ViewFolder(storage, "days"), 2, b"newer", saved_ms=2)
+    assert restore_saved_rows(backup, storage) == []
+
+    [path] = tmp_path.glob("storage/views/days/*.json")
+    path.write_text(path.read_text().replace('"saved_ms": 2', '"saved_ms": 3'))
+    assert list(verify_saved_rows(storage)) == [f"days: the list {path} is damaged"]
+    with pytest.raises(LostFileError):
+        copy_saved_rows(storage, backup, "days")
+    assert restore_saved_rows(backup, storage) == ["days"]
+    assert read_files(storage) == [b"older"]
