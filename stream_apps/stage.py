@@ -53,7 +53,7 @@ class EventDecoder(Protocol):
 
 
 class PartitionStage:
-    """The state of one partition of a source topic. Not thread-safe.
+    """Runs the tables, views and pipelines of one partition of a source topic, each as a `Branch`. Not thread-safe.
 
     Branches that were added later, or left out for a while, are behind the others. They get their records through
     `catch_up`, so that `process` can continue with the live ones meanwhile. For suspended branches, see `isolation`.
@@ -226,7 +226,7 @@ class PartitionStage:
         )
 
     def validate_ahead(self, records: RecordColumns) -> None:
-        """Do the first part of a later `process` of these records. Safe to call while records are processed."""
+        """Decode and validate records for a later `process`. Safe to call while records are processed."""
         validated = self.validate(records)
         live_offset = self.live_offset
         for offset in list(self._validated_ahead):

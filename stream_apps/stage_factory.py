@@ -18,7 +18,7 @@ from fluvial.transport.erased import ErasedOffsets
 
 @dataclass(frozen=True, slots=True)
 class StageFactory:
-    """What the stages of one worker have in common.
+    """Creates the stages of one worker, and holds what they have in common.
 
     Attributes:
         plans: by topic.

@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 StageMethod = Callable[[PartitionStage, RecordColumns, int], StageOutput]
 
 REGISTRY_RETRY_SECONDS = 5.0
-# A batch is long after this part of `worker.stall_seconds`. Short ones must not hide that another partition is stalled.
+# A batch is long after this share of `worker.stall_seconds`. Short ones must not hide that another partition is stalled.
 LONG_BATCH_SHARE = 0.1
 # A batch whose records have arrived over more than this time shows that the worker is behind, for twice as long.
 BEHIND_SECONDS = 1.0

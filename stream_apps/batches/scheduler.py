@@ -68,7 +68,7 @@ class BatchScheduler:
                 state.waiting_is_due.set()
 
     async def catch_up(self, batch: FetchedBatch) -> None:
-        """Process a batch with the pipelines that are behind. It takes turns with live batches for the partition's lock."""
+        """Process a batch with the branches that are behind. It takes turns with live batches for the partition's lock."""
         if state := self._context.states.get(TP(batch.topic, batch.partition)):
             await self._admit(state, batch)
             # Not awaited directly: cancelling it would leave the state ahead of the published output.

@@ -35,7 +35,7 @@ from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 log = logging.getLogger(__name__)
 
 READ_TIMEOUT_SECONDS = 60.0
-# The arrays with clocks (`Aggregation.state`, `EventRekeyer.state`): a small part of a checkpoint.
+# The arrays with clocks (`Aggregation.state`, `EventRepartition.state`): a small part of a checkpoint.
 CLOCKS = frozenset({"windows.first_keys", "time", *RELEASED_CLOCKS})
 CLOCK_PREFIXES = ("keys.", "record_keys.", "windows.partition", "windows.keys")
 # Next offset and arrays by component.

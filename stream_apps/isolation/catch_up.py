@@ -74,7 +74,7 @@ class CatchUpReader(AbstractAsyncContextManager["CatchUpReader"]):
         await self.stop()
 
     async def _run(self, stages: dict[TP, PartitionStage]) -> None:
-        # The consumer first checks that no partition lacks records. Otherwise, a table would be updated in part.
+        # The consumer first checks that no partition lacks records. Otherwise, only some partitions would be updated.
         while not self._app.consumer.flow_active:  # noqa: ASYNC110 — Faust has no event for all cases
             await asyncio.sleep(WAITING_SECONDS)
         self._paused = set()  # a rebalance resumes all partitions

@@ -39,7 +39,10 @@ POLL_SECONDS = 0.5
 
 
 class LaneKind(NamedTuple):
-    """The lanes of one kind take turns in one thread. Without either field, their views are only behind or being built."""
+    """Why the views of a lane are suspended. The lanes of one kind take turns, so they need only one thread.
+
+    Without either field, the views are only behind or being built.
+    """
 
     slow_group: str | None = None
     is_paused: bool = False

@@ -40,7 +40,10 @@ class DecayingSum:
 
 
 class SlowViews:
-    """A *group* is a slow view with those that read it or share its slow statement. It has the name of that view."""
+    """Tracks which views of a topic are slow, and until when.
+
+    A *group* is a slow view with those that read it or share its slow statement. It has the name of that view.
+    """
 
     def __init__(self, topic: str, clock: Callable[[], float]) -> None:
         self._topic = topic

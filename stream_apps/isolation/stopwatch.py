@@ -31,7 +31,7 @@ class StepInterruptedError(Exception):
 
 @dataclass(slots=True)
 class _Lap:
-    """The readings of the clocks at its start, and the function that ends its running statement.
+    """A lap in progress: the readings of the clocks at its start, and the function that ends its running statement.
 
     Other threads can read ``watched_clock``. On some systems, it has the CPU time of the whole process.
     """
@@ -48,7 +48,9 @@ class _Lap:
 
 
 class Stopwatch:
-    """That of one stage. Only `interrupt_after` and `cancel` may be called while the stage is processing records.
+    """Measures the laps of the views in one stage, and can interrupt them.
+
+    Only `interrupt_after` and `cancel` may be called while the stage is processing records.
 
     Attributes:
         long_laps: their views and seconds, until the owner of the stage takes them.

@@ -10,7 +10,7 @@ from fluvial.stream_apps.stage import PartitionStage
 
 def suspend(stage: PartitionStage, branches: Sequence[Branch]) -> None:
     """Replace some branches of a stage by their snapshots."""
-    if not stage.has_restored_copies:  # views that begin together must have joined before they part
+    if not stage.has_restored_copies:  # views that begin together must have joined before one leaves
         stage.join_views()
     stage.replace_branches(branches, stage.save(branches))
 

@@ -10,7 +10,7 @@ _SECTIONS = {"answers": "answers{}", "inbox": "inbox.{}", "oversized_rows": "ove
 
 
 class StoredLimits(NamedTuple):
-    """The int64 array ``limits``."""
+    """The memory limit of a dataflow and a count of what has exceeded a limit, stored as the int64 array ``limits``."""
 
     memory_mb: int
     untracked_oversized: int  # see `RunnerTraits.tracks_oversized`

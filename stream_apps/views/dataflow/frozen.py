@@ -125,7 +125,7 @@ class FrozenState:
     # --- checkpoints
 
     def describe_completeness(self) -> State:
-        """Return the part of its state that says what it lacks."""
+        """Return the arrays of its state that say what it lacks."""
         state: State = {COMPLETE_FROM: np.array([] if self.complete_from is None else [self.complete_from], np.int64)}
         if self.began_late:
             state[BEGAN_LATE] = np.ones(1, np.int64)

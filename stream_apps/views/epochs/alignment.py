@@ -28,7 +28,7 @@ MAX_IDLE_BARRIERS = 64
 
 
 class EpochEnd(NamedTuple):
-    """A barrier that has arrived. All records of its sender before ``next_offset`` are part of the epoch."""
+    """A barrier that has arrived. All records of its sender before ``next_offset`` belong to the epoch."""
 
     epoch: int
     next_offset: int
@@ -47,7 +47,7 @@ class _StoredEntry(NamedTuple):
 
 
 class _StoredEpochs(NamedTuple):
-    """The array ``epochs``; see `Aligner`."""
+    """The epoch numbers of an `Aligner`, stored as the array ``epochs``."""
 
     goal: int
     finished: int
@@ -133,7 +133,7 @@ class Aligner:
         return {channel for channel, count in counts.items() if count == len(self._reached[channel])}
 
     def finish(self) -> int:
-        """Unblock all senders. Return the offset before which all records were part of the epoch."""
+        """Unblock all senders. Return the offset before which all records belonged to the epoch."""
         barriers = self._list_goal_barriers()
         for sender in barriers:
             self._pop(sender)

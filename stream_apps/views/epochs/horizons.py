@@ -22,7 +22,7 @@ class _Mark(NamedTuple):
 
 
 class _StoredHorizon(NamedTuple):
-    """A row of the array ``lanes``: from which epoch on a sender has a horizon for a table."""
+    """A sender's horizon for a table, from an epoch on. It is a row of the array ``lanes``, which is unrelated to `Lane`."""
 
     table_number: int
     channel: int

@@ -49,7 +49,7 @@ class _StoredProgress(NamedTuple):
 
 
 class _StoredFlags(NamedTuple):
-    """The array ``flags``."""
+    """The flags of an `EpochInput`, stored as the array ``flags``."""
 
     is_local: int
     has_purged: int

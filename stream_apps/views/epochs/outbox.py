@@ -26,7 +26,7 @@ _ALL_ROWS = Regions(*np.zeros((3, 1), np.int64))
 
 
 class Outbox:
-    """A large epoch waits on disk, and leaves in portions."""
+    """Holds the output of a view until it may be published. That of a large epoch waits on disk, and leaves in portions."""
 
     def __init__(self, workspace: Workspace, view: PlannedView) -> None:
         columns = view.nodes[-1].columns

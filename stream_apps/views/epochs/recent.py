@@ -24,7 +24,7 @@ from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME
 
 
 class _StoredTimes(NamedTuple):
-    """The array ``times``; see `RecentChanges`."""
+    """The times of `RecentChanges`, stored as the array ``times``."""
 
     newest_ms: int
     taken_ms: int

@@ -8,7 +8,7 @@ begins a new *era*, whose numbers are above all earlier ones:
 """
 
 # A record cannot have arrived after a barrier that follows it. If its timestamp is later by more than this, it is wrong.
-# This is part of the format of barriers.
+# This belongs to the format of barriers.
 MAX_AHEAD_MS = 5_000
 FIRST_ERA_START = 1 << 62
 _ERA_LENGTH = 1 << 44

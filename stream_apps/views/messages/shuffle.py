@@ -41,7 +41,7 @@ class Changes:
 
 @dataclass(frozen=True, slots=True)
 class Purge:
-    """Follows the removals of an erasure. The receiver must rewrite the files that still have those rows."""
+    """The message after the removals of an erasure. The receiver must rewrite the files that still have those rows."""
 
 
 @dataclass(frozen=True, slots=True)

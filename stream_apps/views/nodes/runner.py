@@ -66,7 +66,7 @@ class RefreshContext:
 class NodeRunner:
     """Runs one node of a plan in one partition. Its output and its state must follow from the calls alone.
 
-    Checkpoints cover its ``stores`` and ``queues``, and erasures and expiry its stores. Those of its inputs come first.
+    Checkpoints cover its ``stores`` and ``queues``, and erasures and expiry its stores. The stores of its inputs come first.
     """
 
     traits = RunnerTraits()

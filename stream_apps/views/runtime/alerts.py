@@ -57,7 +57,7 @@ class Alert(NamedTuple):
 
 
 class ViewAlerts:
-    """Its state follows from the log.
+    """Fires and resolves the alerts of a view in one partition. Its state follows from the log.
 
     Attributes:
         pending: the identities that have rows but no alert, or the reverse. Each has the least offset that can have caused
@@ -195,7 +195,7 @@ class ViewAlerts:
         """Return the state, for a checkpoint: one JSON array, in which unchanged rows and alerts keep their blocks."""
         last_parts: list[object] = [[*self.pending.items()]]
         if self._deferred or (self._has_replaced_predecessor and not self.has_begun):
-            # Only while it is needed: 0.4 stops at a sixth part.
+            # Only while it is needed: 0.4 stops at a sixth element.
             last_parts.append(
                 {"has_replaced_predecessor": self._has_replaced_predecessor, "rows": [*self._deferred.items()]}
             )

@@ -36,7 +36,7 @@ ObserveUpdate = Callable[[TableUpdate, int], None]
 
 
 class TableOperator(Operator):
-    """Stores one partition of a table. It is the first vertex of the `ViewGraph`, and publishes nothing."""
+    """Stores one partition of a table. The `ViewGraph` runs it before the views. It publishes nothing."""
 
     @classmethod
     def from_step(cls, step: TableStep, context: OperatorContext) -> Self:

@@ -54,7 +54,7 @@ class Computed(NamedTuple):
 
 
 class StoredCounts(NamedTuple):
-    """The array ``counts``. Its first field repeats that of `StoredPosition`."""
+    """The outcomes of a view's records, stored as the array ``counts``. Its first field repeats that of `StoredPosition`."""
 
     unrefreshed_bytes: int
     ticks: int

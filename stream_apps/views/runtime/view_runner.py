@@ -67,7 +67,7 @@ class Refresh:
 
     Attributes:
         changes: those of its rows.
-        messages: by exchange, each after its receiver.
+        messages: by exchange, as pairs of the receiving partition and the message.
         finished_before: if it has finished an epoch, the offset before which that has all records.
         ended_epoch: that epoch, if it is one of all partitions; otherwise 0.
         ends_purge: whether that epoch has had an erasure.
@@ -105,14 +105,16 @@ class Outcome:
 
 
 class StoredPosition(NamedTuple):
-    """The array ``part``."""
+    """A runner's bytes since its last refresh and its lineage, stored as the array ``part``."""
 
     unrefreshed_bytes: int
     lineage: int
 
 
 class ViewRunner:
-    """One vertex of the `ViewGraph`. Its state and output follow from its log, whichever views it runs for.
+    """Runs the plan of one view in one partition, as a vertex of the `ViewGraph`.
+
+    Its state and output follow from its log, whichever views it runs for.
 
     Attributes:
         lineage: a checksum of its first rows, and of the offsets of its input and refreshes. It proves that a copy is equal.
@@ -371,7 +373,7 @@ class ViewRunner:
             self.has_sorted |= self.dataflow.status.is_sorting
         barriers = self.input.end_exchanges(open_channels) if is_due else {}
 
-        # Rows are consistent once the nodes have processed all input of the epoch. No others may leave the partition.
+        # Rows are consistent once the nodes have processed all input of the epoch. Transient rows must wait until then.
         is_aligned = is_due and not open_channels
         is_consistent = (is_aligned or self.input.is_local) and not self.dataflow.is_dirty
         should_defer = can_wait and self._expects_replacement(computed.last_changes)

@@ -45,7 +45,7 @@ class TableCopy:
 
 
 class CopyMerger:
-    """Joins the base with other copies.
+    """Adds the columns of other copies of a table to the rows of one copy, the base.
 
     Attributes:
         types: those of all columns of the result.
