@@ -1,10 +1,12 @@
 """A bad import is taken back with `fluvial sql`, and no reader of the log brings it back."""
 
+import io
 import subprocess
 
 import pytest
 
 from fluvial.diagnostics import failpoints
+from fluvial.errors import DeletionError
 from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.transport.admin import KafkaAdmin
 from support.commands import stop
@@ -82,6 +84,35 @@ def test_bad_import_is_replaced_and_stays_away(cluster_settings, tmp_path, monke
         run("apply", "--yes", "--rebuild", "readings", "--archive", archive)
         check(200, peak=5)
         assert "11 rows of views are equal" in run("audit", "--recompute").out
+
+
+def test_terminal_is_asked_and_saved_events_can_be_imported_again(cluster_settings, tmp_path, monkeypatch):
+    def type_in(text: str) -> None:
+        terminal = io.StringIO(text)
+        terminal.isatty = lambda: True
+        monkeypatch.setattr("sys.stdin", terminal)
+
+    def select_before_a_rebuild(tables, _):
+        run("apply", "--yes", "--rebuild", "readings")
+        return select_events(tables, "true")
+
+    with deployed_views(cluster_settings, tmp_path, TABLE) as views:
+        run = views.commands.run
+        import_day(views, 1, power=5)
+        run("sql", "FROM readings", "--output", "deleted.parquet")
+        type_in("DELETE FROM readings;\nn\nDELETE FROM readings WHERE meter = 'm1';\ny\n")
+        printed = run("sql")
+        assert "Delete 200 events from readings?" in printed.err
+        assert "nothing was deleted" in printed.err
+        assert "20 rows deleted" in printed.out
+        type_in("")
+        assert "nothing was deleted" in run("sql", "DELETE FROM readings", code=1).err
+        assert run("sql", "--yes", "DELETE FROM readings").out == "180 rows deleted from readings\n"
+
+        run("import", "readings", "deleted.parquet")
+        with pytest.raises(DeletionError, match="nothing was deleted"):
+            EventDeletion(views.settings, views.catalog, "readings").run(select_before_a_rebuild)
+        assert "n=200" in run("sql", "SELECT 'n=' || count(*) FROM readings").out
 
 
 def test_overtaken_statement_reports_only_its_own_rows(cluster_settings, tmp_path):

@@ -46,6 +46,7 @@ def sql(
         float | None, typer.Option(help="Time limit of a statement in seconds. [default: sql.timeout_seconds]")
     ] = None,
     wait: WaitOption = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask on a terminal before events are deleted.")] = False,
 ) -> None:
     """Run SQL over tables, results, alerts, lookups and archives.
 
@@ -81,7 +82,8 @@ def sql(
     )
     catalog = load_catalog_quietly(settings)
     with connect(settings, catalog) as database, ExitStack() as connections:
-        run = _build_runner(SqlSession(settings, catalog, database, options, form, output), connections)
+        may_ask = not yes and sys.stdin.isatty()
+        run = _build_runner(SqlSession(settings, catalog, database, options, form, output, may_ask), connections)
         if statement is None:
             prompt(run)
         else:

@@ -1,7 +1,7 @@
 """``fluvial sql`` for a text that may write, or may have several statements."""
 
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -9,7 +9,7 @@ import typer
 
 from fluvial.cli.sql_session import SqlSession
 from fluvial.diagnostics.counts import count_of
-from fluvial.errors import FluvialError
+from fluvial.errors import DeletionError, FluvialError
 from fluvial.run.writing.scripts import Delete, Insert, ScriptQuery, Statement, read_script
 from fluvial.serving.output.tabular import BINARY
 from fluvial.serving.sql import StatementError
@@ -51,7 +51,17 @@ class ScriptRunner:
         from fluvial.run.writing.table_writer import TableWriter  # takes seconds to import
 
         session = self._session
-        return self._connections.enter_context(TableWriter(session.settings, session.catalog, session.database))
+        writer = TableWriter(session.settings, session.catalog, session.database, self._confirm_deletion)
+        return self._connections.enter_context(writer)
+
+    def _confirm_deletion(self, table: str, count: int) -> None:
+        if not self._session.may_ask:
+            return
+        question = f"Delete {count_of(count, 'event')} from {table}? No snapshot or restore can undo this."
+        with suppress(typer.Abort):  # Ctrl-C ends the statement, not the prompt
+            if typer.confirm(question, err=True):
+                return
+        raise DeletionError("nothing was deleted", hint="try the condition in a SELECT")
 
     def _check_output(self, statements: Sequence[Statement]) -> None:
         queries = sum(isinstance(statement, ScriptQuery) for statement in statements)

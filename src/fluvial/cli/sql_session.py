@@ -26,6 +26,7 @@ class SqlSession:
     options: Options
     format: Format
     output: Path | None
+    may_ask: bool = False
 
     def print_result(self, statement: str) -> None:
         """Run a query and write its rows.

@@ -73,6 +73,11 @@ class EventDeletion:
             if not len(selected):
                 return DeletionResult(0, warnings)
             marks = DeletedEvents(partitions, selected, self._statement).list_marks()
+            if self._read_generation() != generation:  # the user may have taken long to confirm
+                raise DeletionError(
+                    f"`fluvial apply` has rebuilt table {name} meanwhile, so nothing was deleted",
+                    hint="repeat the statement",
+                )
             self._exclude_old_releases()
             try:
                 asyncio.run(self._publish(marks))

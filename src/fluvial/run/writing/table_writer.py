@@ -1,7 +1,7 @@
 """Checks the rows of a statement like those of an import, and publishes them if all are valid."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from datetime import UTC
@@ -72,9 +72,15 @@ class WriteResult:
 
 
 class TableWriter:
-    """Runs inserts and deletes. It connects to Kafka at the first one, and stays connected until it is closed. Blocking."""
+    """Runs inserts and deletes. It connects to Kafka at the first one, and stays connected until it is closed. Blocking.
 
-    def __init__(self, settings: Settings, catalog: Catalog, database: Database) -> None:
+    ``confirm_deletion`` gets a table's name and how many of its events are about to be deleted. It raises to keep them.
+    """
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, database: Database, confirm_deletion: Callable[[str, int], None]
+    ) -> None:
+        self._confirm_deletion = confirm_deletion
         self._settings = settings
         self._catalog = catalog
         self._database = database
@@ -138,7 +144,10 @@ class TableWriter:
 
         def select_events(partitions: list[StoredTable], lacks: TableLacks) -> pa.Table:
             source.content = partitions, lacks
-            return find_deleted_events(delete, source, self._database, options)
+            events = find_deleted_events(delete, source, self._database, options)
+            if len(events):
+                self._confirm_deletion(delete.table.name, len(events))
+            return events
 
         with source.keep_files():
             result = EventDeletion(self._settings, self._catalog, delete.table.name).run(select_events)
