@@ -177,6 +177,6 @@ def _require_stamp(storage: FileStorage, stamp: Stamp | None) -> None:
     raise OutdatedStorageError(
         f"storage.url is outdated: {storage} lacks what this deployment has last written to {url}",
         hint="after a move, give all services and commands the new storage.url; if this is the new one, stop the workers "
-        "and copy the files again. If the storage was set back, stop the workers and run `fluvial storage restore BACKUP`; "
-        f"without a newer backup, give it {storage}",
+        "and copy the files again. If the storage was set back, stop the workers and run `fluvial storage restore`, "
+        "with a backup if you have one",
     )

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from fluvial.errors import StorageError
 from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.snapshots import capture, keeper
 from fluvial.run.snapshot_tasks import SnapshotTasks
@@ -59,10 +60,10 @@ def views(cluster_settings, tmp_path):
         yield views
 
 
-def apply(views, sql):
+def apply(views, sql, *options):
     """Return the arguments of the printed undo."""
     (views.commands.folder / "views.sql").write_text(sql)
-    output = views.commands.run("apply", "--yes", "--drop-removed").out
+    output = views.commands.run("apply", "--yes", "--drop-removed", *options).out
     return re.search(r"fluvial (storage restore --snapshot \S+)", output)[1].split()
 
 
@@ -113,8 +114,52 @@ def test_erasure_reaches_a_dropped_table_in_snapshots_and_backups(views, tmp_pat
     (tmp_path / "views.sql").write_text(ORDERS + NOTES)
     assert "has no snapshot" in run(*undo, "--yes", code=1).err
     assert "older than an erasure" in run("storage", "restore", "backup", "--snapshot", first_id, code=1).err
+    assert "no erasure has followed" in run("storage", "restore", "backup", "--yes").out
     assert "before an erasure were removed: 2" in run("storage", "backup", "backup").out
     assert not [path for path in tmp_path.glob("**/tables/orders/**/*") if path.is_file()]
+
+
+def test_erasure_reaches_a_replaced_table_and_a_snapshot_that_is_being_taken(views, monkeypatch):
+    def capture_before_erasure(*arguments):
+        monkeypatch.undo()
+        snapshot = capture.capture_snapshot(*arguments)
+        assert "former table orders" in views.commands.run("erase", "--key", "customer=a", "--yes").out
+        return snapshot
+
+    apply(views, NOTES)
+    without_customer = "CREATE TABLE orders (id BIGINT NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (time = 't');"
+    apply(views, NOTES + without_customer, "--incomplete")
+    own_keeper = keeper.open_keeper(views.settings)
+    monkeypatch.setattr(keeper, "capture_snapshot", capture_before_erasure)
+    with pytest.raises(StorageError, match="an erasure has run"):
+        own_keeper.take("daily")
+    assert [summary.reason for summary in own_keeper.folder.list_summaries()] == ["after erase"]
+
+
+def test_table_is_dropped_without_a_snapshot_and_returns_from_the_lists_of_a_backup(views, tmp_path):
+    run = views.commands.run
+    run("storage", "backup", "backup")
+    shutil.rmtree(tmp_path / "backup" / "snapshots")  # as in a backup of 0.4
+    order(views, -10, 0)
+    obstacle = Path(run("storage", "path").out.strip()) / "snapshots"
+    obstacle.touch()
+    (tmp_path / "views.sql").write_text(NOTES)
+    assert "No snapshot can undo this: cannot" in run("apply", "--yes", "--drop-removed").out
+    obstacle.unlink()
+    asyncio.run(remove_unused_files(views.settings))
+
+    (tmp_path / "views.sql").write_text(ORDERS + NOTES)
+    run("storage", "restore", "backup", "--yes")
+    assert views.differences() == {}
+
+
+def test_backup_of_another_deployment_does_not_silently_replace_stored_rows(views, tmp_path):
+    views.commands.run("storage", "backup", "backup")
+    with deployed_views(views.settings, tmp_path, ORDERS + NOTES) as other:
+        order(other, -10, 0)
+        store_and_expire(other)
+        assert "that Kafka has deleted" in other.commands.run("storage", "restore", "backup", "--yes", code=1).out
+        assert other.differences() == {}
 
 
 def test_workers_keep_a_week_of_snapshots_and_report_the_backup(views, monkeypatch):

@@ -191,3 +191,4 @@ def restore(
             apply_changes(None, options, None if yes else ask)
         else:
             typer.echo("All tables and views are intact. Start any workers that have stopped, or reported lost files.")
+            typer.echo("To undo an edit, add --snapshot with an id from `fluvial storage snapshots`.")

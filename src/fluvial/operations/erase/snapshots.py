@@ -38,12 +38,17 @@ class SnapshotErasure:
         self._is_needed = False
 
     def find(self, marked_tables: list[str]) -> list[Found]:
-        """Return the dropped tables with the field. ``marked_tables`` are the present ones that may have had the id."""
+        """Return the tables that have the field only in snapshots. ``marked_tables`` are those that may have had the id."""
         # Of a table that was dropped or replaced, backups may have any column.
         self._is_needed = bool(marked_tables or self._rebuilt_tables)
+        replaced_tables = self._rebuilt_tables.difference(marked_tables)
         return [
-            Found(f"dropped table {name}", "snapshots", sum(name in summary.tables for summary in self._summaries))
-            for name in sorted(self._dropped_tables & self.types.keys())
+            Found(
+                f"{'dropped' if name in self._dropped_tables else 'former'} table {name}",
+                "snapshots",
+                sum(name in summary.tables for summary in self._summaries),
+            )
+            for name in sorted((self._dropped_tables | replaced_tables) & self.types.keys())
         ]
 
     @property

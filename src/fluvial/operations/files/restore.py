@@ -112,6 +112,20 @@ class Survey:
         """That of the last erasure that Kafka knows."""
         return read_erasure_number(self._settings, self._store) if self._store else 0
 
+    @cached_property
+    def is_backup_before_erasure(self) -> bool:
+        """Whether the backup may have an id that was erased since. One without snapshots has no known age."""
+        if self._backup is None:
+            return False
+        numbers = [summary.erasure_number for summary in SnapshotFolder(self._backup).list_summaries()]
+        return min(numbers, default=0) < self.erasure_number
+
+    def list_unrestored_drops(self) -> list[str]:
+        """Return the dropped tables that are declared again, and stay empty. No mark in their topics repeats an erasure."""
+        if self._backup is not None and not self.is_backup_before_erasure:
+            return []
+        return [name for name in self._catalog.tables if self.deployment.is_removed(TABLE_PREFIX + name)]
+
     def list_undeclared_tables(self) -> list[str]:
         """Return the stored tables that cannot be restored, because they are not declared."""
         return sorted({candidate.table.name for candidate in self._listed} - self._catalog.tables.keys())
@@ -148,7 +162,7 @@ class Survey:
                 hint=f"name a backup, or the folder of the lost deployment: {', '.join(map(str, others))}",
             )
         present = group_by_table(self.present.values())
-        names = [name for name in self._catalog.tables if not self.deployment.is_removed(TABLE_PREFIX + name)]
+        names = [name for name in self._catalog.tables if name not in self.list_unrestored_drops()]
         return {name: table for name in names if (table := self._choose_table(name, present.get(name, [])))}
 
     def repair_storage(self) -> list[str]:
@@ -164,9 +178,8 @@ class Survey:
             path, version = find_newest_list(self.storage, folder)
             if (folder in damaged_folders or not path) and table.is_in_folder(folder):
                 intact_list = replace(table, version=version or format_version(0, 0, 0))
-                with suppress(
-                    LostFileError
-                ):  # if only its recent rows are damaged, it may be newer than the checkpoint
+                # If only its recent rows are damaged, it may be newer than the checkpoint.
+                with suppress(LostFileError):
                     intact_list = read_list(self.storage, folder) or intact_list
                 if self._is_intact(intact_list.component):
                     rewrite_list(self.storage, intact_list)

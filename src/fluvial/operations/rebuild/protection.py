@@ -1,11 +1,17 @@
 """Takes the snapshot with which a change can be undone."""
 
+import logging
+
+from fluvial.diagnostics.housekeeping import Housekeeping
+from fluvial.errors import FluvialError, OutdatedStorageError, UnknownFormatError
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.rebuild.changes import ChangePlan
-from fluvial.operations.snapshots.keeper import FilesElsewhereError, open_keeper
+from fluvial.operations.snapshots.keeper import open_keeper
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+
+log = logging.getLogger(__name__)
 
 # The reason of a snapshot names so many changes.
 NAMED_CHANGES = 3
@@ -15,7 +21,7 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
     """Take a snapshot if a plan changes tables or views. Return what the user must know about that, if anything. Blocking.
 
     Raises:
-        FluvialError: Kafka or the storage does not answer.
+        OutdatedStorageError, UnknownFormatError: the change itself would be unsafe.
     """
     pipelines = {pipeline.name for pipeline in catalog.pipelines}
     changes = [
@@ -30,16 +36,19 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
     descriptions = [f"{change.action} {change.name}" for change in changes]
     named_changes = ", ".join(descriptions[:NAMED_CHANGES]) + (", …" if descriptions[NAMED_CHANGES:] else "")
     days = settings.storage.snapshot_days
-    obstacle = "no table is stored yet" if days else "storage.snapshot_days is 0"
-    if not settings.storage.url:
-        obstacle = "storage.url is not set"
-    elif keeper := open_keeper(settings):
-        if not restores:  # the snapshot that is being restored may expire just now
-            keeper.remove_expired()
-        try:
+    try:
+        if keeper := open_keeper(settings):
+            if not restores:  # the snapshot that is being restored may expire just now
+                with Housekeeping(log, "expired snapshots stay for now").attempt():
+                    keeper.remove_expired()
             if summary := keeper.take("before restore" if restores else f"before apply: {named_changes}"):
                 until = iso_from_ms(summary.compute_expiry_ms(days) // 1_000 * 1_000)
                 return f"To undo this, until {until}: fluvial storage restore --snapshot {summary.id}"
-        except FilesElsewhereError as error:
-            obstacle = error.message
+    except (OutdatedStorageError, UnknownFormatError):
+        raise
+    except FluvialError as error:  # the change may be the remedy, as when a table has filled the storage
+        return f"No snapshot can undo this: {error.message}."
+    obstacle = "storage.url has no table of this deployment" if days else "storage.snapshot_days is 0"
+    if not settings.storage.url:
+        obstacle = "storage.url is not set"
     return f"No snapshot can undo these losses: {obstacle}." if any(change.losses for change in changes) else ""

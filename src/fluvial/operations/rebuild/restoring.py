@@ -3,11 +3,13 @@
 Each run begins with what it finds, so one that was interrupted is finished by the next.
 """
 
+import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from fluvial.errors import PipelineError, SchemaError, SettingsError, StorageError
 from fluvial.formats.avro.registry import Registry
+from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.files.restore import Survey
 from fluvial.operations.files.undo import Undo, export_declarations, list_other_declarations
 from fluvial.operations.provision.deployment import provision
@@ -27,6 +29,8 @@ from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.transport.admin import KafkaAdmin, existing_topics
 
+log = logging.getLogger(__name__)
+
 
 def load_catalog_of(settings: Settings, snapshot: Snapshot) -> Catalog:
     """Return the present declarations, which must include those of a snapshot. Blocking.
@@ -42,8 +46,14 @@ def load_catalog_of(settings: Settings, snapshot: Snapshot) -> Catalog:
         # After an upgrade, the same texts may have other digests.
         texts = sorted(snapshot.declarations.values())
         has_same_texts = bool(texts) and texts == sorted(read_declaration_files(settings).values())
-        differences = [] if has_same_texts else list(list_other_declarations(snapshot, catalog))
-        if not differences:
+        differences = list(list_other_declarations(snapshot, catalog))
+        if differences and has_same_texts:
+            log.warning(
+                "workers had another version of %s than the snapshot's files, as after an edit without `fluvial apply`; "
+                "check the plan",
+                ", ".join(differences),
+            )
+        if has_same_texts or not differences:
             return catalog
         problem = f"the snapshot has another declaration of {', '.join(differences)}"
     raise StorageError(
@@ -89,6 +99,8 @@ class Restore:
         survey = self._survey
         for name in survey.list_undeclared_tables():
             yield f"Table {name} is not declared, and is not restored."
+        for name in survey.list_unrestored_drops() if self._snapshot is None else ():
+            yield f"Table {name} was dropped, and only returns from a snapshot or backup that no erasure has followed."
         yield from self._empty_servers
         if survey.is_storage_lost:
             yield f"{survey.storage} is lost, and will be set up again. Make sure that storage.url is right and mounted."
@@ -101,6 +113,9 @@ class Restore:
         for name, table in self.tables.items():
             rows = sum(partition.component.get("rows", 0) for partition in table.partitions)
             yield f"Table {name} gets {rows:,} rows from {table.origin}, and the later records that Kafka has."
+        if self.tables and self._snapshot is None and survey.is_backup_before_erasure:
+            erased_at = iso_from_ms(survey.erasure_number // 1_000 * 1_000)
+            yield f"The backup is older than the erasure of {erased_at}, so erased ids may return."
         if self.tables and (self._snapshot is None or self.needs_setup):
             yield "Afterwards, repeat any erasures that are newer than these rows, or that Kafka has lost."
 
@@ -160,8 +175,8 @@ class Restore:
 
     def _require_no_records(self, topic: str) -> None:
         """A new registry gives the ids in old records to other schemas, so these would be misread."""
-        log = self._survey.logs.get(topic)
-        if log is not None and log.first_offsets != log.end_offsets:
+        topic_log = self._survey.logs.get(topic)
+        if topic_log is not None and topic_log.first_offsets != topic_log.end_offsets:
             raise StorageError(
                 f"the registry has lost the schemas with which the records of {topic} are written",
                 hint="restore the registry from its own backup. Without one, delete that topic and repeat this command: "

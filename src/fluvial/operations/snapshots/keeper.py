@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from fluvial.declare.durations import DAY_MS
-from fluvial.errors import StorageError
+from fluvial.errors import FluvialError, StorageError
 from fluvial.operations.snapshots.capture import ERASURE_KEY, capture_snapshot, read_erasure_number
 from fluvial.operations.snapshots.folder import SnapshotFolder
 from fluvial.operations.snapshots.model import SnapshotSummary
@@ -25,10 +25,6 @@ from fluvial.transport.admin import count_partitions
 from fluvial.transport.messages import write_records
 
 _LINK_PREFIX = "@snapshot|"
-
-
-class FilesElsewhereError(StorageError):
-    """A snapshot is not possible yet, because some files are in Kafka or in a former folder."""
 
 
 def open_keeper(settings: Settings) -> "SnapshotKeeper | None":
@@ -61,11 +57,19 @@ class SnapshotKeeper:
         if not snapshot.summary.tables:
             return None
         if not all(map(storage.owns, snapshot.files)):
-            raise FilesElsewhereError(f"workers have not moved all files to {storage} yet", hint="let them run")
+            raise StorageError(f"workers have not moved all files to {storage} yet", hint="let them run")
         # Until the links are written, the grace period keeps the files.
         self.folder.begin(snapshot, storage.root)
-        self._write_links(snapshot.summary.id, snapshot.files)
-        self.folder.finish(snapshot.summary)
+        try:
+            self._write_links(snapshot.summary.id, snapshot.files)
+            self.folder.finish(snapshot.summary)
+            # A later erasure finds the snapshot in the folder. One that has overtaken it may have ended already.
+            if read_erasure_number(self._settings, self._store) > snapshot.summary.erasure_number:
+                raise StorageError("an erasure has run meanwhile", hint="repeat the command when it has ended")
+        except FluvialError:
+            self.folder.delete([snapshot.summary.id])
+            self._settle_links()
+            raise
         return snapshot.summary
 
     def remove_expired(self) -> None:

@@ -18,6 +18,7 @@ log = logging.getLogger(__name__)
 MAX_DECLARATION_BYTES = 900_000
 _DECLARATIONS_KEY = "declarations"
 _BACKUP_KEY = "last-backup"
+_UNRECORDED = "snapshots will lack these declarations until the next `fluvial apply`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,9 +42,16 @@ def read_applied_declarations(settings: Settings) -> dict[str, str]:
 
 
 def record_declarations(settings: Settings, files: Mapping[str, str]) -> None:
-    """Remember the texts that are in force, because the files will be edited before the next snapshot is taken."""
-    if not settings.storage.url or files == read_applied_declarations(settings):
-        return
+    """Remember the texts that are in force, because the files will be edited before the next snapshot is taken.
+
+    A failure is only logged.
+    """
+    with Housekeeping(log, _UNRECORDED).attempt():
+        if settings.storage.url and files != read_applied_declarations(settings):
+            _write_declarations(settings, files)
+
+
+def _write_declarations(settings: Settings, files: Mapping[str, str]) -> None:
     packed = b64encode(zlib.compress(json.dumps(files).encode())).decode()
     is_too_large = len(packed) > MAX_DECLARATION_BYTES
     if is_too_large:
@@ -54,9 +62,9 @@ def record_declarations(settings: Settings, files: Mapping[str, str]) -> None:
 def record_first_declarations(settings: Settings) -> None:
     """Remember the present files, unless others have been applied."""
     # `fluvial init` needs no permission to write there.
-    with Housekeeping(log, "snapshots will lack the declarations until `fluvial apply` has run").attempt():
+    with Housekeeping(log, _UNRECORDED).attempt():
         if settings.storage.url and not read_applied_declarations(settings):
-            record_declarations(settings, read_declaration_files(settings))
+            _write_declarations(settings, read_declaration_files(settings))
 
 
 def read_last_backup(settings: Settings) -> LastBackup | None:
