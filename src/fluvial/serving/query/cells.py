@@ -42,6 +42,7 @@ _TEXTS = frozenset({"text", "varchar", "ascii", "blob"})
 _TEXT_PARSERS: dict[str, Callable[[str], Any]] = {"uuid": UUID, "varint": int, "decimal": Decimal}
 # A date is days since the epoch plus 2**31; read as a signed int32 it is off by as much.
 _DATE_OFFSET = 1 << 31
+_MAX_SQL_SCALE = 38
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +165,14 @@ def _decode_by_driver(kind: str, cells: Spans, page: RawPage, column: int) -> pa
     for i, n in enumerate(cells.length.tolist()):
         raw = None if n < 0 else bytes(cells.buffer[cells.start[i] : cells.start[i] + n])
         values.append(type_.from_binary(raw, page.version))
-    return arrow_array(values, kind)
+    return arrow_array(list(map(_print_decimal, values)) if kind == "decimal" else values, kind)
+
+
+def _print_decimal(number: Decimal | None) -> str | None:
+    """Python prints small numbers with an exponent, which DuckDB cannot cast to a type without whole digits."""
+    if number is None:
+        return None
+    return f"{number:f}" if -_MAX_SQL_SCALE <= number.adjusted() < 0 else str(number)
 
 
 @LazyKernel

@@ -1,14 +1,18 @@
 """The way of a view's values through its result topic into cells, and back."""
 
+from decimal import Decimal
+
 import numpy as np
 import pyarrow as pa
 import pytest
+from cassandra.cqltypes import DecimalType
 
 from fluvial.declare.declaration import Declaration
 from fluvial.errors import PipelineError
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow import KeyTextError
 from fluvial.plan.graph import Catalog
+from fluvial.serving.query.cells import RawPage, decoded
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records, encode_changes
 from fluvial.stream_apps.views.plan.database import open_database
@@ -127,3 +131,13 @@ def test_reserved_names_are_refused() -> None:
 
 def test_services_say_that_views_have_no_retention() -> None:
     assert "sink.retention_days does not apply to views" in plan("FROM readings", retention_days=3).notices[0]
+
+
+@pytest.mark.parametrize(("precision", "scale"), [(7, 7), (10, 10), (18, 17), (38, 38), (38, 10)])
+def test_small_decimals_return_from_cassandra(precision: int, scale: int) -> None:
+    layout = ViewLayout("result", (("share", f"DECIMAL({precision},{scale})"),), (), None, None, 0)
+    numbers = [Decimal(f"{digits}E-{scale}") for digits in (0, 1, -10, 123, "9" * precision)]
+    cells = [DecimalType.serialize(number, 5) for number in numbers]
+    page = RawPage((("share", DecimalType),), len(cells), b"".join(len(cell).to_bytes(4) + cell for cell in cells), 5)
+    [texts] = decoded([page], [("share", "decimal")])
+    assert restore_rows(layout, pa.table({"share": texts, EXACT: ["{}"] * len(texts)}))["share"].to_pylist() == numbers
