@@ -2,6 +2,7 @@
 
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
 import pyarrow.parquet as pq
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from fluvial.errors import FluvialError
 from fluvial.operations.monitoring.doctor import check_stores, check_views
 from fluvial.stream_apps.views.rebuild import refill
+from fluvial.stream_apps.views.saved import saving
 from fluvial.stream_apps.views.scheduling import expiry_pacing as pacing
 from support.deployment import configured
 from support.view_deployments import deployed_views
@@ -23,7 +25,7 @@ CREATE MATERIALIZED VIEW days AS SELECT device, t::DATE AS day, median(power) AS
 # The keys that Cassandra returns must equal those of the records.
 TYPED = """
 CREATE MATERIALIZED VIEW typed WITH (key = 'id, tiny, huge, bytes', order = 'ratio, price, t') AS
-SELECT md5(device)::UUID AS id, (power / 1e9)::DECIMAL(12, 10) AS tiny, power::HUGEINT << 80 AS huge, encode(device) AS bytes,
+SELECT md5(device)::UUID AS id, (power / 1e9)::DECIMAL(10, 10) AS tiny, power::HUGEINT << 80 AS huge, encode(device) AS bytes,
     (nullif(power, 40) / 7)::FLOAT AS ratio, nullif(power, 90)::DECIMAL(9, 2) AS price, t,
     [power, NULL] AS powers, [device] AS names
 FROM readings;
@@ -60,6 +62,16 @@ def empty_tables(views, *names):
         views.session.execute(f"TRUNCATE {name}", timeout=60)
 
 
+def back_up_table(views):
+    return list(views.session.execute("SELECT JSON * FROM days"))
+
+
+def restore_table(views, backup):
+    empty_tables(views, "days")
+    for (row,) in backup:
+        views.session.execute("INSERT INTO days JSON %s USING TIMESTAMP 1", [row])
+
+
 def list_advice(views):
     findings = [*check_stores(views.settings, views.catalog), *check_views(views.settings, views.catalog)]
     return "\n".join(advice.what for advice in findings)
@@ -73,6 +85,10 @@ def test_without_storage_rows_come_from_the_topic_or_the_loss_is_named(cluster_s
         assert "restore days" in run("apply").out
         assert views.differences() == {}
         assert "No changes" in run("plan").out
+
+        backup = back_up_table(views)
+        restore_table(views, [(row.replace("garage", "cellar"),) for (row,) in backup])
+        assert "the rows that only its table has (3)" in run("plan").out.partition("LOSES")[2]
 
         expire_results(views)
         empty_tables(views, "days", "store_marks")
@@ -142,4 +158,33 @@ def test_an_interrupted_refill_is_repeated_and_keeps_keys_of_any_type(cluster_se
             killed.setattr(refill, "confirm_refills", interrupt)
             views.commands.run("apply", code=1)
         assert "restore typed" in views.commands.run("apply").out
+        assert views.differences() == {}
+
+
+def test_rows_that_a_view_deletes_while_saving_fails_are_no_loss(cluster_settings, tmp_path, monkeypatch):
+    rare = "CREATE MATERIALIZED VIEW rare AS SELECT device, count(*) AS n FROM readings GROUP BY ALL HAVING n < 4;"
+    storage = tmp_path / "storage"
+    with deployed_with_frozen_rows(
+        configured(cluster_settings, storage={"url": str(storage)}), tmp_path, SQL + rare
+    ) as views:
+        run = views.commands.run
+        backup = back_up_table(views)
+        with monkeypatch.context() as denied:
+            denied.setattr(saving, "save_rows", mock.Mock(side_effect=FluvialError("access denied")))
+            publish_days(views, 2)
+        expire_results(views)
+        assert "No changes" in run("plan").out
+
+        empty_tables(views, "days")
+        assert "days lacks rows that were written" in list_advice(views)
+        unmounted = storage.rename(tmp_path / "unmounted")
+        views.session.execute("DROP TABLE days", timeout=60)
+        assert "storage.url lacks" in run("plan", code=1).err
+        unmounted.rename(storage)
+
+        for file in storage.glob("*/*/views/days/*.parquet"):
+            file.unlink()
+        run("apply", "--yes", "--incomplete")
+        restore_table(views, backup)  # it has turned up after all
+        run("apply", "--yes")
         assert views.differences() == {}

@@ -9,11 +9,15 @@ from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.rebuild.changes import Change, Refill
 from fluvial.operations.stores.losses import Loss
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.views.audit.incomplete import CASSANDRA_LOSS
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.rebuild.refill import count_unknown_rows
 from fluvial.stream_apps.views.saved.folder import retry_if_replaced
 from fluvial.stream_apps.views.saved.history import read_declared_history
+from fluvial.transport.admin import count_partitions
 from fluvial.transport.deployment import AcceptedLoss, FrozenRows
 
 _ACCEPT = "`fluvial apply --incomplete` goes on without them"
@@ -29,10 +33,17 @@ class LostTable:
     ) -> None:
         history = retry_if_replaced(lambda: read_declared_history(settings, storage, view.layout).skip_lost_files())
         self._history = history
+        if history.gap:
+            _require_own_storage(settings)
         self._gap = history.gap or next((loss.reason for loss in losses if loss.topic == view.result_topic), "")
         self.reason = next(loss.reason for loss in losses if loss.kind == "table lost")
         has_layout = history.saved.layout == view.layout
-        is_exact = has_layout and history.is_settled and not self._gap
+        # After an accepted loss, a backup of Cassandra may have brought back just what the history lacks.
+        lacks_frozen_rows = history.rebuild and any(loss.kind == "frozen" for loss in history.rebuild.losses)
+        is_exact = has_layout and history.is_settled and not self._gap and not lacks_frozen_rows
+        self._unknown_rows = (
+            retry_if_replaced(lambda: count_unknown_rows(settings, storage, view.layout)) if is_exact else 0
+        )
         self.refill = Refill(view.name, history.saved.generation, has_layout, bool(self._gap), is_exact)
 
     def list_effects(self) -> list[str]:
@@ -45,10 +56,15 @@ class LostTable:
 
     def describe_refill(self) -> Change:
         """Return the change of a view that is not rebuilt."""
-        return Change(self.refill.view, "restore", self.refill.generation, (self.reason,), tuple(self.list_effects()))
+        effects = tuple(self.list_effects())
+        losses = tuple(self.list_losses(None))
+        return Change(self.refill.view, "restore", self.refill.generation, (self.reason,), effects, losses=losses)
 
     def list_losses(self, frozen: FrozenRows | None) -> dict[str, str]:
-        """Return what a rebuild lacks that does not compute some rows; see `ExpiredInput.list_losses`."""
+        """Return what the refill deletes, or what a rebuild with frozen rows lacks; see `ExpiredInput.list_losses`."""
+        if self._unknown_rows:
+            cause = "a backup of Cassandra brings back rows that the view has deleted since"
+            return {f"the rows that only its table has ({self._unknown_rows:,}): {cause}": ""}
         if frozen is None:
             return {}
         rows = f"the rows whose {frozen.column} is before {iso_from_ms(frozen.before_ms)}"
@@ -66,3 +82,9 @@ class LostTable:
         """Return those after which the view counts as incomplete."""
         losses = self.list_losses(frozen)
         return [AcceptedLoss("frozen", self._history.topic, loss) for loss, need in losses.items() if need]
+
+
+def _require_own_storage(settings: Settings) -> None:
+    """A storage that is not mounted, or a wrong setting, must not make the user accept a loss."""
+    if count_partitions(settings.kafka, settings.kafka.topic(checkpoint_topic(settings.worker.group))):
+        open_checkpoints(settings).check_storage()

@@ -20,9 +20,10 @@ from fluvial.operations.provision.deployment import provision_keyspace
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import Refill
 from fluvial.operations.rebuild.reach import now_ms
-from fluvial.operations.stores.marks import begin_refill, end_refill
+from fluvial.operations.stores.marks import begin_refill, end_refill, has_table
 from fluvial.plan.graph import Catalog
 from fluvial.plan.results import ResultTable
+from fluvial.serving.query.tables import stored_layouts
 from fluvial.settings import Settings
 from fluvial.sinks.deletions import deletion_batches
 from fluvial.sinks.rows import RowTimestamps, row_batches, writable_rows
@@ -32,6 +33,7 @@ from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints.opening import open_storage
+from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.views.read.versions import VERSION, scan_versions
 from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.stream_apps.views.results.rows import cells_to_fields
@@ -61,6 +63,22 @@ def confirm_refills(settings: Settings, refills: Sequence[Refill]) -> None:
     with cassandra_errors(), connected(settings.cassandra, "write") as session:
         for refill in refills:
             end_refill(session, settings.cassandra.keyspace, refill.view)
+
+
+def count_unknown_rows(settings: Settings, storage: FileStorage | None, layout: ViewLayout) -> int:
+    """Return how many rows an exact refill deletes although the history has no deletion of them."""
+    keyspace = settings.cassandra.keyspace
+    with cassandra_errors(), connected(settings.cassandra, "write") as session, open_merge(settings) as merge:
+        if not has_table(session, keyspace, layout.name):
+            return 0
+        stored = stored_layouts(session, keyspace, only=layout.name).get(layout.name)
+        if stored is None:
+            return 0
+        for cells in scan_versions(session, keyspace, stored, stored.cql_types):
+            merge.add_table_rows(convert_scanned_rows(stored, cells))
+        if merge.entry_count:
+            read_declared_history(settings, storage, layout).read_entries(merge.add)
+        return sum(map(len, merge.read_unknown_rows()))
 
 
 def _write_history(settings: Settings, catalog: Catalog, refill: Refill, report: ReportProgress) -> str:

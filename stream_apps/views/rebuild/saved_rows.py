@@ -9,7 +9,7 @@ from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.stores.view_rows import find_lost_views
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import cassandra_errors, connected
-from fluvial.stream_apps.checkpoints.opening import open_storage
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints, open_storage
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.read.versions import scan_versions
@@ -40,8 +40,9 @@ def save_tables(
         if view.name not in rebuilt_names and not (needs_table and history.is_settled):
             continue
         is_comparable = history.saved.runs and not history.gap
-        if is_comparable and find_lost_views(settings, storage, [view.layout]):
+        if is_comparable and find_lost_views(settings, storage, [view]):
             raise ChangeError(f"the table of {view.name} has lost rows since the plan was made", hint=APPLY_HINT)
+        open_checkpoints(settings).refuse_outdated_storage()  # it may have been moved during a rebuild
         report(ProgressStep(view.name, "saving its rows in storage.url"))
         retry_if_replaced(partial(_save_table, settings, storage, view.layout))
         report(ProgressStep(view.name, "ready: its rows are saved"))

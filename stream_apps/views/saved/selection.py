@@ -1,7 +1,9 @@
 """Which views have rows that their tables may not give again. Importing this loads neither DuckDB nor Arrow."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 
+from fluvial.errors import StorageUnavailableError
 from fluvial.plan.digests import SELECT_OF
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
@@ -15,7 +17,9 @@ def select_saved_views(
     views: Iterable[PlannedView], storage: FileStorage | None, manifests: Iterable[Manifest] = ()
 ) -> list[PlannedView]:
     """Return the views of tables that have a retention, or have had one. Blocking."""
-    names = {*list_saved_views(storage), *list_views_with_horizon(manifests)}
+    names = list_views_with_horizon(manifests)
+    with suppress(StorageUnavailableError):  # only the selected views depend on the storage
+        names.update(list_saved_views(storage))
     return [view for view in views if view.name in names or any(table.retention_ms for table in view.tables.values())]
 
 

@@ -186,11 +186,12 @@ class Survey:
                     repaired_folders.append(folder)
         return repaired_folders
 
-    def restore_saved_rows(self) -> list[str]:
+    def restore_saved_rows(self, tables: Mapping[str, RestoredTable]) -> list[str]:
         """Copy the saved rows of views that another folder has in a better form. Return these views."""
         storage = open_own_storage(self._settings)  # a new checkpoint topic has a new folder
         others = [folder for folder in self._folders if folder is not self.storage]
-        return sorted({view for folder in others for view in restore_saved_rows(folder, storage)})
+        restored_views = {view.name for view in self._catalog.views if view.tables.keys() & tables.keys()}
+        return sorted({view for folder in others for view in restore_saved_rows(folder, storage, restored_views)})
 
     async def _register_storage(self) -> None:
         async with Publisher(self._settings.kafka) as publisher:

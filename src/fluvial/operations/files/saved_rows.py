@@ -1,6 +1,6 @@
 """Verifies, backs up and restores the saved rows of views. All functions block, and raise `FluvialError`."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -43,6 +43,9 @@ def back_up_saved_rows(settings: Settings, storage: FileStorage, backup: FileSto
             if gap := save_rows(settings, storage, view):
                 problems.append(f"{view} ({gap})")
                 continue
+            if _is_ahead(backup, storage, view):
+                problems.append(f"{view} (it keeps later ones; if Kafka has lost these, first restore this backup)")
+                continue
             is_copied = retry_if_replaced(partial(copy_saved_rows, storage, backup, view))
             if not is_copied and _has_published(settings, view):
                 problems.append(f"{view} (they are not saved yet)")
@@ -55,10 +58,16 @@ def back_up_saved_rows(settings: Settings, storage: FileStorage, backup: FileSto
         )
 
 
-def restore_saved_rows(backup: FileStorage, storage: FileStorage) -> list[str]:
-    """Copy those that the storage lacks, or has in an older or damaged form. Return their views."""
-    views = list_saved_views(backup)
-    views = [view for view in views if retry_if_replaced(partial(_needs_backup, backup, storage, view))]
+def restore_saved_rows(backup: FileStorage, storage: FileStorage, restored_views: Collection[str] = ()) -> list[str]:
+    """Copy those that the storage lacks, or has in an older or damaged form. Return their views.
+
+    ``restored_views`` are those whose tables are restored too.
+    """
+    views = [
+        view
+        for view in list_saved_views(backup)
+        if retry_if_replaced(partial(_needs_backup, backup, storage, view, restored_views))
+    ]
     for view in views:
         retry_if_replaced(partial(copy_saved_rows, backup, storage, view))
     return views
@@ -103,7 +112,16 @@ def _list_problems(storage: FileStorage, view: str) -> list[str]:
     return [folder.damage] if folder.damage else list(folder.find_lost_files().values())
 
 
-def _needs_backup(backup: FileStorage, storage: FileStorage, view: str) -> bool:
+def _is_ahead(backup: FileStorage, storage: FileStorage, view: str) -> bool:
+    """Return whether a backup has later rows, as after Kafka and the storage were set back together."""
+    copy = ViewFolder(backup, view).saved
+    present = ViewFolder(storage, view).saved
+    if copy is None or present is None or (copy.topic_id, copy.generation) != (present.topic_id, present.generation):
+        return False
+    return sum(copy.next_offsets) > sum(present.next_offsets)
+
+
+def _needs_backup(backup: FileStorage, storage: FileStorage, view: str, restored_views: Collection[str]) -> bool:
     copy = ViewFolder(backup, view)
     present = ViewFolder(storage, view)
     if copy.saved is None and not copy.damage:
@@ -113,4 +131,5 @@ def _needs_backup(backup: FileStorage, storage: FileStorage, view: str) -> bool:
     if present.saved is None or copy.saved is None:
         return False
     # Workers that start before the restore of a lost deployment save rows that are newer, but incomplete.
-    return present.saved.origin != copy.saved.origin or present.saved.saved_ms < copy.saved.saved_ms
+    is_incomplete = view in restored_views and present.saved.origin != copy.saved.origin
+    return is_incomplete or present.saved.saved_ms < copy.saved.saved_ms

@@ -130,7 +130,7 @@ class Restore:
             provision(kafka, settings.registry, settings.cassandra, group, self._catalog)
         repaired_folders = self._survey.repair_storage()
         if self._snapshot is None or self.needs_setup:
-            self._restored_views = self._survey.restore_saved_rows()
+            self._restored_views = self._survey.restore_saved_rows(self.tables)
         return repaired_folders
 
     def extend_options(self, options: PlanOptions) -> PlanOptions | None:

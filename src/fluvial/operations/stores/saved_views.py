@@ -27,12 +27,12 @@ class SavedViews:
     def add_losses(self, losses: Sequence[Loss]) -> list[Loss]:
         """Return what `find_losses` has found, and the lost tables that the marks of sinks do not show."""
         lost_names = {loss.pipeline for loss in losses if loss.kind == "table lost"}
-        layouts = [view.layout for view in self.views if view.name not in lost_names]
-        if not layouts:
+        views = [view for view in self.views if view.name not in lost_names]
+        if not views:
             return list(losses)
         from fluvial.operations.stores.view_rows import find_lost_views  # loads DuckDB
 
-        names = find_lost_views(self._settings, self.storage, layouts)
+        names = find_lost_views(self._settings, self.storage, views)
         return [*(describe_lost_table(self._settings.cassandra.keyspace, name, 0) for name in names), *losses]
 
     def find_gaps(self) -> dict[str, str]:

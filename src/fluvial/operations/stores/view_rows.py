@@ -23,11 +23,14 @@ from fluvial.settings import Settings
 from fluvial.storage.cassandra import cassandra_errors, connected, prepare_cached
 from fluvial.storage.cassandra.names import protect_name
 from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.read.versions import VERSION
-from fluvial.stream_apps.views.results.layout import EXACT, ViewLayout
-from fluvial.stream_apps.views.results.rows import find_expired
+from fluvial.stream_apps.views.results.layout import EXACT
+from fluvial.stream_apps.views.results.rows import find_expired, restore_rows
+from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
 from fluvial.stream_apps.views.saved.entries import KEY_DIGEST, RESULT_OFFSET, RESULT_PARTITION, find_tombstones
-from fluvial.stream_apps.views.saved.folder import retry_if_replaced
+from fluvial.stream_apps.views.saved.folder import SavedRows, retry_if_replaced
 from fluvial.stream_apps.views.saved.history import RowHistory, read_declared_history
 from fluvial.transport.groups import GroupProgress
 
@@ -38,29 +41,31 @@ class _SampledRow(NamedTuple):
     digest: bytes
     version: int
     table_version: int | None
+    was_frozen: bool
 
     @property
     def is_missing(self) -> bool:
         return self.table_version is None or self.table_version < self.version
 
 
-def find_lost_views(settings: Settings, storage: FileStorage | None, layouts: Sequence[ViewLayout]) -> list[str]:
+def find_lost_views(settings: Settings, storage: FileStorage | None, views: Sequence[PlannedView]) -> list[str]:
     """Return those of some declared views whose tables lack rows."""
     # With the consistency of sinks, so that a replica that is behind is no loss.
     with cassandra_errors(), connected(settings.cassandra, "write") as session:
-        checks = {layout.name: _TableCheck(settings, storage, session, layout) for layout in layouts}
+        checks = {view.name: _TableCheck(settings, storage, session, view) for view in views}
         return [name for name, check in checks.items() if retry_if_replaced(check.lacks_rows)]
 
 
 class _TableCheck:
     """Compares the table of a view with samples of its saved rows."""
 
-    def __init__(self, settings: Settings, storage: FileStorage | None, session: Any, layout: ViewLayout) -> None:
+    def __init__(self, settings: Settings, storage: FileStorage | None, session: Any, view: PlannedView) -> None:
         self._settings = settings
         self._storage = storage
         self._session = session
         self._keyspace = settings.cassandra.keyspace
-        self._layout = layout
+        self._view = view
+        self._layout = view.layout
 
     def lacks_rows(self) -> bool:
         name = self._layout.name
@@ -82,16 +87,18 @@ class _TableCheck:
             return has_lost_marks
         if stored_layouts(self._session, self._keyspace, only=name).get(name) != saved.layout:
             return has_lost_marks or (history.is_settled and not history.gap)
-        rows = [self._look_up(saved.layout, sample) for sample in samples]
+        rows = [self._look_up(saved, sample) for sample in samples]
         if not any(map(_is_mostly_missing, rows)):
             return False
         # Only now, so that the history has every deletion that the table had.
         rows = _drop_changed(self._read_history().skip_lost_files(), rows)
         if not history.gap:
             return any(map(_is_mostly_missing, rows))
-        # Unknown records may have deleted recent rows. But they hardly delete the oldest, and bring no earlier version back.
+        # Unknown records may have deleted any row that was not frozen. But they bring no earlier version back.
         is_set_back = any(row.is_missing and row.table_version is not None for sample in rows for row in sample)
-        return is_set_back or _is_mostly_missing(rows[-1])
+        lacks_frozen_rows = any(_is_mostly_missing([row for row in sample if row.was_frozen]) for sample in rows)
+        has_other_loss = has_lost_marks or not history.is_same_log
+        return is_set_back or lacks_frozen_rows or (has_other_loss and _is_mostly_missing(rows[-1]))
 
     def _read_history(self) -> RowHistory:
         return read_declared_history(self._settings, self._storage, self._layout)
@@ -114,16 +121,33 @@ class _TableCheck:
                     for order in ((VERSION, "descending"), (saved.layout.time or VERSION, "ascending")):
                         yield entries.take(pc.sort_indices(entries, [order])[:SAMPLE_RECORDS])
 
-    def _look_up(self, layout: ViewLayout, sample: pa.Table) -> list[_SampledRow]:
+    def _find_frozen(self, saved: SavedRows, sample: pa.Table) -> list[bool]:
+        """Return which rows were past the retention of their events when they were saved."""
+        saved_ms = saved.saved_ms or saved.merged_ms
+        tables = [table for table in self._view.tables.values() if table.time and not table.primary_key]
+        # If none has a retention, any may have had one.
+        expiring_tables = [table for table in tables if table.retention_ms] or tables
+        horizons = {table.name: saved_ms - table.retention_ms for table in expiring_tables}
+        frozen = Completeness(self._view, horizons, {}, int(1000 * time.time())).find_incomplete_rows()
+        if frozen is None:
+            return [False] * len(sample)
+        if (frozen.column, dict(self._layout.columns)[frozen.column]) not in saved.layout.columns:
+            return [True] * len(sample)  # that column was edited, and a missed loss is worse than a false one
+        return list(find_frozen(restore_rows(saved.layout, sample), frozen))
+
+    def _look_up(self, saved: SavedRows, sample: pa.Table) -> list[_SampledRow]:
+        layout = saved.layout
         key = (*layout.partition_key, *layout.clustering)
         table = f"{protect_name(self._keyspace)}.{protect_name(layout.name)}"
         where = " AND ".join(f"{protect_name(name)} = ?" for name in key)
         statement = prepare_cached(self._session, f"SELECT WRITETIME({EXACT}) FROM {table} WHERE {where}")  # noqa: S608
         rows = []
-        for entry in sample.select([*key, KEY_DIGEST, VERSION]).to_pylist():
+        entries = sample.select([*key, KEY_DIGEST, VERSION]).to_pylist()
+        for entry, was_frozen in zip(entries, self._find_frozen(saved, sample), strict=True):
             values = [to_driver(entry[name], layout.cql_types[name]) for name in key]
             stored = self._session.execute(statement, values).one()
-            rows.append(_SampledRow(entry[KEY_DIGEST], entry[VERSION], None if stored is None else stored[0] or 0))
+            table_version = None if stored is None else stored[0] or 0
+            rows.append(_SampledRow(entry[KEY_DIGEST], entry[VERSION], table_version, was_frozen))
         return rows
 
 

@@ -2,13 +2,15 @@
 
 import random
 from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 import pyarrow as pa
 import pytest
 
 from fluvial.declare.durations import DAY_MS
-from fluvial.errors import LostFileError
+from fluvial.errors import LostFileError, StorageError, StorageUnavailableError
+from fluvial.operations.files import saved_rows
 from fluvial.operations.files.backup import open_backup
 from fluvial.operations.files.saved_rows import copy_saved_rows, restore_saved_rows, verify_saved_rows
 from fluvial.settings import Settings
@@ -20,6 +22,7 @@ from fluvial.stream_apps.views.saved import saving
 from fluvial.stream_apps.views.saved.entries import convert_scanned_rows, delete_entries
 from fluvial.stream_apps.views.saved.folder import ListReplacedError, SavedRows, ViewFolder
 from fluvial.stream_apps.views.saved.history import RowHistory
+from fluvial.stream_apps.views.saved.selection import select_saved_views
 
 LAYOUT = ViewLayout("days", (("meter", "BIGINT"), ("day", "DATE")), ("meter",), "day", None, 0)
 NOTHING = SavedRows(LAYOUT, 0, "topic")
@@ -156,3 +159,28 @@ def test_a_restore_keeps_newer_rows_unless_they_are_damaged(storage, tmp_path):
         copy_saved_rows(storage, backup, "days")
     assert restore_saved_rows(backup, storage) == ["days"]
     assert read_files(storage) == [b"older"]
+
+
+def test_rows_of_a_former_deployment_only_replace_newer_ones_together_with_their_tables(storage, tmp_path):
+    backup = open_marked(tmp_path / "backup")
+    write_file(ViewFolder(backup, "days"), 1, b"former", saved_ms=1, origin="lost")
+    write_file(ViewFolder(storage, "days"), 1, b"current", saved_ms=2, origin="new")
+    assert restore_saved_rows(backup, storage) == []
+    assert restore_saved_rows(backup, storage, {"days"}) == ["days"]
+
+
+def test_a_deployment_that_was_set_back_leaves_the_backup_its_rows(topic, storage, tmp_path, monkeypatch):
+    monkeypatch.setattr(saved_rows, "read_deployment", lambda _: mock.Mock(rebuilds={}))
+    monkeypatch.setattr(saved_rows, "read_manifests", lambda _: [])
+    backup = open_marked(tmp_path / "backup")
+    write_file(ViewFolder(backup, "days"), 1, b"later", next_offsets=(2,))
+    topic.save([(1, 0, False)])
+    with pytest.raises(StorageError, match="it keeps later ones"):
+        saved_rows.back_up_saved_rows(Settings(), storage, backup)
+    assert read_files(backup) == [b"later"]
+
+
+def test_views_without_expiring_events_do_not_depend_on_the_storage(storage, monkeypatch):
+    monkeypatch.setattr(storage, "list_folders", mock.Mock(side_effect=StorageUnavailableError("no answer")))
+    lasting, expiring = (mock.Mock(tables={"readings": mock.Mock(retention_ms=ms)}) for ms in (0, DAY_MS))
+    assert select_saved_views([lasting, expiring], storage) == [expiring]
