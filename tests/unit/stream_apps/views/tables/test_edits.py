@@ -103,6 +103,7 @@ class Deployment:
 
         former = SimpleNamespace(
             edit=edit,
+            is_undone=False,
             partitions=[FormerPartition(0, component)],
             partition_count=1,
             description=stored_step.describe(),
