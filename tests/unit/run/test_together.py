@@ -27,7 +27,7 @@ PIPELINES = {pipeline.result_topic: pipeline for pipeline in Catalog((DECLARATIO
 )
 def test_rows_are_collected_only_while_the_worker_is_behind(unread, is_behind, collected):
     stages = {TP("iot.readings", partition): SimpleNamespace(unread_offsets=unread) for partition in range(2)}
-    worker = SimpleNamespace(stages=stages, is_behind=is_behind)
+    worker = SimpleNamespace(stages=stages, path=SimpleNamespace(is_behind=is_behind))
 
     topics = [topic for topic in (*PIPELINES, "fluvial.alerts") if _should_collect(worker, PIPELINES, topic)]
 
