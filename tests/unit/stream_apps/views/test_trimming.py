@@ -145,7 +145,7 @@ async def test_worker_trims_only_changing_tables_whose_first_partition_it_has(mo
         return Mock(partition=partition, plan=Mock(topic=topic, tables=[Mock(table=Mock(primary_key=primary_key))]))
 
     stages = [new_stage("meters", 0, ["id"]), new_stage("sites", 1, ["id"]), new_stage("readings", 0, [])]
-    worker = Mock(stages=dict(enumerate(stages)), clients=Mock(wall_clock=lambda: 5.0))
+    context = Mock(stages=dict(enumerate(stages)), clients=Mock(wall_clock=lambda: 5.0))
     monkeypatch.setattr(trimming, "trim_topics", Mock())
-    await trimming.TopicTrimmer(worker, Settings())._trim()
+    await trimming.TopicTrimmer(Mock(context=context), Settings())._trim()
     trimming.trim_topics.assert_called_once_with(Settings(), ["meters"], 5_000)
