@@ -11,6 +11,7 @@ from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.formats.avro.schema import load_schema
+from fluvial.formats.division import Division
 from fluvial.plan.drafts import GraphDraft
 from fluvial.plan.planner import GRAPH_PASSES
 from fluvial.plan.plans import TopicPlan, plan_topics
@@ -23,7 +24,7 @@ from fluvial.stream_apps.pipelines.plan.record_keys import IsDeployed
 from fluvial.stream_apps.pipelines.plan.result_table import PipelineResult
 from fluvial.stream_apps.pipelines.plan.row_schemas import version_schema
 from fluvial.stream_apps.views.declare.definitions import Macro, SavedView, SqlTable
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.plan.result_table import ViewResult
 
 Role = Literal["events", "rekeyed", "results", "alerts", "late", "dead-letter", "lookup"]
@@ -58,6 +59,7 @@ class Catalog:
         saved_views, macros: by their names in lower case.
         functions: the Python functions that SQL can call.
         notices: what services should say when they start.
+        division: the one whose topics its tables and views use.
 
     Raises:
         PipelineError: the declarations contradict each other, or would give wrong rows.
@@ -94,6 +96,7 @@ class Catalog:
         self.macros: Mapping[str, Macro] = graph.macros
         self.functions = tuple(graph.functions.values())
         self.notices = tuple(graph.notices)
+        self.division = Division()
         self._schemas = graph.schemas
         self._newest: Catalog | None = None
 
@@ -112,15 +115,37 @@ class Catalog:
         views = (view.as_deployed([digests[view.name]]) if view.name in digests else view for view in self.newest.views)
         return self._with_views(tuple(views))
 
+    def with_division(self, division: Division) -> "Catalog":
+        """Return itself with the topics of a division. A catalog is loaded with division 0."""
+        if division == self.division:
+            return self
+        catalog = self._copy()
+        catalog.division = division
+        catalog.tables = {name: replace(table, division=division) for name, table in self.tables.items()}
+        catalog.views = tuple(view.with_division(division) for view in self.views)
+        catalog._newest = self._newest and self._newest.with_division(division)
+        versions = (version for view in catalog.newest.views for version in view.versions)
+        catalog._schemas = self._schemas | {view.shuffle_topic: view.shuffle_schema for view in versions}
+        return catalog
+
+    @property
+    def shuffle_topic(self) -> str:
+        """The shuffle topic of all views. It only exists if one of them needs it."""
+        return self.division.name_shuffle_topic(self.kafka.topic(SHARED_SHUFFLE_TOPIC))
+
     def _with_views(self, views: tuple[PlannedView, ...]) -> "Catalog":
         if views == self.views:
             return self
+        catalog = self._copy()
+        catalog.views = views
+        catalog._newest = self.newest
+        return catalog
+
+    def _copy(self) -> "Catalog":
         catalog = copy(self)
         for name, attribute in vars(Catalog).items():
             if isinstance(attribute, cached_property):
                 vars(catalog).pop(name, None)
-        catalog.views = views
-        catalog._newest = self.newest
         return catalog
 
     def select(self, names: str) -> tuple[PlannedPipeline, ...]:

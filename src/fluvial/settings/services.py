@@ -36,6 +36,13 @@ class WorkerSettings(Section):
         lt=1 << 19,
         description="generation of the result rows; rows of a higher generation replace those of a lower one",
     )
+    parallelism: int | None = Field(
+        None,
+        ge=1,
+        le=1024,
+        description="number of tasks among which the keys of tables and views are divided; `fluvial apply` changes it. "
+        "unset: as deployed, which at first is one task for each partition",
+    )
     repair: bool = Field(
         True, description='recompute rows after late events; false: as if all pipelines declared late="drop"'
     )

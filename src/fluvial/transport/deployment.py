@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Literal
 
 from fluvial.formats.columnar.records import I64, Mask
+from fluvial.formats.division import Division
 from fluvial.formats.versions import DEPLOYMENT_RECORD
 from fluvial.settings import Settings
 from fluvial.transport.control import ControlTopic
@@ -21,6 +22,8 @@ SEEDED_FORMAT = 2
 # Of a record with edits of tables. Version 0.4 must refuse it: it would read their old records under the new declarations,
 # and would store nulls in required columns.
 EDITED_FORMAT = 3
+# Of a record with a division. Earlier releases would read the topics of the tables again, without their state.
+DIVIDED_FORMAT = 4
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 _KEY = "deployment"
 
@@ -198,6 +201,7 @@ class DeploymentRecord:
         is_altering: the topics, schemas and tables of the new declarations may not exist yet.
         retentions: those of tables that the user has accepted, in ms by name. 0 is unlimited.
         required_columns: those that edits have made NOT NULL, by table. Workers with older declarations enforce them too.
+        division: how the keys of tables and views are divided among tasks.
     """
 
     worker_generation: int = 0
@@ -209,6 +213,7 @@ class DeploymentRecord:
     is_altering: bool = False
     retentions: Mapping[str, int] = field(default_factory=dict)
     required_columns: Mapping[str, list[str]] = field(default_factory=dict)
+    division: Division = field(default_factory=Division)
 
     def can_reload_from(self, earlier: "DeploymentRecord") -> bool:
         """Return whether only views and the columns of tables have changed since an earlier record."""
@@ -285,6 +290,10 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
         del stored["required_columns"]
     if deployment.required_columns or any(rebuild.edits for rebuild in deployment.rebuilds.values()):
         stored["format"] = EDITED_FORMAT
+    if deployment.division.is_routed:
+        stored["format"] = DIVIDED_FORMAT
+    else:
+        del stored["division"]
     return json.dumps(stored, separators=(",", ":")).encode()
 
 
@@ -308,6 +317,7 @@ def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
         stored.get("is_altering", False),
         stored.get("retentions", {}),
         stored.get("required_columns", {}),
+        Division(**stored.get("division", {})),
     )
 
 

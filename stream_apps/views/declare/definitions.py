@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
 from fluvial.formats.avro.sql_types import TableCheck
+from fluvial.formats.division import Division
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.declare.functions import Function
@@ -103,7 +104,7 @@ class SqlTable:
 
     Attributes:
         name: its name in SQL.
-        topic: the name of the topic.
+        topic: the name of the topic to which producers write.
         key: the column that producers use as the record key.
         time: the column with the time of an event.
         identity: events that agree in all these columns count once, unless one is null. Of a tuple of columns, the first that
@@ -116,6 +117,7 @@ class SqlTable:
         ignores_unknown_fields: whether producers drop undeclared fields, at any depth, instead of rejecting the row.
         checks: a record that fails one is refused, unless it is a deletion.
         warnings: what its statement says, but fluvial does not do.
+        division: the deployed one, after `Catalog.with_division`.
     """
 
     name: str
@@ -133,6 +135,12 @@ class SqlTable:
     ignores_unknown_fields: bool = False
     checks: tuple[TableCheck, ...] = ()
     warnings: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    division: Division = field(default=Division(), compare=False, repr=False)
+
+    @property
+    def task_topic(self) -> str:
+        """The topic in whose partitions it is stored, and its views begin. Checkpoints have the offsets of this one."""
+        return self.division.name_task_topic(self.topic)
 
     @property
     def has_change_data(self) -> bool:

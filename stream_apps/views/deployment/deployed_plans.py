@@ -19,10 +19,14 @@ def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: Depl
     Raises:
         TransportError: Kafka does not answer.
     """
+    if not catalog.tables:
+        return catalog
+    deployment = deployment or read_deployment(settings)
+    catalog = catalog.with_division(deployment.division)
     views = [view for view in catalog.newest.views if any(other.route != view.route for other in view.versions)]
     if not views:
         return catalog
-    digests = read_recorded_digests(settings, views, deployment or read_deployment(settings))
+    digests = read_recorded_digests(settings, views, deployment)
     # Such a view is new, edited, of another worker group, or still run by 0.3.
     if unknown_views := [view for view in views if digests.get(view.name) not in view.digests]:
         own_topics = {view.original.shuffle_topic for view in unknown_views}

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from fluvial.declare.digest_suffixes import list_stored_forms
 from fluvial.errors import PipelineError
+from fluvial.formats.division import Division
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.declare.functions import restore_names
 from fluvial.stream_apps.views.plan.digests import digest_plan
@@ -88,6 +89,7 @@ class PlannedView:
         faults: those of its plans before version 4. Without any, it skips that version.
         declared_layout: the one that its options ask for, if it has any of these.
         place_columns: that of the last node with the `PLACE` of a row, if its table has one.
+        division: the one whose topics it uses.
     """
 
     declared: View
@@ -108,6 +110,7 @@ class PlannedView:
     faults: frozenset[Fault] = frozenset()
     declared_layout: ViewLayout | None = None
     place_columns: tuple[str, ...] = ()
+    division: Division = field(default_factory=Division)
 
     @cached_property
     def name(self) -> str:
@@ -128,6 +131,13 @@ class PlannedView:
         return replace(
             self, version=version, nodes=nodes, earlier_plans={**self.earlier_plans, self.version: self.nodes}
         )
+
+    def with_division(self, division: Division) -> "PlannedView":
+        """Return itself with the topics of a division. Its nodes and its digests stay."""
+        if division == self.division:
+            return self
+        tables = {name: replace(table, division=division) for name, table in self.tables.items()}
+        return replace(self, division=division, tables=tables)
 
     def in_version(self, version: int) -> "PlannedView":
         """Return itself with its newest plan up to a version."""
@@ -170,7 +180,8 @@ class PlannedView:
     def parts(self) -> "tuple[PlannedView, ...]":
         """The views whose nodes it runs, each after those that it scans. The last is itself."""
         scanned = (node.view for node in self.nodes if isinstance(node, ViewScan))
-        return (*{part.name: part for view in scanned for part in view.parts}.values(), self)
+        parts = {part.name: part for view in scanned for part in view.parts}
+        return (*(part.with_division(self.division) for part in parts.values()), self)
 
     @property
     def has_shared_shuffle(self) -> bool:
@@ -181,8 +192,9 @@ class PlannedView:
     def shuffle_topic(self) -> str:
         """The topic through which all of its exchanges go. It exists only if it is among `topics`."""
         if self.has_shared_shuffle:
-            return self.result_topic.removesuffix(f"fluvial.{self.name}") + SHARED_SHUFFLE_TOPIC
-        return self.result_topic + SHUFFLE_SUFFIX
+            prefix = self.result_topic.removesuffix(f"fluvial.{self.name}")
+            return self.division.name_shuffle_topic(prefix + SHARED_SHUFFLE_TOPIC)
+        return self.division.name_shuffle_topic(self.result_topic + SHUFFLE_SUFFIX)
 
     @property
     def shuffle_schema(self) -> dict[str, Any]:
@@ -193,7 +205,7 @@ class PlannedView:
     def topics(self) -> dict[str, str]:
         """The topics in whose partitions its nodes run, by place."""
         places = dict.fromkeys(node.traits.place for part in self.parts for node in part.nodes)
-        return {place: self.shuffle_topic if place == SHUFFLE else self.tables[place].topic for place in places}
+        return {place: self.shuffle_topic if place == SHUFFLE else self.tables[place].task_topic for place in places}
 
     @cached_property
     def exchanges(self) -> dict[int, Exchange]:

@@ -38,7 +38,7 @@ def settle_versions(settings: Settings, catalog: Catalog, deployment: Deployment
         digests |= {view.name: view.digest for view in versions}
     for view in views:
         advise_rebuild(view, digests[view.name])
-    return catalog.with_versions(digests)
+    return catalog.with_division(deployment.division).with_versions(digests)
 
 
 def choose_sharing_version(view: PlannedView, digests: Collection[str]) -> PlannedView:

@@ -74,7 +74,7 @@ PARTS |= {member: name for name, members in MEMBERS.items() for member in member
 # The packages of views, from the top: operations, the runtime, and then storage and plans. Each imports only later ones.
 VIEW_PACKAGES = (
     *("rebuild", "erase", "audit", "querying", "saved", "deployment"),
-    *("scheduling", "upgrade", "runtime", "epochs", "dataflow", "nodes", "freshness", "messages"),
+    *("moving", "routing", "scheduling", "upgrade", "runtime", "epochs", "dataflow", "nodes", "freshness", "messages"),
     *("tables", "storage", "plan", "read", "results", "declare"),
 )
 # These run the operators of both engines through the protocol.

@@ -13,7 +13,7 @@ from fluvial.stream_apps.views.plan.step import TableStep, ViewStep
 def place_views(workload: Workload) -> Iterator[Placement]:
     """Yield the steps of all tables, and then those of all views."""
     for table, event_time in workload.tables:
-        yield Placement(table.topic, event_time, TableStep(table))
+        yield Placement(table.task_topic, event_time, TableStep(table))
     for view in workload.views:
         for place, topic in view.topics.items():
             yield Placement(topic, view.event_times.get(place, "event_time"), ViewStep(view, place))
