@@ -72,7 +72,7 @@ DEAD_LETTER_MARK = StoredFormat("dead letter mark", 1)
 FEED_CURSOR = StoredFormat("feed cursor", 1)
 MARK = StoredFormat("mark", 3)
 ALERT_CORRECTION = StoredFormat("alert correction", 1, "version")
-SHUFFLE_MESSAGE = StoredFormat("shuffle message", 1)
+SHUFFLE_MESSAGE = StoredFormat("shuffle message", 2)
 RESULT_RECORD = StoredFormat("result record", 1)
 COMMIT_METADATA = StoredFormat("commit metadata", 1)
 

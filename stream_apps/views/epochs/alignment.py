@@ -72,6 +72,8 @@ class Aligner:
         self._queues: dict[Sender, deque[Entry]] = {}
         # The last epoch of each sender, by channel.
         self._reached = {channel: [0] * count for channel, count in senders.items()}
+        # The earliest of these, by channel.
+        self._slowest = dict.fromkeys(senders, 0)
         self.goal = 0
         self.finished = 0
         self.newest = 0
@@ -94,19 +96,23 @@ class Aligner:
         """Let changes or a purge wait."""
         self._queues.setdefault(sender, deque()).append(entry)
 
-    def add_barrier(self, sender: Sender, barrier: EpochEnd) -> None:
-        """End an epoch of a sender. Its epochs ascend."""
-        self._reached[sender.channel][sender.partition] = barrier.epoch
+    def add_barrier(self, sender: Sender, barrier: EpochEnd) -> bool:
+        """End an epoch of a sender, whose epochs ascend. Return whether all others of its channel were ahead of it."""
+        reached = self._reached[sender.channel]
+        slowest = self._slowest[sender.channel]
+        reached[sender.partition] = barrier.epoch
+        self._slowest[sender.channel] = min(reached)
         entries = self._queues.setdefault(sender, deque())
         entries.append(barrier)
         if sender.channel not in self._passive_channels:
             self.newest = max(self.newest, barrier.epoch)
         elif len(entries) > MAX_IDLE_BARRIERS and self.newest <= self.finished and _are_barriers(entries):
             entries.popleft()
+        return self._slowest[sender.channel] > slowest
 
     def find_reached(self, channels: Iterable[int]) -> int:
         """Return the epoch that all senders of some channels have reached or passed."""
-        return min(min(self._reached[channel]) for channel in channels)
+        return min(map(self._slowest.__getitem__, channels))
 
     def find_goal(self, earliest: int = 0) -> int:
         """Return the first unfinished epoch that no sender has left out so far."""
@@ -173,6 +179,7 @@ class Aligner:
         """Take over what `state` has returned."""
         self.goal, self.finished, self.newest = _StoredEpochs(*arrays["epochs"].tolist())
         self._reached = {int(channel): epochs.tolist() for channel, epochs in part_of("reached", arrays).items()}
+        self._slowest = {channel: min(epochs) for channel, epochs in self._reached.items()}
         self._queues = {}
         for number, row in enumerate(map(_StoredEntry._make, arrays["entries"].tolist())):
             entry: Entry = EpochEnd(row.epoch, row.next_offset) if row.epoch else Purge()

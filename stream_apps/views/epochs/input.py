@@ -123,7 +123,14 @@ class EpochInput:
         aligner = self._aligner
         if aligner.newest <= aligner.finished:
             return False
-        goal = self._choose_goal()
+        # Choosing the goal looks at every sender, so it waits until some possible goal has all its barriers.
+        earliest = max(aligner.goal, aligner.finished + 1)
+        could_be_due = self._has_barriers_of(earliest) or self._has_barriers_of(earliest + 1)
+        return could_be_due and self._has_barriers_of(self._choose_goal())
+
+    def _has_barriers_of(self, goal: int) -> bool:
+        """Return whether the view, or an exchange that has not ended, waits for no further barrier of an epoch."""
+        aligner = self._aligner
         ended = self._ended if goal == aligner.goal else ()
         awaited = [outlet.channels for number, outlet in self._outlets.items() if number not in ended]
         return any(aligner.find_reached(channels) >= goal for channels in (*awaited, self.channels))
@@ -247,9 +254,7 @@ class EpochInput:
 
     def receive_barrier(self, sender: Sender, epoch: int, offset: int) -> bool:
         """Take the barrier of a sender. Return whether it was the last one for which some nodes have waited."""
-        reached = self._aligner.find_reached([sender.channel])
-        self._aligner.add_barrier(sender, EpochEnd(epoch, offset + 1))
-        return self._aligner.find_reached([sender.channel]) > reached and self.is_due
+        return self._aligner.add_barrier(sender, EpochEnd(epoch, offset + 1)) and self.is_due
 
     def receive_mark(self, mark: EpochMark) -> None:
         """Take a mark with the header of an epoch."""

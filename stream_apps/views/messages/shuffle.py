@@ -1,7 +1,8 @@
 """The messages of exchanges, and how a shuffle topic carries them exactly once.
 
 What a sender publishes is a function of its log, and its publisher leaves no gaps. So after a crash, or beside a worker that has
-lost the partition, records are only ever repeated. A record is new if it follows the last one of its sender.
+lost the partition, messages are only ever repeated. They travel in *pieces*, and a piece is new if it follows the last one of its
+sender. In division 0, each piece is a record; for later divisions, see `bundles`.
 """
 
 import struct
@@ -14,11 +15,11 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import I64, Column, EventColumns
+from fluvial.formats.columnar.records import I64, Column
 from fluvial.formats.versions import SHUFFLE_MESSAGE
 from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows, part_of
-from fluvial.stream_apps.operators.batch import EVENT, StageBatch
-from fluvial.stream_apps.operators.protocol import Arrays, CollectedRecords, TopicColumns
+from fluvial.stream_apps.operators.batch import EVENT
+from fluvial.stream_apps.operators.protocol import Arrays, CollectedRecords, Flow, TopicColumns
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.views.storage.file_format import is_arrow_stream, serialize_taken
 from fluvial.stream_apps.views.storage.hashing import hash_rows
@@ -28,8 +29,6 @@ PIECE_BYTES = 512 << 10
 ROWS_PER_STREAM = 20_000
 # A barrier has its first one, two or three fields, as big-endian numbers. Every Arrow stream is longer.
 _BARRIER_LAYOUTS = {8: ">Q", 16: ">QQ", 24: ">QQQ"}
-# The rows of a batch, by recipient and by the name of the view whose plan has sent them.
-Routes = dict[tuple[str, str], list[int]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,13 +79,37 @@ class Sending(NamedTuple):
     recipients: str
 
 
-class _Piece(NamedTuple):
-    """The partition of a record, and its other fields."""
+class SentPiece(NamedTuple):
+    """The receiver of a piece, and its other fields."""
 
     partition: int
     sequence: int
     rows: bytes
     is_last: bool
+
+
+@dataclass(slots=True, eq=False)
+class Piece:
+    """A message, or a part of a large one, in a fetched batch. All its recipients get the same object.
+
+    Attributes:
+        row: that of its record in `Flow.records`.
+        number: how many pieces precede it in that record.
+        position: the offset of its sender, and its sequence there.
+        size_bytes: how much closer it brings the next refresh.
+    """
+
+    row: int
+    number: int
+    sender: Sender
+    position: tuple[int, int]
+    is_last: bool
+    content: memoryview
+    size_bytes: int
+
+
+# The pieces of a batch, by recipient and by the name of the view whose plan has sent them.
+Routes = dict[tuple[str, str], list[Piece]]
 
 
 def encode_message(message: Message) -> bytes:
@@ -138,23 +161,28 @@ class ShuffledRecords(CollectedRecords):
 
     topic: str
     schema: Mapping[str, Any]
-    _records: list[tuple[Sending, _Piece]] = field(default_factory=list)
+    _records: list[tuple[Sending, SentPiece]] = field(default_factory=list)
 
     def add(self, sending: Sending, messages: Iterable[tuple[int, Message]]) -> None:
-        """Add messages, each after its receiver. A large one takes several records."""
+        """Add messages, each after its receiver. A large one takes several pieces."""
         first = len(self._records)
         for partition, message in messages:
             content = encode_message(message)
             for begin in range(0, max(len(content), 1), PIECE_BYTES):
                 end = begin + PIECE_BYTES
-                piece = _Piece(partition, len(self._records) - first, content[begin:end], end >= len(content))
+                piece = SentPiece(partition, len(self._records) - first, content[begin:end], end >= len(content))
                 self._records.append((sending, piece))
 
     def as_columns(self) -> TopicColumns:
-        rows = [(*sending, *piece) for sending, piece in self._records]
-        fields = dict(zip((*Sending._fields, *_Piece._fields), zip(*rows, strict=True), strict=True))
+        fields = self._list_fields()
         columns = {one["name"]: _as_column(fields[one["name"]]) for one in self.schema["fields"]}
-        return TopicColumns(self.topic, repeat_text(None, len(rows)), columns, fields["partition"])
+        partitions = fields["partition"]
+        return TopicColumns(self.topic, repeat_text(None, len(partitions)), columns, partitions)
+
+    def _list_fields(self) -> dict[str, Any]:
+        """Return the values of all records by field, and their partitions."""
+        rows = [(*sending, *piece) for sending, piece in self._records]
+        return dict(zip((*Sending._fields, *SentPiece._fields), zip(*rows, strict=True), strict=True))
 
 
 def _as_column(values: Sequence[Any]) -> Column:
@@ -172,20 +200,36 @@ def parse_recipient(recipient: str) -> tuple[str, int]:
     return view, int(generation)
 
 
-def route_records(batch: StageBatch) -> Routes:
-    """Return whom the records of a batch of the shared topic are for."""
+def read_pieces(flow: Flow) -> Iterator[tuple[int, Piece]]:
+    """Yield the pieces of a batch that has one in each record, each after its row in `Flow.batch`."""
+    events = flow.batch.events
+    rows = np.flatnonzero(flow.batch.kind == EVENT)
+    record_rows = flow.records.offset.searchsorted(flow.batch.offset[rows])
+    contents = events.spans("rows")
+    buffer = contents.buffer.data
+    columns = [rows, record_rows, flow.records.value.length[record_rows], contents.start[rows], contents.length[rows]]
+    columns += [events.longs(name).values[rows] for name in ("node", "sender", "sender_offset", "sequence", "is_last")]
+    records = zip(*(column.tolist() for column in columns), strict=True)
+    for row, record_row, size_bytes, start, length, node, partition, sender_offset, sequence, is_last in records:
+        content = buffer[start : start + length]
+        sender = Sender(node, partition)
+        yield row, Piece(record_row, 0, sender, (sender_offset, sequence), bool(is_last), content, size_bytes)
+
+
+def route_records(flow: Flow) -> Routes:
+    """Return whom the records of a batch of the shared topic of division 0 are for."""
     routes: Routes = defaultdict(list)
-    recipients = batch.events.spans("recipients")
-    parts = batch.events.spans("part")
-    for row in np.flatnonzero(batch.kind == EVENT).tolist():
+    recipients = flow.batch.events.spans("recipients")
+    parts = flow.batch.events.spans("part")
+    for row, piece in read_pieces(flow):
         part = (parts.bytes_at(row) or b"").decode()
         for recipient in (recipients.bytes_at(row) or b"").decode().split(","):
-            routes[recipient, part].append(row)
+            routes[recipient, part].append(piece)
     return routes
 
 
-class _LastRecord(NamedTuple):
-    """The last record of a sender. It is a row of the stored array ``newest``, and later records compare greater."""
+class _LastPiece(NamedTuple):
+    """The last piece of a sender. It is a row of the stored array ``newest``."""
 
     channel: int
     partition: int
@@ -194,40 +238,39 @@ class _LastRecord(NamedTuple):
 
 
 class Receiver:
-    """Drops repeated records of one partition, and puts the pieces of the others together."""
+    """Drops the repeated pieces for one runner, and puts the others together."""
 
     def __init__(self) -> None:
-        self._last_records: dict[Sender, _LastRecord] = {}
+        self._positions: dict[Sender, tuple[int, int]] = {}
         self._incomplete: dict[Sender, list[bytes]] = {}
 
-    def receive(self, records: EventColumns, rows: I64) -> tuple[dict[int, tuple[Sender, Message]], int]:
-        """Return the messages that some records complete, by the row of the last piece, and how many records were repeated."""
-        messages = {}
-        repeated = 0
-        names = ("is_last", "node", "sender", "sender_offset", "sequence")
-        columns = [records.longs(name).values[rows].tolist() for name in names]
-        for row, is_last, *fields in zip(rows.tolist(), *columns, strict=True):
-            record = _LastRecord(*fields)
-            sender = Sender(record.channel, record.partition)
-            if sender in self._last_records and record <= self._last_records[sender]:
-                repeated += 1
+    def receive(self, pieces: Iterable[Piece]) -> dict[int, list[tuple[Sender, Message]]]:
+        """Return the messages that each record completes, by its row. Records without a new piece are left out."""
+        by_row: dict[int, list[tuple[Sender, Message]]] = {}
+        for piece in pieces:
+            sender = piece.sender
+            if piece.position <= self._positions.get(sender, ()):
                 continue
-            self._last_records[sender] = record
-            self._incomplete.setdefault(sender, []).append(records.spans("rows").bytes_at(row) or b"")
-            if is_last:
-                messages[row] = (sender, decode_message(b"".join(self._incomplete.pop(sender)), sender))
-        return messages, repeated
+            self._positions[sender] = piece.position
+            messages = by_row.setdefault(piece.row, [])
+            if piece.is_last:
+                content = b"".join([*self._incomplete.pop(sender, ()), piece.content])
+                messages.append((sender, decode_message(content, sender)))
+            else:
+                self._incomplete.setdefault(sender, []).append(bytes(piece.content))
+        return by_row
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        state: State = {"newest": pack_rows(_LastRecord, self._last_records.values())}
+        last_pieces = [(*sender, *position) for sender, position in self._positions.items()]
+        state: State = {"newest": pack_rows(_LastPiece, last_pieces)}
         for sender, pieces in self._incomplete.items():
             state[f"incomplete.{sender.channel}.{sender.partition}"] = np.frombuffer(b"".join(pieces), np.uint8)
         return state
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        records = map(_LastRecord._make, arrays["newest"].tolist())
-        self._last_records = {Sender(record.channel, record.partition): record for record in records}
+        pieces = map(_LastPiece._make, arrays["newest"].tolist())
+        self._positions = {Sender(one.channel, one.partition): (one.sender_offset, one.sequence) for one in pieces}
         for name, content in part_of("incomplete", arrays).items():
             self._incomplete[Sender(*map(int, name.split(".")))] = [content.tobytes()]

@@ -65,6 +65,15 @@ SHARED_SHUFFLE_SCHEMA = SHUFFLE_SCHEMA | {
         {"name": "recipients", "type": "string", "doc": "The views that read it, as in hours@0,days@2."},
     ],
 }
+BUNDLE_SCHEMA = SHUFFLE_SCHEMA | {
+    "name": "ShuffledBundle",
+    "fields": [
+        *(one for one in SHUFFLE_SCHEMA["fields"] if one["name"] in ("event_time", "sender", "sender_offset")),
+        {"name": "format", "type": "int"},
+        {"name": "addresses", "type": "string", "doc": "Lines of a part and its recipients: hours hours@0,days@2."},
+        {"name": "pieces", "type": "bytes", "doc": "Barriers and pieces of Arrow streams, each after a header."},
+    ],
+}
 
 
 @dataclass(frozen=True, eq=False)
@@ -197,8 +206,15 @@ class PlannedView:
         return self.division.name_shuffle_topic(self.result_topic + SHUFFLE_SUFFIX)
 
     @property
+    def sends_bundles(self) -> bool:
+        """Whether a record of `shuffle_topic` has the messages of several views."""
+        return self.has_shared_shuffle and self.division.is_routed
+
+    @property
     def shuffle_schema(self) -> dict[str, Any]:
         """That of `shuffle_topic`."""
+        if self.sends_bundles:
+            return BUNDLE_SCHEMA
         return SHARED_SHUFFLE_SCHEMA if self.has_shared_shuffle else SHUFFLE_SCHEMA
 
     @cached_property

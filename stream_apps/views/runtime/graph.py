@@ -16,8 +16,6 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TypeVar
 
-import numpy as np
-
 from fluvial.errors import FluvialError
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.branch import Branch, Graph
@@ -26,7 +24,7 @@ from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.protocol import Flow
 from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.spare_thread import has_spare_thread, run_jobs
-from fluvial.stream_apps.views.messages.shuffle import Routes
+from fluvial.stream_apps.views.messages.shuffle import Piece, Routes
 from fluvial.stream_apps.views.plan.graph import number_groups
 from fluvial.stream_apps.views.runtime.schedule import cut_batch
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
@@ -102,7 +100,7 @@ def _join_runners(views: Sequence[ViewOperator], routes: Routes) -> None:
     for view in views:
         joined: list[ViewRunner] = []
         for runner in view.runners:
-            inputs = (view.table, _list_scanned(runner, joined), _list_rows(routes, runner))
+            inputs = (view.table, _list_scanned(runner, joined), _list_pieces(routes, runner))
             key = (runner.vertex, runner.lineage, inputs) if runner.can_be_shared else runner
             joined.append(originals.setdefault(key, runner))
         view.replace_runners(joined)
@@ -134,9 +132,9 @@ class _BatchRun:
 
     def route_records(self, view: ViewOperator) -> Routes:
         """Find the recipients in a batch of a shuffle topic."""
-        batch = self._flows[view.name].batch
-        self._routes = view.route_records(batch)
-        self._has_marks = bool((batch.kind != EVENT).any())
+        flow = self._flows[view.name]
+        self._routes = view.route_records(flow)
+        self._has_marks = bool((flow.batch.kind != EVENT).any())
         return self._routes
 
     def store_rows(self, table: TableOperator | None, views: Sequence[ViewOperator]) -> None:
@@ -166,9 +164,9 @@ class _BatchRun:
             self._outcomes[runner] = inputs
             return
         if payer.table is None:
-            rows = np.array(_list_rows(self._routes, runner), np.int64)
-            has_records = len(rows) > 0 or self._has_marks or runner.counts_all_records
-            process = partial(runner.process_shuffled, flow, rows, inputs.outcomes)
+            pieces = _list_pieces(self._routes, runner)
+            has_records = bool(pieces) or self._has_marks or runner.counts_all_records
+            process = partial(runner.process_shuffled, flow, pieces, inputs.outcomes)
         else:
             has_records = any(update.concerns(runner.schedule) for update in inputs.updates)
             process = partial(runner.process_updates, flow, inputs.updates, inputs.outcomes)
@@ -225,5 +223,5 @@ def _list_scanned(runner: ViewRunner, runners_of_view: Iterable[ViewRunner]) -> 
     return tuple(other for other in runners_of_view if other.view.name in runner.scanned_names)
 
 
-def _list_rows(routes: Routes, runner: ViewRunner) -> tuple[int, ...]:
+def _list_pieces(routes: Routes, runner: ViewRunner) -> tuple[Piece, ...]:
     return tuple(routes.get((runner.recipients[0], runner.view.name), ()))

@@ -17,6 +17,7 @@ from fluvial.stream_apps.operators.protocol import (
 )
 from fluvial.stream_apps.usage import Usage
 from fluvial.stream_apps.views.dataflow.dataflow import name_results
+from fluvial.stream_apps.views.messages.bundles import BundledRecords
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.views.messages.shuffle import Sending, ShuffledRecords
 from fluvial.stream_apps.views.plan.nodes import SIGN
@@ -101,7 +102,8 @@ class ViewOutputs:
         for records in output.plain:
             if isinstance(records, ShuffledRecords) and records.topic == topic:
                 return records
-        shuffled = ShuffledRecords(topic, self._view.shuffle_schema)
+        records_class = BundledRecords if self._view.sends_bundles else ShuffledRecords
+        shuffled = records_class(topic, self._view.shuffle_schema)
         output.plain.append(shuffled)
         return shuffled
 

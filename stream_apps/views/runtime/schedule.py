@@ -9,11 +9,13 @@ from itertools import pairwise
 import numpy as np
 
 from fluvial.formats.columnar.records import EARLIEST_MS, I64
+from fluvial.storage.log.versions import OFFSET_BITS
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED
 from fluvial.stream_apps.operators.protocol import Flow
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, read_deletion_marks
 from fluvial.stream_apps.views.messages.expiry_marks import read_horizons
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
+from fluvial.stream_apps.views.messages.shuffle import Piece
 from fluvial.stream_apps.views.storage.hashing import mix
 from fluvial.transport.record_batches import null_value_longs
 
@@ -87,21 +89,29 @@ def sum_offsets(offsets: I64) -> int:
     return int(mix(offsets, 0).sum())
 
 
-def list_refreshes(flow: Flow, schedule: RefreshSchedule, own_rows: I64 | None) -> dict[int, RefreshCause]:
+def sum_pieces(flow: Flow, pieces: Sequence[Piece]) -> int:
+    """Like `sum_offsets`. Two runners may get different pieces of the same record, and must not count as equal then."""
+    offsets = flow.records.offset
+    return sum_offsets(np.array([offsets.item(piece.row) | piece.number << OFFSET_BITS for piece in pieces], np.int64))
+
+
+def list_refreshes(flow: Flow, schedule: RefreshSchedule, pieces: Sequence[Piece] | None) -> dict[int, RefreshCause]:
     """Like `cut_batch` for one view, but return only its refreshes, by their rows in `Flow.records`."""
-    if own_rows is not None and len(flow.batch) == len(flow.records) and (flow.batch.kind == EVENT).all():
-        size = int(flow.records.value.length[own_rows].sum()) + RECORD_OVERHEAD_BYTES * len(own_rows)
+    if pieces is not None and len(flow.batch) == len(flow.records) and (flow.batch.kind == EVENT).all():
+        size = sum(piece.size_bytes for piece in pieces) + RECORD_OVERHEAD_BYTES * len(pieces)
         if schedule.unrefreshed_bytes + size < REFRESH_BYTES:  # as in most batches of the shuffle topic
             schedule.unrefreshed_bytes += size
             return {}
-    slices = cut_batch(flow, [schedule], own_rows)
+    slices = cut_batch(flow, [schedule], pieces)
     return {batch_slice.last_record: cause for batch_slice in slices for cause in batch_slice.refreshes.values()}
 
 
-def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | None = None) -> list[BatchSlice]:
+def cut_batch(
+    flow: Flow, schedules: Sequence[RefreshSchedule], pieces: Sequence[Piece] | None = None
+) -> list[BatchSlice]:
     """Cut a batch after each mark that removes rows, and wherever one of some views refreshes. Their schedules move past it.
 
-    With ``own_rows``, only the bytes of these events count.
+    With ``pieces``, only the bytes of these count.
     """
     batch = flow.batch
     records = flow.records
@@ -116,8 +126,7 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
         erasures |= {row: deletions[batch.offset[row]] for row in mark_rows.tolist() if batch.offset[row] in deletions}
     horizons = read_horizons(records) if len(mark_rows) else {}
     expiry_rows = [row for row in mark_rows.tolist() if batch.offset[row] in horizons] if horizons else []
-    is_counted = is_event if own_rows is None else np.bincount(own_rows, minlength=len(batch))
-    sizes = np.append(0, np.cumsum((records.value.length[record_rows] + RECORD_OVERHEAD_BYTES) * is_counted))
+    sizes = np.append(0, np.cumsum(_measure_records(flow, pieces)[record_rows] * is_event))
     refreshes = defaultdict[int, dict[RefreshSchedule, RefreshCause]](dict)
     for schedule in dict.fromkeys(schedules):
         stops = dict.fromkeys(erasures, RefreshCause.ERASURE)
@@ -146,3 +155,12 @@ def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule], own_rows: I64 | 
         )
         slices.append(batch_slice)
     return slices
+
+
+def _measure_records(flow: Flow, pieces: Sequence[Piece] | None) -> I64:
+    if pieces is None:
+        return flow.records.value.length + RECORD_OVERHEAD_BYTES
+    sizes = np.zeros(len(flow.records), np.int64)
+    for piece in pieces:
+        sizes[piece.row] += piece.size_bytes + RECORD_OVERHEAD_BYTES
+    return sizes

@@ -21,6 +21,7 @@ from fluvial.stream_apps.rebuilds import FORMER_PREFIX
 from fluvial.stream_apps.shared_state import SOURCE, SOURCE_HISTORY
 from fluvial.stream_apps.spare_thread import read_cpu_seconds
 from fluvial.stream_apps.usage import PartitionUsage, Usage, ViewMeter
+from fluvial.stream_apps.views.messages.bundles import route_bundles
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.shuffle import Routes, name_recipient, parse_recipient, route_records
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
@@ -188,9 +189,9 @@ class ViewOperator(Operator):
 
     # --- batches
 
-    def route_records(self, batch: StageBatch) -> Routes:
+    def route_records(self, flow: Flow) -> Routes:
         """Return whom the records of a batch of its shuffle topic are for."""
-        return route_records(batch)
+        return route_bundles(flow) if self.view.sends_bundles else route_records(flow)
 
     def choose_table(self, flow: Flow) -> StoredTable | None:
         """Return the table from which it takes the changes of a batch."""
@@ -269,11 +270,11 @@ class ViewOperator(Operator):
             self._differs_from = -1  # the erased rows may have been the difference
 
     def _count_shuffled(self, batch: StageBatch, outcomes: Mapping[str, Outcome]) -> None:
-        own = sum(outcome.shuffled_records for outcome in outcomes.values())
-        repeated = sum(outcome.repeated_records for outcome in outcomes.values())
+        own = len({row for outcome in outcomes.values() for row in outcome.shuffled_rows})
+        new = len({row for outcome in outcomes.values() for row in outcome.new_rows})
         ticks = int(np.count_nonzero((batch.kind != EVENT) & (batch.kind != FILTERED)))
         filtered = len(batch) - ticks - own
-        self._counts.update(ticks=ticks, aggregated=own - repeated, duplicates=repeated, filtered=filtered)
+        self._counts.update(ticks=ticks, aggregated=new, duplicates=own - new, filtered=filtered)
 
     def _update_progress(self) -> None:
         dirty = [runner for runner in self.runners if runner.is_dirty]

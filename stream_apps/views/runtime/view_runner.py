@@ -10,14 +10,14 @@ since the last refresh decides. So all workers publish the same changes with the
 
 import hashlib
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Self
 
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Column
+from fluvial.formats.columnar.records import Column
 from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, OperatorContext
@@ -38,6 +38,7 @@ from fluvial.stream_apps.views.messages.shuffle import (
     Barrier,
     Changes,
     Message,
+    Piece,
     Purge,
     Receiver,
     Sender,
@@ -48,7 +49,13 @@ from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
-from fluvial.stream_apps.views.runtime.schedule import RefreshCause, RefreshSchedule, list_refreshes, sum_offsets
+from fluvial.stream_apps.views.runtime.schedule import (
+    RefreshCause,
+    RefreshSchedule,
+    list_refreshes,
+    sum_offsets,
+    sum_pieces,
+)
 from fluvial.stream_apps.views.runtime.shuffle_checksums import ShuffleChecksums
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, open_table
 from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, Failure, numbers_of, with_sign
@@ -91,15 +98,15 @@ class Outcome:
 
     Attributes:
         refreshes: by the row of their record.
-        shuffled_records: how many were for it, and ``repeated_records`` how many of these it had read before.
+        shuffled_rows: those of the records with pieces for it, and ``new_rows`` those with a piece that is no repetition.
         erasures: see `Operator.erasures`.
         has_new_progress: False if the batch has at most added to the changes that wait for an epoch.
     """
 
     refreshes: dict[int, Refresh] = field(default_factory=dict)
     alerts: list[Mapping[str, Column]] = field(default_factory=list)
-    shuffled_records: int = 0
-    repeated_records: int = 0
+    shuffled_rows: Collection[int] = ()
+    new_rows: Collection[int] = ()
     erasures: int = 0
     has_new_progress: bool = False
 
@@ -277,21 +284,17 @@ class ViewRunner:
                 self._refresh_at(flow, row, cause, update.table, outcome)
         return outcome
 
-    def process_shuffled(self, flow: Flow, rows: I64, scanned: Mapping[str, Outcome]) -> Outcome:
-        """Like `process_updates`, for a batch of a shuffle topic in which some rows are its own."""
-        batch = flow.batch
-        causes = list_refreshes(flow, self.schedule, None if self.counts_all_records else rows)
-        received, repeated = self._receiver.receive(batch.events, rows)
-        outcome = Outcome(shuffled_records=len(rows), repeated_records=repeated)
-        self._extend_lineage(sum_offsets(batch.offset[rows]))
-        record_rows = flow.records.offset.searchsorted(batch.offset[list(received)])
-        messages = dict(zip(record_rows.tolist(), received.values(), strict=True))
+    def process_shuffled(self, flow: Flow, pieces: Sequence[Piece], scanned: Mapping[str, Outcome]) -> Outcome:
+        """Like `process_updates`, for a batch of a shuffle topic in which some pieces are its own."""
+        causes = list_refreshes(flow, self.schedule, None if self.counts_all_records else pieces)
+        messages = self._receiver.receive(pieces)
+        outcome = Outcome(shuffled_rows=[piece.row for piece in pieces], new_rows=list(messages))
+        self._extend_lineage(sum_pieces(flow, pieces))
         scanned_rows = (row for name in self.scanned_names for row in scanned[name].refreshes)
         for row in sorted({*causes, *messages, *scanned_rows}):
             outcome.has_new_progress = True
             is_triggered = self._receive_scanned(scanned, row)
-            if row in messages:
-                sender, message = messages[row]
+            for sender, message in messages.get(row, ()):
                 is_triggered |= self._receive_message(sender, message, int(flow.records.offset[row]))
             self._note_dirty(flow, row, outcome)
             if cause := causes.get(row, RefreshCause.BARRIER if is_triggered else None):

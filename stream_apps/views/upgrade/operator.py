@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of, part_of, with_prefix
-from fluvial.stream_apps.operators.batch import EVENT, StageBatch
+from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.protocol import Arrays, Flow
 from fluvial.stream_apps.shared_state import SOURCE
 from fluvial.stream_apps.views.dataflow.checkpoint import StoredLimits
@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.dataflow.dataflow import RefreshRequest
 from fluvial.stream_apps.views.epochs.input import EpochInput
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import EpochMark, ErasureMark, read_erasure_marks
-from fluvial.stream_apps.views.messages.shuffle import Routes, Sender, name_recipient
+from fluvial.stream_apps.views.messages.shuffle import Routes, Sender, name_recipient, read_pieces
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate
@@ -93,11 +93,11 @@ class EarlyPlanOperator(ViewOperator):
 
     runner_class = _Runner
 
-    def route_records(self, batch: StageBatch) -> Routes:
+    def route_records(self, flow: Flow) -> Routes:
         routes: Routes = defaultdict(list)
-        generations = batch.events.longs("generation").values
-        for row in np.flatnonzero(batch.kind == EVENT).tolist():
-            routes[name_recipient(self.view.name, generations[row]), self.view.name].append(row)
+        generations = flow.batch.events.longs("generation").values
+        for row, piece in read_pieces(flow):
+            routes[name_recipient(self.view.name, generations[row]), self.view.name].append(piece)
         return routes
 
     def choose_table(self, flow: Flow) -> StoredTable | None:

@@ -19,7 +19,7 @@ from fluvial import Declaration
 from fluvial.client import outbox
 from fluvial.errors import FluvialError, UnknownFormatError
 from fluvial.formats import versions
-from fluvial.formats.columnar.columns import longs, spans_from_strings
+from fluvial.formats.columnar.columns import longs
 from fluvial.formats.columnar.records import EventColumns
 from fluvial.operations.cluster import state as cluster_state
 from fluvial.operations.dead_letters.letters import parse_mark
@@ -41,7 +41,8 @@ from fluvial.stream_apps.checkpoints.registration import require_same_storage
 from fluvial.stream_apps.checkpoints.table_lists import select_listed
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import _read_messages
 from fluvial.stream_apps.views.freshness.positions import decode_positions, decode_table_digest
-from fluvial.stream_apps.views.messages.shuffle import Receiver
+from fluvial.stream_apps.views.messages.bundles import route_bundles
+from fluvial.stream_apps.views.messages.shuffle import Sender, decode_message
 from fluvial.stream_apps.views.saved.folder import ViewFolder
 from fluvial.stream_apps.views.storage.file_format import unpack_rows
 from fluvial.transport.deletions import is_deletion
@@ -67,10 +68,9 @@ def process_mark():
     Stages(Declaration.from_sql(TABLE)).new("orders").process(make_mark("fluvial-format", b"99"))
 
 
-def receive_longer_barrier():
-    columns = dict.fromkeys(("node", "sender", "sender_offset", "sequence", "is_last"), longs(np.ones(1, np.int64)))
-    records = EventColumns(columns | {"rows": spans_from_strings([bytes(32)])}, np.ones(1, np.bool_), ())
-    Receiver().receive(records, np.arange(1))
+def receive_bundle():
+    events = EventColumns({"format": longs(np.array([99]))}, np.ones(1, np.bool_), ())
+    route_bundles(Mock(batch=Mock(events=events, kind=np.zeros(1))))
 
 
 def open_storage_with(path, content=NEWER):
@@ -123,7 +123,8 @@ READERS = [
     ("feed cursor", lambda: _unpack_cursor(NEWER)),
     ("mark", process_mark),
     ("alert correction", lambda: list(_read_messages(make_mark("fluvial-alert-correction", NEWER), np.arange(1), 0))),
-    ("shuffle message", receive_longer_barrier),
+    ("shuffle message", lambda: decode_message(bytes(32), Sender(1))),
+    ("shuffle message", receive_bundle),
     ("result record", lambda: is_deletion(make_mark("fluvial-format", b"99"))),
     ("commit metadata", lambda: decode_positions("views99:x")),
     ("commit metadata", lambda: decode_table_digest("views99:x")),

@@ -6,7 +6,7 @@ import pytest
 
 from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.views.messages.marks import ErasureMark
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from support.dataflows import assert_same_rows, declare, plan, random_records, rows_by_sql
 from support.epoch_cluster import Cluster
@@ -24,7 +24,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def cluster():
+def cluster(request, monkeypatch):
+    monkeypatch.setattr(PlannedView, "sends_bundles", getattr(request, "param", "") == "bundles")
     cluster = Cluster(declare(RANKS, **VIEWS))
     cluster.publish_events("readings", RECORDS["readings"][:30])
     cluster.run()
@@ -71,6 +72,7 @@ def test_each_view_runs_once_also_after_a_restart(cluster):
     assert count_copies(cluster, "sites", SHARED_SHUFFLE_TOPIC) == 1
 
 
+@pytest.mark.parametrize("cluster", ["records", "bundles"], indirect=True)
 def test_reader_that_gets_other_records_continues_with_its_own_copy(cluster):
     place = ("readings", 1)
     snapshot = cluster._stages[place].state()

@@ -8,8 +8,6 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.formats.columnar.columns import longs, spans_from_strings
-from fluvial.formats.columnar.records import EventColumns
 from fluvial.stream_apps.views.messages import shuffle
 from fluvial.stream_apps.views.nodes import reach as reaches
 from fluvial.stream_apps.views.nodes.reach import find_needed
@@ -256,27 +254,21 @@ def test_shuffled_rows_arrive_once_through_repetitions_and_restarts(rng, monkeyp
     shuffled = shuffle.ShuffledRecords("topic", {})
     for offset, changes in enumerate(sent):
         shuffled.add(SimpleNamespace(offset=offset), shuffle.partition_changes(exchange, changes, 1))
-    records = [
-        (piece.rows, {"sender_offset": sending.offset, "sequence": piece.sequence, "is_last": piece.is_last})
-        for sending, piece in shuffled._records
-    ]
+    records = shuffled._records
     # Each of two senders runs twice, as if beside a former owner.
     writers = [(sender, iter(records)) for sender in (0, 0, 1, 1)] * len(records)
     rng.shuffle(writers)
     received = {0: [], 1: []}
     state = shuffle.Receiver().state()
     for sender, remaining in writers:
-        content, numbers = next(remaining)
-        columns = {
-            name: longs(np.array([value], np.int64))
-            for name, value in (numbers | {"node": 3, "sender": sender}).items()
-        }
-        events = EventColumns(columns | {"rows": spans_from_strings([content])}, np.ones(1, np.bool_), ())
+        sending, sent_piece = next(remaining)
+        position = (sending.offset, sent_piece.sequence)
+        piece = shuffle.Piece(0, 0, shuffle.Sender(3, sender), position, sent_piece.is_last, sent_piece.rows, 0)
         receiver = shuffle.Receiver()
         receiver.restore(state)
         received[sender] += [
             segments.deserialize_rows(message.stream).rename_columns([ID, SIGN, *exchange.columns])
-            for _, message in receiver.receive(events, np.array([0]))[0].values()
+            for _, message in receiver.receive([piece]).get(0, ())
         ]
         state = receiver.state()
     assert list_items(*received[0]) == list_items(*received[1]) == list_items(*sent)
