@@ -146,6 +146,11 @@ class Aligner:
         self.finished = self.goal
         return min((barrier.next_offset for barrier in barriers.values()), default=0)
 
+    def begin_after(self, epoch: int) -> None:
+        """Let a new aligner have finished an epoch."""
+        self.goal = self.finished = self.newest = epoch
+        self._reached = {channel: [epoch] * len(epochs) for channel, epochs in self._reached.items()}
+
     def give_up(self, epoch: int) -> None:
         """Leave out all epochs up to one."""
         self.goal = self.finished = epoch

@@ -47,6 +47,13 @@ class Horizons:
         """Whether the table has a new horizon. The view then needs an epoch even without changes."""
         return bool(self._marks)
 
+    def begin_with(self, horizons: Mapping[str, int]) -> None:
+        """Let all senders have reached some horizons, by table."""
+        for channel, tables in self._channel_tables.items():
+            of_channel = {table: horizons[table] for table in tables if table in horizons}
+            for partition in range(self._senders[channel]):
+                self.add_horizons(Sender(channel, partition), 0, of_channel)
+
     def add_mark(self, offset: int, horizon_ms: int) -> None:
         """Note that the table of this partition has no older events after an offset."""
         self._marks.append(_Mark(offset, horizon_ms))

@@ -182,6 +182,14 @@ class EpochInput:
         else:
             self._is_epoch_open = True
 
+    def continue_after(self, settled: Sequence["EpochInput"]) -> None:
+        """Begin as if all senders had ended the last epoch of some inputs, none of which is dirty."""
+        epoch = max(former.finished_epoch for former in settled)
+        self.has_epochs = True
+        self.is_local = all(former.is_local for former in settled)
+        self._aligner.begin_after(epoch)
+        self.horizons.begin_with(settled[0].horizons.advance_to(epoch))
+
     def receive_rows(self, changes: pa.Table, store_changes: Callable[[], Segment] | None = None) -> None:
         """Take changes of the table, with the offsets and times of their records; see `TableUpdate`."""
         if store_changes is not None:

@@ -95,6 +95,12 @@ class ViewAlerts:
             self._update_pending(identity)
         self._observed_before = offset + 1
 
+    def forget_offsets(self) -> None:
+        """Continue at the start of another log."""
+        self._observed_before = 0
+        self._updated_at = -1
+        self.pending = dict.fromkeys(self.pending, 0)
+
     def defer_rows(self) -> None:
         """Let the present rows fire when the alerts begin, even if they are gone by then."""
         if not self.has_begun and (self._has_replaced_predecessor or not self._has_predecessor):

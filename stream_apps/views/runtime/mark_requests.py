@@ -31,8 +31,8 @@ class MarkRequests:
     def review(self, runners: Sequence[ViewRunner], dirty: Sequence[ViewRunner], newest_event_ms: int) -> ViewProgress:
         """Find out which of the view's runners need a mark, and return its progress."""
         *scanned, own = runners
-        continuing = list(filter(_can_continue, scanned))
-        own_has_work = own in dirty if own.input.is_local else _can_continue(own)
+        continuing = list(filter(can_continue, scanned))
+        own_has_work = own in dirty if own.input.is_local else can_continue(own)
         due = [*continuing, *filter(self._needs_memory_mark, runners)]
         if own_has_work or self._needs_alert_mark(own):
             due.append(own)
@@ -83,7 +83,7 @@ class MarkRequests:
 
     def _is_rested(self, runner: ViewRunner) -> bool:
         """Return whether the timer has fired since its last mark, and late enough for the cost of its last refresh."""
-        if not self._timer.starts_epochs and runner.input.is_local and not _can_continue(runner):
+        if not self._timer.starts_epochs and runner.input.is_local and not can_continue(runner):
             return False
         return self._timer.now > runner.marked_at + (0.0 if self._timer.is_simulated else _choose_rest(runner))
 
@@ -124,7 +124,7 @@ class MarkRequests:
             add_mark(output.marks, mark)
 
 
-def _can_continue(runner: ViewRunner) -> bool:
+def can_continue(runner: ViewRunner) -> bool:
     """Return whether a refresh gets it further, without a new epoch."""
     return runner.input.is_due or runner.dataflow.is_behind or runner.dataflow.status.needs_table
 

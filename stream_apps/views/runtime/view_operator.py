@@ -133,6 +133,12 @@ class ViewOperator(Operator):
             runner.add_first_rows(continued, self.table)
         self._update_progress()
 
+    def continue_after(self, settled: Sequence["ViewOperator"]) -> None:
+        """Continue the epochs that the view has finished in all partitions of a former log; see `restart_stage`."""
+        for number, runner in enumerate(self.runners):
+            runner.continue_after([view.runners[number] for view in settled])
+        self._update_progress()
+
     # --- its place in the graph
 
     def has_rows_of(self, source: TableOperator) -> bool:

@@ -219,6 +219,15 @@ class ViewRunner:
             digest.update(page.statistics)
         self._extend_lineage(int.from_bytes(digest.digest()))
 
+    def continue_after(self, settled: Sequence["ViewRunner"]) -> None:
+        """See `ViewOperator.continue_after`. Runners that were equal in all partitions stay so."""
+        self.input.continue_after([runner.input for runner in settled])
+        lineages = repr([runner.lineage for runner in settled])
+        self.lineage = int.from_bytes(hashlib.blake2b(lineages.encode(), digest_size=7).digest())
+        self.dataflow.update_statuses(self.dataflow.runners)
+        if self.alerts is not None:
+            self.alerts.forget_offsets()
+
     def add_first_rows(self, running: Mapping[str, "ViewRunner"], table: StoredTable | None) -> None:
         """Begin with the rows that some of the views which it reads have published so far. ``running`` is by name."""
         for number, scan in self.input.view_scans.items():
