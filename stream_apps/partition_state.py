@@ -34,6 +34,8 @@ class PartitionState:
     broken: bool = False
     # Until it is assigned again, batches that have not begun are dropped: its next owner reads them again.
     is_revoked: bool = False
+    # The number of the last seal at which it has stopped.
+    seal: int = 0
     has_new_repairs: bool = False
     # The newest batches, if their processing has not started. They are processed together.
     waiting: list[FetchedBatch] = field(default_factory=list)

@@ -8,11 +8,14 @@ import numpy as np
 
 from fluvial.errors import CheckpointError
 from fluvial.formats.columnar.records import Mask
+from fluvial.plan.digests import SELECT_OF
 from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.checkpoints.keys import DIVISION
+from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX
 from fluvial.stream_apps.first_offsets import FirstOffsets
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED, add_owners, repetition_name
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
-from fluvial.stream_apps.shared_state import attach_sources
+from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY, attach_sources
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets
 from fluvial.transport.gaps import MissingOffsetsError
@@ -34,6 +37,30 @@ def list_needed_seeds(deployment: DeploymentRecord, topic: str) -> set[str]:
     """Return the names of a topic's seeds that unfinished rebuilds begin with."""
     parts = [part for rebuild in deployment.rebuilds.values() if rebuild.is_unfinished for part in rebuild.by_topic()]
     return {seed_name(topic, part.seed) for part in parts if part.topic == topic and (part.seed or part.archive)}
+
+
+def select_sql_components(snapshot: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the states of the tables and views in a checkpoint, without those of pipelines."""
+    descriptions = snapshot.get("declared", {})
+    return {
+        name: component
+        for name, component in snapshot["components"].items()
+        if name.startswith(TABLE_PREFIX)
+        or SELECT_OF + name in descriptions.get(name, {})
+        or not component.keys().isdisjoint((SHARES, SOURCE_HISTORY))
+    }
+
+
+def drop_moved_components(snapshot: Mapping[str, Any], deployment: DeploymentRecord) -> Mapping[str, Any]:
+    """Return a checkpoint without the tables and views that a resize has moved since. Pipelines stay in its topic."""
+    if snapshot.get(DIVISION, 0) >= deployment.division.number:
+        return snapshot
+    moved_names = select_sql_components(snapshot)
+    remaining = {
+        part: {name: value for name, value in snapshot.get(part, {}).items() if name not in moved_names}
+        for part in ("components", "ledger", "declared")
+    }
+    return {**snapshot, **remaining}
 
 
 def operator_owners(plan: TopicPlan) -> dict[str, str]:
@@ -72,6 +99,7 @@ class StageRebuilds:
             name: (skipped_by_views or {}).get(name, NOTHING_ERASED).get((plan.topic, partition), _NO_OFFSETS)
             for name in plan.erasing_steps
         }
+        self._has_sql_steps = bool(plan.erasing_steps)
         self._owners = operator_owners(plan)
         self._rereading: dict[str, Rebuild] = {
             operator: rebuild
@@ -123,6 +151,8 @@ class StageRebuilds:
         Raises:
             CheckpointError: one is of a rebuild that the record lacks, so new rows would lose against the table's.
         """
+        if not self._has_sql_steps:
+            snapshot = drop_moved_components(snapshot, self.deployment)
         components = {}
         for name, component in add_owners(attach_sources(snapshot["components"])).items():
             stored = component.get("generation", snapshot["generation"])

@@ -14,7 +14,7 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.branch import Branch
-from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS
+from fluvial.stream_apps.checkpoints.keys import DIVISION, SHARES_BLOCKS
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer
 from fluvial.stream_apps.isolation.stopwatch import StepInterruptedError, Stopwatch
 from fluvial.stream_apps.isolation.suspended import Pause, can_pause
@@ -436,6 +436,7 @@ class PartitionStage:
             "ledger": self.ledger(),
             PLACEMENT: asdict(self.placement),
             "components": components,
+            **({DIVISION: number} if (number := self.rebuilds.deployment.division.number) else {}),
             **({SHARES_BLOCKS: True} if len(self.plan.views) > 1 else {}),
             **({"read_offset": self._read_offset} if self.branches_before(self._read_offset) == self.branches else {}),
         }

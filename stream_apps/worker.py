@@ -18,6 +18,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.assignment import Assignment
 from fluvial.stream_apps.batches.path import BatchPath
 from fluvial.stream_apps.batches.scheduler import BUFFERED_BATCHES, FETCH_BYTES, BatchScheduler
+from fluvial.stream_apps.batches.sealed import SealedPartitions
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
@@ -111,7 +112,8 @@ class Worker:
         self.path = BatchPath(context, self.publishers, writers, services.erased, traces)
         self.flusher = Flusher(context, self.path)
         self._isolation = ViewIsolation(context, self.path)
-        self._scheduler = BatchScheduler(context, self.path, self._isolation, self.assignment.unused)
+        self._sealed = SealedPartitions(context, self.checkpoints)
+        self._scheduler = BatchScheduler(context, self.path, self._isolation, self.assignment.unused, self._sealed)
         self._catch_up = CatchUpReader(context, self._scheduler.catch_up, gaps)
         self._hand_over = HandOver(context, self.checkpoints, self._catch_up.stop)
         self._changing_stages = asyncio.Lock()
@@ -169,7 +171,8 @@ class Worker:
             self.context.switch_revision(factory, guard)
             self.path.replace_writers(writers)
             await self._reload_stages()
-        if self.assignment.unused or self.assignment.list_outdated() or factory.plans.keys() != former_plans.keys():
+        has_idle_partitions = self.assignment.unused or self.assignment.list_outdated() or self._sealed.is_waiting
+        if has_idle_partitions or factory.plans.keys() != former_plans.keys():
             topics = [BatchTopic(topic, factory.partitions[topic]) for topic in factory.plans]
             await self.app.resubscribe(topics, self._scheduler.consume, self.assignment.drop_outdated)
         await self.publishers.end_revision(_list_outputs(former_plans) - _list_outputs(factory.plans))
@@ -195,6 +198,7 @@ class Worker:
         async with self._changing_stages:
             self.assignment.keep_only(tps)
             await self._hand_over.resume(self.context.list_states())
+            self._sealed.resume()
             await self.assignment.update(tps)
             await self._start_background_work()
         self.assigned.set()

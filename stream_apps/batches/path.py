@@ -24,6 +24,7 @@ from fluvial.stream_apps.hand_over import PartitionDroppedError
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.publishing import Publishers, wait_for_deliveries
+from fluvial.stream_apps.seals import SealedError, find_seal
 from fluvial.stream_apps.spare_thread import offer_threads
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.tasks.file_retries import BatchFileWaiter
@@ -106,6 +107,7 @@ class BatchPath:
             return BatchOutput([])
         since = time.perf_counter()
         records = self.parse(batch)
+        self._require_no_seal(stage, records)
         span = self._start_span(batch, records) if self._traces.on else None
         try:
             is_alone = self._context.clients.is_simulated or are_small_and_live(self._context, [batch])
@@ -122,6 +124,13 @@ class BatchPath:
             if batch.next_offset >= stage.live_offset:
                 self.group_metrics.handled(batch.topic, batch.partition, int(records.timestamp[-1]))
         return BatchOutput(output, span, _has_final_rows(out))
+
+    def _require_no_seal(self, stage: PartitionStage, records: RecordColumns) -> None:
+        factory = self._context.factory
+        # An outdated stage may be of the division that the seal has ended.
+        lifted_seal = stage.rebuilds.deployment.lifted_seal
+        if stage.plan.erasing_steps and (seal := find_seal(records, factory.settings.group, lifted_seal)):
+            raise SealedError(records, seal)
 
     def parse(self, batch: FetchedBatch) -> RecordColumns:
         """Return the records of a batch, without the erased ones."""

@@ -15,10 +15,12 @@ from fluvial.errors import FluvialError
 from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.stream_apps.batches.admission import Admission
 from fluvial.stream_apps.batches.path import BatchOutput, BatchPath, StageMethod
+from fluvial.stream_apps.batches.sealed import SealedPartitions
 from fluvial.stream_apps.batches.threads import are_small_and_live
 from fluvial.stream_apps.hand_over import PartitionDroppedError
 from fluvial.stream_apps.isolation.supervisor import ViewIsolation
 from fluvial.stream_apps.partition_state import PartitionState, start_task
+from fluvial.stream_apps.seals import SealedError
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.fetch import FetchedBatch
@@ -35,12 +37,18 @@ class BatchScheduler:
     """Runs the batches of each partition in their order. ``unused`` are the assigned partitions in which nothing runs."""
 
     def __init__(
-        self, context: WorkerContext, path: BatchPath, isolation: ViewIsolation, unused: Container[TP]
+        self,
+        context: WorkerContext,
+        path: BatchPath,
+        isolation: ViewIsolation,
+        unused: Container[TP],
+        sealed: SealedPartitions,
     ) -> None:
         self._context = context
         self._path = path
         self._isolation = isolation
         self._unused = unused
+        self._sealed = sealed
         self._admission = Admission(context.metrics, lambda: bool(context.app.flow_control.is_active()))
 
     async def consume(self, stream: Any) -> None:
@@ -100,11 +108,14 @@ class BatchScheduler:
                     self._admission.release(batch)
                     return
                 await self._isolation.before_batch(state, batch)
-                output = await self._path.process(state.stage, batch, method)
+                with self._sealed.stopping(state):
+                    output = await self._path.process(state.stage, batch, method)
                 deliveries = await self._path.publish(batch, output)
                 await self._isolation.after_batch(state)
                 start_task(self._finish(batch, output, deliveries), state.unfinished)
                 self._path.announce_batch(state)
+        except SealedError as e:
+            await self._stop_at_seal(state, join_batches(batches), e)
         except BaseException as e:  # noqa: BLE001 — raises it again, or stops the worker
             await self._give_up(state, join_batches(batches), e)
 
@@ -113,6 +124,13 @@ class BatchScheduler:
             await self._path.acknowledge(batch, output, deliveries)
         finally:
             self._admission.release(batch)
+
+    async def _stop_at_seal(self, state: PartitionState, batch: FetchedBatch, error: SealedError) -> None:
+        if self._context.is_live:
+            self._admission.release(batch)
+            await self._sealed.hand_over(state)
+        else:  # a bounded run follows no revisions
+            await self._give_up(state, batch, error)
 
     async def _give_up(self, state: PartitionState, batch: FetchedBatch, error: BaseException) -> None:
         """Drop a partition whose state may be ahead of its published output."""

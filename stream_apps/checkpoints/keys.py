@@ -7,6 +7,8 @@ MANIFEST = "manifest"
 NEWEST_MS = "newest_ms"
 # In a snapshot with several views, which have many equal arrays: equal blocks use the same chunks. 0.3 cannot read that.
 SHARES_BLOCKS = "shares_blocks"
+# The manifest value with the number of the `Division` of its tables and views, unless that is 0.
+DIVISION = "division"
 _ENTRY = b"segment|"
 
 

@@ -45,7 +45,7 @@ from fluvial.stream_apps.checkpoints.format import (
 from fluvial.stream_apps.checkpoints.groups import GROUPED_CHECKPOINT_FORMAT, StoredGroup
 from fluvial.stream_apps.checkpoints.index import KeyIndex, ReadTopic, RecordsByKey, StoredRecord, write_keys
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, segment_topic
-from fluvial.stream_apps.checkpoints.keys import SHARES_BLOCKS, StateId, chunk_key, claim_key, manifest_key
+from fluvial.stream_apps.checkpoints.keys import DIVISION, SHARES_BLOCKS, StateId, chunk_key, claim_key, manifest_key
 from fluvial.stream_apps.checkpoints.links import LINKS, link_key, read_linked_names
 from fluvial.stream_apps.checkpoints.list_writer import ListWriter
 from fluvial.stream_apps.checkpoints.reading import (
@@ -392,7 +392,8 @@ class CheckpointStore:
     def _list_tables(self, place: StateId, snapshot: Mapping[str, Any], manifest_offset: int) -> list[ListedTable]:
         if self.storage is None or place.is_seed:
             return []
-        version = format_version(place.generation, self._partitions, manifest_offset)
+        # All divisions share the folders, and a worker of the former one may still write a checkpoint.
+        version = format_version(place.generation + snapshot.get(DIVISION, 0), self._partitions, manifest_offset)
         return list_tables_of(snapshot, place.topic, place.partition, version)
 
     def load_listed_table(self, name: str, partition: int, topic_id: str) -> ListedTable | None:

@@ -24,6 +24,7 @@ from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId
 from fluvial.stream_apps.checkpoints.removal import SWEEP_SECONDS
 from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, CheckpointStore, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
+from fluvial.stream_apps.seals import SEAL
 from fluvial.stream_apps.usage import USAGE
 from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.publisher import Publisher
@@ -205,6 +206,8 @@ class CheckpointWriter:
                 snapshot["topic_id"] = state.topic_id
                 snapshot["partitions"] = self.context.partitions[state.stage.plan.topic]
                 snapshot[NEWEST_MS] = state.stage.newest_ms
+                if state.stage.plan.erasing_steps:
+                    snapshot[SEAL] = state.seal
                 if state.stage.usage.meters and not self.context.clients.is_simulated:  # a seed must decide all bytes
                     snapshot[USAGE] = state.stage.usage.report()
                 stalled = time.perf_counter() - since

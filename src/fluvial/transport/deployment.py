@@ -202,6 +202,9 @@ class DeploymentRecord:
         retentions: those of tables that the user has accepted, in ms by name. 0 is unlimited.
         required_columns: those that edits have made NOT NULL, by table. Workers with older declarations enforce them too.
         division: how the keys of tables and views are divided among tasks.
+        seal: the number of the last seal that a resize has begun to write; see `fluvial.stream_apps.seals`.
+        lifted_seal: workers ignore the seals up to this number.
+        next_division: that of a resize which can only be finished. Its seeds have the number ``seal``.
     """
 
     worker_generation: int = 0
@@ -214,6 +217,14 @@ class DeploymentRecord:
     retentions: Mapping[str, int] = field(default_factory=dict)
     required_columns: Mapping[str, list[str]] = field(default_factory=dict)
     division: Division = field(default_factory=Division)
+    seal: int = 0
+    lifted_seal: int = 0
+    next_division: Division | None = None
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether tables and views wait for a resize."""
+        return self.seal > self.lifted_seal
 
     def can_reload_from(self, earlier: "DeploymentRecord") -> bool:
         """Return whether only views and the columns of tables have changed since an earlier record."""
@@ -290,10 +301,10 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
         del stored["required_columns"]
     if deployment.required_columns or any(rebuild.edits for rebuild in deployment.rebuilds.values()):
         stored["format"] = EDITED_FORMAT
-    if deployment.division.is_routed:
+    if deployment.division.is_routed or deployment.seal:
         stored["format"] = DIVIDED_FORMAT
     else:
-        del stored["division"]
+        del stored["division"], stored["seal"], stored["lifted_seal"], stored["next_division"]
     return json.dumps(stored, separators=(",", ":")).encode()
 
 
@@ -318,6 +329,9 @@ def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
         stored.get("retentions", {}),
         stored.get("required_columns", {}),
         Division(**stored.get("division", {})),
+        stored.get("seal", 0),
+        stored.get("lifted_seal", 0),
+        Division(**stored["next_division"]) if stored.get("next_division") else None,
     )
 
 

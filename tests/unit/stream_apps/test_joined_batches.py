@@ -8,6 +8,7 @@ from faust.types import TP
 
 from fluvial.stream_apps.batches.path import BatchOutput, BatchPath
 from fluvial.stream_apps.batches.scheduler import BatchScheduler
+from fluvial.stream_apps.batches.sealed import SealedPartitions
 from fluvial.stream_apps.partition_state import PartitionState, wait_for_tasks
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.joined_batches import join_batches
@@ -24,7 +25,7 @@ async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_
     context.metrics.unfinished = 0
     path = BatchPath(context, AsyncMock(), Mock(), {}, Mock())
     path.process = AsyncMock(return_value=BatchOutput([]))
-    scheduler = BatchScheduler(context, path, AsyncMock(), ())
+    scheduler = BatchScheduler(context, path, AsyncMock(), (), SealedPartitions(context, Mock()))
     batches = [batch(0, 1), batch(1, 2), batch(2, 3, log_end=9), batch(3, 9), batch(5, 9)]
 
     async def stream():

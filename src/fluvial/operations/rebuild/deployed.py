@@ -1,7 +1,7 @@
 """Read what is deployed: the record of rebuilds, checkpoints, logs and tables."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -12,7 +12,7 @@ from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, add_owners
-from fluvial.stream_apps.rebuilds import FORMER_PREFIX, list_needed_seeds, seed_name
+from fluvial.stream_apps.rebuilds import FORMER_PREFIX, drop_moved_components, list_needed_seeds, seed_name
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
 from fluvial.transport.admin import partition_counts
@@ -125,7 +125,11 @@ def read_deployed(settings: Settings, topics: Collection[str]) -> Deployed:
             f"workers have used generation {highest}, but worker.generation is {settings.worker.generation}",
             hint=f"set worker.generation={highest}",
         )
-    manifests = {place: manifest for place, manifest in complete.items() if place.generation == checkpointed}
+    manifests = {
+        place: replace(manifest, values=drop_moved_components(manifest.values, deployment))
+        for place, manifest in complete.items()
+        if place.generation == checkpointed
+    }
     has_shuffle = settings.kafka.topic(SHARED_SHUFFLE_TOPIC) in topics
     shuffle_starts = read_shuffle_starts(settings, deployment) if has_shuffle else {}
     # Read last, so that no checkpoint or start is beyond the end of its log.
