@@ -1,4 +1,4 @@
-"""Removes the files that have no link and are in no table's list.
+"""Removes the files that have no link and are in no list of a table or view.
 
 Checkpoints never depend on a clock: no writer adopts such a file. But a statement may still read one, and a fenced owner may
 have to copy one that it has evicted. So a file must be unused for a *grace period* first. Longer readers hold a lease.
@@ -17,8 +17,9 @@ from fluvial.stream_apps.checkpoints.index import KeyIndex, RecordsByKey, write_
 from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka
 from fluvial.stream_apps.checkpoints.leases import has_expired, is_lease
 from fluvial.stream_apps.checkpoints.links import LinkedNames
-from fluvial.stream_apps.checkpoints.storage import FileStorage, locate_partition
+from fluvial.stream_apps.checkpoints.storage import FileStorage, choose_link_partition, locate_partition
 from fluvial.stream_apps.checkpoints.table_lists import LISTS, KnownGroups, select_listed
+from fluvial.stream_apps.checkpoints.view_lists import select_saved
 from fluvial.transport.publisher import Publisher
 
 log = logging.getLogger(__name__)
@@ -155,9 +156,12 @@ class FileRemover:
         # If `add_candidates` drops one of these sets during the read, the outdated answer is dropped with it.
         names_by_folder = {folder: self._listed_names.setdefault(folder, set()) for folder in folders.values()}
         unknown_names = {name for name in names if name not in names_by_folder[folders[name]]}
-        for name in await asyncio.to_thread(select_listed, self._storage, unknown_names, self._known_groups):
+        for name in await asyncio.to_thread(self._read_lists, self._storage, unknown_names):
             names_by_folder[folders[name]].add(name)
         return {name for name in names if name in names_by_folder[folders[name]]}
+
+    def _read_lists(self, storage: FileStorage, names: set[str]) -> set[str]:
+        return select_listed(storage, names, self._known_groups) | select_saved(storage, names)
 
     async def _survey(self, partitions: Collection[int]) -> None:
         storage = self._storage
@@ -170,8 +174,8 @@ class FileRemover:
         if storage.was_marked:
             await asyncio.to_thread(storage.require_marker)
         table_folders = await asyncio.to_thread(storage.list_table_folders)
-        for folder in [*table_folders, *map(storage.state_folder, due_partitions)]:
-            partition = locate_partition(folder)[1] % len(self._in_kafka)
+        for folder in [*table_folders, *map(storage.state_folder, due_partitions), storage.views_folder]:
+            partition = choose_link_partition(folder, len(self._in_kafka))
             if partition in due_partitions:
                 self.add_candidates(partition, await asyncio.to_thread(storage.list_sizes, folder))
         self._surveyed_at |= dict.fromkeys(due_partitions, now)

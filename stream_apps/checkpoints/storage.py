@@ -2,7 +2,7 @@
 
     GROUP/ID/tables/NAME/partition=N/     the files of a table, and its lists (`table_lists`)
     GROUP/ID/state/partition=N/           those of views, by the partition of the checkpoint topic
-    GROUP/ID/views/NAME/                  the saved rows of a view, which no checkpoint links (`views.saved.folder`)
+    GROUP/ID/views/NAME/                  the saved rows of a view, which only snapshots link (`views.saved.folder`)
     GROUP/ID/_deployment                  the *marker*: all processes have agreed on this folder (`registration`)
     GROUP/ID/_stamps/                     what tells this folder from its earlier copies (`stamps`)
 
@@ -42,6 +42,11 @@ def locate_partition(path: str) -> tuple[str, int]:
     return (match[0], int(match["partition"])) if match else ("", -1)
 
 
+def choose_link_partition(path: str, partitions: int) -> int:
+    """Return the partition of the checkpoint topic whose links keep a file. For saved rows, it is the first."""
+    return max(locate_partition(path)[1], 0) % partitions
+
+
 class FileStorage:
     """Thread-safe and blocking. Paths are relative to the URL. All requests may raise `StorageUnavailableError`.
 
@@ -58,6 +63,11 @@ class FileStorage:
 
     def __str__(self) -> str:
         return f"{self.url}/{self.root}"
+
+    @property
+    def views_folder(self) -> str:
+        """The folder with the saved rows of all views."""
+        return f"{self.root}/views"
 
     def table_folder(self, table: str, partition: int) -> str:
         """Return the folder of a table's partition."""

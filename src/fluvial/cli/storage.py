@@ -45,7 +45,6 @@ def verify() -> None:
     Example: fluvial storage verify
     """
     from fluvial.operations.files.checking import FileChecker
-    from fluvial.operations.files.saved_rows import verify_saved_rows
     from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
     from fluvial.stream_apps.checkpoints.storage import LOST_HINT
 
@@ -57,11 +56,14 @@ def verify() -> None:
         problems = [f"{lost.owner}: {lost.problem}" for lost in checker.find_lost_files(settings, store)]
         if store.storage is not None:
             problems += checker.find_damaged_lists(store.storage).values()
-            problems += verify_saved_rows(store.storage)
+            problems += [f"{lost.owner}: {lost.problem}" for lost in checker.find_lost_rows(store.storage)]
+            # A restore repairs the present state, so it would not end a failure for these.
+            for lost in checker.find_damaged_snapshots(store.storage):
+                typer.echo(f"Warning: {lost.owner} is incomplete: {lost.problem}", err=True)
     if problems:
         typer.echo("\n".join(problems))
         raise LostFileError("files are missing or damaged", hint=LOST_HINT)
-    typer.echo(f"All files are intact: {len(checker.problems):,}")
+    typer.echo(f"All files are intact: {sum(not problem for problem in checker.problems.values()):,}")
 
 
 def backup(

@@ -256,7 +256,7 @@ class Application:
         for name, rebuild in self._deployment.rebuilds.items():
             if name.startswith(TABLE_PREFIX) and rebuild.status == "removed":
                 open_checkpoints_for_writing(self._settings).drop_listed_table(name.removeprefix(TABLE_PREFIX))
-        if self._removed_tables:
+        if self._removed_tables or (self._plan.dropped_topics and self._settings.storage.url):
             asyncio.run(remove_unused_files(self._settings))
 
     # --- the record

@@ -220,7 +220,8 @@ class ViewErasure:
     def remove_former_files(self) -> list[Remaining]:
         """Remove the files that the awaited tables and views have replaced. Return what has to stay for now."""
         steps: list[TableStep | PlannedView] = [*self.awaited_tables, *self.awaited]
-        former_files = remove_former_files(self._settings, steps, self._mark_offsets) if steps else []
+        has_rewritten_files = steps or self._unreached_saved_rows
+        former_files = remove_former_files(self._settings, steps, self._mark_offsets) if has_rewritten_files else []
         return [*former_files, *self._unreached_saved_rows]
 
     def finish(self) -> list[Found]:

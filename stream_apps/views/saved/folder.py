@@ -4,29 +4,33 @@
     GROUP/ID/views/NAME/VERSION-DIGEST.parquet   rows that were written for the list of that version
 
 Writers need no lock. Only one can create the list of a version, and it only names its own files and those of the list before.
-So a file can go as soon as a list of its version or a later one does not name it.
+So a file is unused once a list of its version or a later one does not name it, unless a snapshot does. `FileRemover` deletes it.
 """
 
 import hashlib
-import json
-import re
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
-from typing import TypeVar
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Self, TypeVar
 
 from fluvial.errors import LostFileError, StorageError
-from fluvial.formats.versions import FORMAT_FIELD, VIEW_LIST
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage, escape_name
+from fluvial.stream_apps.checkpoints.view_lists import (
+    LIST_ERRORS,
+    VERSIONED_NAME,
+    list_versions,
+    locate_view_list,
+    pack_view_list,
+    unpack_view_list,
+)
 from fluvial.stream_apps.views.results.layout import ViewLayout
 
 # Commands that replace all files take the next multiple of this. So they conflict with each other, but no worker overtakes them.
 REWRITE_STEP = 10**9
 ATTEMPTS = 5
 DAMAGE_HINT = "run `fluvial storage restore BACKUP`; or `fluvial apply --rebuild VIEW` if Cassandra has the rows"
-_VERSIONED_NAME = re.compile(r".*/(?P<version>\d{20})(?P<suffix>\.json|-\w+\.parquet)")
 _T = TypeVar("_T")
 
 
@@ -43,10 +47,9 @@ class SavedFile:
     checksum: int
     rows: int
 
-    @property
-    def digest(self) -> str:
-        """The part of its name that follows from its content."""
-        return self.name.partition("-")[2]
+    def locate(self, storage: FileStorage, folder: str) -> StoredFile:
+        """Return it as a file of a storage."""
+        return StoredFile(f"{folder}/{self.name}", self.checksum, self.size_bytes, self.size_bytes, None, storage)
 
 
 # Files that have each primary key at most once.
@@ -79,6 +82,33 @@ class SavedRows:
         """Those of all runs."""
         return [file for run in self.runs for file in run]
 
+    def to_json(self) -> dict[str, Any]:
+        """Return the stored form, for lists and snapshots."""
+        return asdict(self) | {"layout": self.layout.comment}
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> Self:
+        """Return the rows whose stored form this is."""
+        fields = dict(stored)
+        fields["layout"] = ViewLayout.from_comment(fields["layout"])
+        fields["next_offsets"] = tuple(fields["next_offsets"])
+        fields["runs"] = tuple(tuple(SavedFile(**file) for file in run) for run in fields["runs"])
+        return cls(**fields)
+
+
+@dataclass(frozen=True, slots=True)
+class SavedView:
+    """Saved rows, and the storage or backup that has their files."""
+
+    rows: SavedRows
+    storage: FileStorage
+
+    @property
+    def files(self) -> list[StoredFile]:
+        """The files of ``rows``, in the same order."""
+        folder = _locate_folder(self.storage, self.rows.layout.name)
+        return [file.locate(self.storage, folder) for file in self.rows.files]
+
 
 class ViewFolder:
     """The folder of one view, as of its newest list. Blocking; all methods may raise `StorageError`.
@@ -91,7 +121,7 @@ class ViewFolder:
 
     def __init__(self, storage: FileStorage, view: str) -> None:
         self.storage = storage
-        self.path = f"{storage.root}/views/{escape_name(view)}"
+        self.path = _locate_folder(storage, view)
         self.version = 0
         self.saved: SavedRows | None = None
         self.damage = ""
@@ -104,9 +134,8 @@ class ViewFolder:
 
     def fetch(self, file: SavedFile) -> bytes:
         """Return the verified content of a file. Raises `ListReplacedError` if it is gone for that reason."""
-        path = f"{self.path}/{file.name}"
         try:
-            return StoredFile(path, file.checksum, file.size_bytes, file.size_bytes, None, self.storage).fetch()
+            return file.locate(self.storage, self.path).fetch()
         except LostFileError as error:
             if self._find_version() != self.version:
                 raise self._build_conflict() from None
@@ -129,15 +158,27 @@ class ViewFolder:
         return SavedFile(name, len(content), zlib.crc32(content), rows)
 
     def commit(self, version: int, saved: SavedRows | None) -> None:
-        """Write a list, and delete what it replaces. Raises `ListReplacedError` if another one counts instead."""
-        self.storage.put(self._locate_list(version), _pack_list(saved))
+        """Write a list, and delete the earlier ones. Raises `ListReplacedError` if another one counts instead."""
+        self.storage.put(locate_view_list(self.path, version), pack_view_list(saved.to_json() if saved else None))
         self._read_list()
-        self._delete_unlisted()
+        for other_version in list_versions(self.storage, self.path):
+            if other_version < self.version and not self.damage:
+                self.storage.delete(locate_view_list(self.path, other_version))
         if (self.version, self.saved) != (version, saved):
             raise self._build_conflict()
 
+    def copy_from(self, source: SavedView) -> None:
+        """Replace all rows, at once. The files get new names, because their former ones may be due for removal."""
+        version = self.rewrite_version
+        copies = {
+            file: self.add_file(version, stored.fetch(), file.rows)
+            for file, stored in zip(source.rows.files, source.files, strict=True)
+        }
+        runs = tuple(tuple(copies[file] for file in run) for run in source.rows.runs)
+        self.commit(version, replace(source.rows, runs=runs))
+
     def drop(self) -> None:
-        """Delete all rows. An empty list stays, so that no delayed worker continues the former one."""
+        """Release all files. An empty list stays, so that no delayed worker continues the former one."""
         if self.version:
             self.commit(self.rewrite_version, None)
             self.delete_unfinished()
@@ -145,40 +186,26 @@ class ViewFolder:
     def delete_unfinished(self) -> None:
         """Delete what interrupted uploads have left in a directory."""
         for path in self.storage.list_sizes(self.path):
-            if not _VERSIONED_NAME.fullmatch(path):
+            if not VERSIONED_NAME.fullmatch(path):
                 self.storage.delete(path)
 
     def _read_list(self) -> None:
         while (version := self._find_version()) > self.version:
-            path = self._locate_list(version)
+            path = locate_view_list(self.path, version)
             if (content := self.storage.get(path)) is None:
                 continue  # it has just been replaced
             self.version = version
             try:
-                self.saved = _unpack_list(content, f"{self.storage.url}/{path}")
+                fields = unpack_view_list(content, f"{self.storage.url}/{path}")
+                self.saved = SavedRows.from_json(fields) if fields else None
                 self.damage = ""
-            except (ValueError, KeyError, TypeError):
+            except LIST_ERRORS:
                 self.saved = None
                 self.damage = f"the list {self.storage.url}/{path} is damaged"
             return
 
     def _find_version(self) -> int:
-        return max((int(name["version"]) for name in self._list_names() if name["suffix"] == ".json"), default=0)
-
-    def _list_names(self) -> list[re.Match[str]]:
-        return list(filter(None, map(_VERSIONED_NAME.fullmatch, self.storage.list_sizes(self.path))))
-
-    def _delete_unlisted(self) -> None:
-        if self.damage:
-            return
-        files = self.saved.files if self.saved else ()
-        listed_paths = {self._locate_list(self.version), *(f"{self.path}/{file.name}" for file in files)}
-        for name in self._list_names():
-            if int(name["version"]) <= self.version and name.string not in listed_paths:
-                self.storage.delete(name.string)
-
-    def _locate_list(self, version: int) -> str:
-        return f"{self.path}/{version:020}.json"
+        return max(list_versions(self.storage, self.path), default=0)
 
     def _build_conflict(self) -> ListReplacedError:
         return ListReplacedError(f"another process has changed {self.storage.url}/{self.path}", hint="try again")
@@ -186,7 +213,7 @@ class ViewFolder:
 
 def list_saved_views(storage: FileStorage | None) -> list[str]:
     """Return the views that have a folder, including dropped ones. Blocking."""
-    folders = storage.list_folders(f"{storage.root}/views") if storage else []
+    folders = storage.list_folders(storage.views_folder) if storage else []
     return [folder.rpartition("/")[2] for folder in folders]
 
 
@@ -198,23 +225,5 @@ def retry_if_replaced(attempt: Callable[[], _T]) -> _T:
     return attempt()
 
 
-def _pack_list(saved: SavedRows | None) -> bytes:
-    fields = None if saved is None else asdict(saved) | {"layout": saved.layout.comment}
-    return json.dumps({FORMAT_FIELD: 1, "checksum": _compute_checksum(fields), "saved": fields}).encode()
-
-
-def _unpack_list(content: bytes, location: str) -> SavedRows | None:
-    document = VIEW_LIST.parse(content, location)
-    fields = document["saved"]
-    if document["checksum"] != _compute_checksum(fields):
-        raise ValueError("wrong checksum")
-    if fields is None:
-        return None
-    fields["layout"] = ViewLayout.from_comment(fields["layout"])
-    fields["next_offsets"] = tuple(fields["next_offsets"])
-    fields["runs"] = tuple(tuple(SavedFile(**file) for file in run) for run in fields["runs"])
-    return SavedRows(**fields)
-
-
-def _compute_checksum(fields: object) -> int:
-    return zlib.crc32(json.dumps(fields).encode())
+def _locate_folder(storage: FileStorage, view: str) -> str:
+    return f"{storage.views_folder}/{escape_name(view)}"

@@ -25,7 +25,7 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.views.plan.results import view_schema
 from fluvial.stream_apps.views.results.layout import VERSION_FIELDS, ViewLayout
 from fluvial.stream_apps.views.saved.entries import decode_entries, describe_entries
-from fluvial.stream_apps.views.saved.folder import SavedFile, SavedRows, ViewFolder
+from fluvial.stream_apps.views.saved.folder import SavedFile, SavedRows, SavedView, ViewFolder
 from fluvial.stream_apps.views.saved.merging import open_merge
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.deployment import APPLY_HINT, Rebuild, read_deployment
@@ -94,8 +94,7 @@ class RowHistory:
         """Yield the entries of each file."""
         for file in files:
             assert self.folder is not None
-            entries = pq.ParquetFile(pa.BufferReader(self.folder.fetch(file))).read(use_threads=False)
-            yield entries.cast(describe_entries(self.saved.layout))
+            yield _unpack_entries(self.saved.layout, self.folder.fetch(file))
 
     def read_topic(self, add: AddEntries) -> None:
         """Pass on the entries in the `unsaved_ranges`."""
@@ -133,6 +132,19 @@ class RowHistory:
                 is_skipped = is_upsert & (is_former | erased.contains(records))
                 if len(rows := np.flatnonzero(is_in_range & has_layout & ~is_skipped)):
                     add(decode_entries(layout, decoder, select_records(records, rows)))
+
+
+@contextmanager
+def open_saved_rows(settings: Settings, saved: SavedView) -> Iterator[Iterator[pa.Table]]:
+    """Like `RowHistory.open_rows`, for those of a snapshot."""
+    with open_merge(settings) as merge:
+        for file in saved.files:
+            merge.add(_unpack_entries(saved.rows.layout, file.fetch()))
+        yield merge.read_rows()
+
+
+def _unpack_entries(layout: ViewLayout, content: bytes) -> pa.Table:
+    return pq.ParquetFile(pa.BufferReader(content)).read(use_threads=False).cast(describe_entries(layout))
 
 
 def read_history(

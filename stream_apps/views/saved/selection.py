@@ -1,7 +1,8 @@
 """Which views have rows that their tables may not give again. Importing this loads neither DuckDB nor Arrow."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from typing import Any
 
 from fluvial.errors import StorageUnavailableError
 from fluvial.plan.digests import SELECT_OF
@@ -25,13 +26,16 @@ def select_saved_views(
 
 def list_views_with_horizon(manifests: Iterable[Manifest]) -> set[str]:
     """Return the views whose events have begun to expire."""
-    names = set()
-    for manifest in manifests:
-        components = manifest.values["components"].values()
-        if any(component.get("history", {}).get("horizon_ms") for component in components):
-            descriptions = manifest.values.get("declared", {})
-            names |= {name for name, description in descriptions.items() if SELECT_OF + name in description}
-    return names
+    return {name for manifest in manifests for name in list_expiring_views(manifest.values)}
+
+
+def list_expiring_views(checkpoint: Mapping[str, Any]) -> list[str]:
+    """Return the same for the values of one checkpoint."""
+    components = checkpoint["components"].values()
+    if not any(component.get("history", {}).get("horizon_ms") for component in components):
+        return []
+    descriptions = checkpoint.get("declared", {})
+    return [name for name, description in descriptions.items() if SELECT_OF + name in description]
 
 
 def read_manifests(settings: Settings) -> list[Manifest]:

@@ -10,6 +10,7 @@ from functools import partial
 from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.errors import StorageError
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -49,11 +50,17 @@ class RowSaver(WorkerExtension):
         stop = threading.Event()
         try:
             with self._housekeeping[""].attempt():
-                for view in await asyncio.to_thread(select_saved_views, views, storage):
+                for view in await asyncio.to_thread(self._select_views, views, storage):
                     with self._housekeeping[view.name].attempt():
                         await asyncio.to_thread(self._save_view, storage, view.name, stop)
         finally:
             stop.set()  # a long merge must not delay the end of the process
+
+    def _select_views(self, views: Collection[PlannedView], storage: FileStorage) -> list[PlannedView]:
+        saved_views = select_saved_views(views, storage)
+        if saved_views:  # a worker without new files has not compared the stamps since its start
+            open_checkpoints(self._settings).refuse_outdated_storage()
+        return saved_views
 
     def _save_view(self, storage: FileStorage, view: str, stop: threading.Event) -> None:
         from fluvial.stream_apps.views.saved.saving import save_rows  # loads DuckDB

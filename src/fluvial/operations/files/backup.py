@@ -12,7 +12,6 @@ from pathlib import Path
 from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.errors import LostFileError, StorageError
 from fluvial.operations.files.checking import FileChecker
-from fluvial.operations.files.saved_rows import back_up_saved_rows
 from fluvial.operations.files.table_progress import Lag, TableProgress
 from fluvial.operations.snapshots.capture import capture_snapshot
 from fluvial.operations.snapshots.folder import SnapshotFolder
@@ -157,8 +156,7 @@ class Backup:
                 self._copy_views(snapshot)
                 self._folder.finish(summary)
                 self.summary = summary
-            back_up_saved_rows(self._settings, self._storage, self._target)
-            _require_complete(partitions)
+            _require_complete(partitions, summary)
             # Only a complete snapshot replaces others.
             expired_ids = self._folder.list_expired(summary.taken_ms, self._settings.storage.snapshot_days)
             self._folder.delete(expired_ids - {summary.id})
@@ -240,7 +238,7 @@ class Backup:
     def _list_paths(self) -> set[str]:
         target = self._target
         paths = (path for folder in ("tables", "state") for path in target.list_sizes(f"{target.root}/{folder}"))
-        return {path for path in paths if "/partition=" in path}
+        return {path for path in paths if "/partition=" in path}.union(target.list_sizes(target.views_folder))
 
     def _claim_folder(self) -> None:
         """After a disaster, the scheduled backup of a new, empty deployment must not replace the only copy."""
@@ -260,12 +258,17 @@ class Backup:
             record_backup(self._settings, LastBackup(summary.id, summary.complete_through_ms or summary.taken_ms))
 
 
-def _require_complete(partitions: Sequence[CopiedPartition]) -> None:
+def _require_complete(partitions: Sequence[CopiedPartition], summary: SnapshotSummary) -> None:
     if outdated_tables := sorted({one.partition.name for one in partitions if one.is_outdated}):
         raise StorageError(
             f"the backup is incomplete: it lacks the current rows of {', '.join(outdated_tables)}",
             hint="see the lines above. If workers are behind, check their log and the storage's free space, "
             "let them catch up, and repeat the backup",
+        )
+    if summary.unsaved_views:
+        raise StorageError(
+            f"the backup is incomplete: it lacks the current rows of {summary.describe_unsaved_views()}",
+            hint="run `fluvial apply`, with --rebuild VIEW if a file is lost, and repeat the backup",
         )
     components = [one.table.component for one in partitions if one.table is not None]
     if unlisted_views := sorted({view for component in components for view in component.get(UNLISTED_VIEWS, ())}):

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from fluvial.errors import LostFileError
+from fluvial.operations.snapshots.folder import SnapshotFolder
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.checkpoints.segments import DIRECTORY, RELEASED_DIRECTORY, file_of
@@ -12,6 +13,7 @@ from fluvial.stream_apps.checkpoints.snapshots import StoredFile, list_segments
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import read_list
+from fluvial.stream_apps.views.saved.folder import SavedView, ViewFolder, list_saved_views
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,3 +81,18 @@ class FileChecker:
             if table is not None and (found := list(filter(None, map(self.find_problem, table.recent_files)))):
                 problems[folder] = "; ".join(found)
         return problems
+
+    def find_lost_rows(self, storage: FileStorage) -> Iterator[LostFile]:
+        """Check the saved rows of all views."""
+        for view in list_saved_views(storage):
+            folder = ViewFolder(storage, view)
+            files = SavedView(folder.saved, storage).files if folder.saved else []
+            problems = [folder.damage, *map(self.find_problem, files)]
+            yield from (LostFile(view, problem) for problem in problems if problem)
+
+    def find_damaged_snapshots(self, storage: FileStorage) -> Iterator[LostFile]:
+        """Check the files of all snapshots, and yield the first lost one of each."""
+        folder = SnapshotFolder(storage)
+        for summary in folder.list_summaries():
+            if problem := next(filter(None, map(self.find_problem, folder.read_files(summary.id))), ""):
+                yield LostFile(f"snapshot {summary.id}", problem)

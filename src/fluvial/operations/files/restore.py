@@ -7,20 +7,20 @@ Files never change, so a lost one is simply copied back if a backup has it. Othe
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from fluvial.errors import LostFileError, OutdatedStorageError, StorageError
 from fluvial.operations.files.backup import copy_files, locate_copy, read_source_root
 from fluvial.operations.files.checking import FileChecker
-from fluvial.operations.files.saved_rows import restore_saved_rows
 from fluvial.operations.snapshots.capture import load_checkpoints, read_erasure_number
 from fluvial.operations.snapshots.folder import SnapshotFolder
 from fluvial.operations.snapshots.model import (
     RestoredTable,
+    Snapshot,
     TablePartition,
     choose_tables,
     group_by_table,
@@ -41,6 +41,7 @@ from fluvial.stream_apps.checkpoints.table_lists import (
     read_list,
     rewrite_list,
 )
+from fluvial.stream_apps.views.saved.folder import SavedRows, SavedView, ViewFolder, retry_if_replaced
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.publisher import Publisher
@@ -187,11 +188,33 @@ class Survey:
         return repaired_folders
 
     def restore_saved_rows(self, tables: Mapping[str, RestoredTable]) -> list[str]:
-        """Copy the saved rows of views that another folder has in a better form. Return these views."""
+        """Copy the saved rows of views that a snapshot or another folder has in a better form. Return these views."""
         storage = open_own_storage(self._settings)  # a new checkpoint topic has a new folder
-        others = [folder for folder in self._folders if folder is not self.storage]
         restored_views = {view.name for view in self._catalog.views if view.tables.keys() & tables.keys()}
-        return sorted({view for folder in others for view in restore_saved_rows(folder, storage, restored_views)})
+
+        def restore(view: str) -> bool:
+            folder = ViewFolder(storage, view)
+            copies = (one for one in self._list_saved_copies(view, tables) if not any(map(self._is_lost, one.files)))
+            copy = next(copies, None)
+            if copy is None or not needs_copy(folder, copy.rows, restored_views):
+                return False
+            folder.copy_from(copy)
+            return True
+
+        return [view.name for view in self._catalog.views if retry_if_replaced(partial(restore, view.name))]
+
+    def _list_saved_copies(self, view: str, tables: Mapping[str, RestoredTable]) -> list[SavedView]:
+        """Return the best first. Those of this deployment may be of workers that have started before its restore."""
+        copies = [snapshot.saved_views[view] for _, snapshot in self.snapshots if view in snapshot.saved_views]
+        folders = [ViewFolder(storage, view) for storage in self._folders if storage is not self.storage]
+        copies += [SavedView(folder.saved, folder.storage) for folder in folders if folder.saved]
+        partitions = [partition for table in tables.values() for partition in table.partitions]
+        is_log_lost = any(partition.topic_id != self._find_log(partition).topic_id for partition in partitions)
+
+        def rank(copy: SavedView) -> tuple[bool, int]:
+            return is_log_lost and self._folders[copy.storage], copy.rows.saved_ms
+
+        return sorted(copies, key=rank, reverse=True)
 
     async def _register_storage(self) -> None:
         async with Publisher(self._settings.kafka) as publisher:
@@ -239,19 +262,27 @@ class Survey:
                 log.warning("%s", error.message)
 
     @cached_property
-    def _snapshot_candidates(self) -> list[_Candidate]:
-        candidates = []
-        for storage, is_foreign in self._folders.items():
+    def snapshots(self) -> list[tuple[FileStorage, Snapshot]]:
+        """The readable ones of the storage, the backup, and the folder that it was copied from."""
+        snapshots = []
+        for storage in self._folders:
             folder = SnapshotFolder(storage)
             for summary in folder.list_summaries():
                 try:
-                    snapshot = folder.read(summary.id)
+                    snapshots.append((storage, folder.read(summary.id)))
                 except LostFileError as error:
                     log.warning("%s", error.message)
-                    continue
-                origin = f"snapshot {summary.id} in {storage}"
-                tables = snapshot.tables.values()
-                candidates += [_Candidate(one, origin, is_foreign, snapshot.schemas.get(one.name)) for one in tables]
+        return snapshots
+
+    @cached_property
+    def _snapshot_candidates(self) -> list[_Candidate]:
+        candidates = []
+        for storage, snapshot in self.snapshots:
+            origin = f"snapshot {snapshot.summary.id} in {storage}"
+            candidates += [
+                _Candidate(table, origin, self._folders[storage], snapshot.schemas.get(table.name))
+                for table in snapshot.tables.values()
+            ]
         return candidates
 
     # --- the choice
@@ -339,3 +370,15 @@ class Survey:
     def _is_lost(self, file: StoredFile) -> bool:
         is_in_lost_folder = self.is_storage_lost and self.storage.owns(file.name)
         return is_in_lost_folder or bool(self._checker.find_problem(file))
+
+
+def needs_copy(folder: ViewFolder, copy: SavedRows, restored_views: Collection[str]) -> bool:
+    """Return whether the saved rows of a view are missing, damaged or older. The tables of ``restored_views`` return too."""
+    if not folder.version or folder.damage or folder.find_lost_files():
+        return True
+    is_restored = copy.layout.name in restored_views
+    if folder.saved is None:  # the view was dropped
+        return is_restored
+    # Workers that start before the restore of a lost deployment save rows that are newer, but incomplete.
+    is_incomplete = is_restored and folder.saved.origin != copy.origin
+    return is_incomplete or folder.saved.saved_ms < copy.saved_ms

@@ -1,4 +1,4 @@
-"""Reads a snapshot from the newest checkpoints, without a pause of the workers. All functions block, and write nothing."""
+"""Reads a snapshot from the newest checkpoints, without a pause of the workers. All functions block."""
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,6 +19,7 @@ from fluvial.operations.snapshots.model import (
     group_by_table,
 )
 from fluvial.operations.snapshots.records import read_applied_declarations
+from fluvial.operations.snapshots.saved_views import capture_rows
 from fluvial.plan.digests import SELECT_OF
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
@@ -43,7 +44,7 @@ SEARCHED_RECORDS = 1_000
 
 
 def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) -> Snapshot:
-    """Return the present state. Nothing keeps its files yet.
+    """Return the present state. Only a lease keeps its files.
 
     Raises:
         FluvialError: Kafka or the storage does not answer.
@@ -54,6 +55,7 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
     taken_ms = int(1_000 * now)
     deployment = read_deployment(settings)
     checkpoints = load_checkpoints(settings, store, deployment)
+    rows = capture_rows(settings, store.storage, checkpoints, deployment)
     logs = read_logs(settings, sorted({one.topic for one in checkpoints})) if checkpoints else {}
     tables = group_by_table(choose_tables(checkpoints, deployment).values())
     times = [_find_complete_time(settings, own, logs.get(own[0].topic, Log()), taken_ms) for own in tables.values()]
@@ -64,9 +66,10 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
         complete_through_ms=None if None in times else min(filter(None, times), default=taken_ms),
         erasure_number=erasure_number,
         tables={name: _summarize_table(partitions, deployment) for name, partitions in tables.items()},
+        unsaved_views=rows.gaps,
     )
     declarations = read_applied_declarations(settings)
-    return Snapshot(summary, deployment, declarations, _read_schemas(settings, tables), logs, checkpoints)
+    return Snapshot(summary, deployment, declarations, _read_schemas(settings, tables), logs, checkpoints, rows.views)
 
 
 def read_erasure_number(settings: Settings, store: CheckpointStore) -> int:

@@ -26,6 +26,7 @@ from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import decode_array, encode_array
+from fluvial.stream_apps.views.saved.folder import SavedRows, SavedView
 from fluvial.transport.deployment import pack_deployment, unpack_deployment
 
 log = logging.getLogger(__name__)
@@ -94,6 +95,10 @@ class SnapshotFolder:
             topic: Log(stored["topic_id"], tuple(stored["first_offsets"]), tuple(stored["end_offsets"]))
             for topic, stored in document["logs"].items()
         }
+        saved_views = {
+            name: SavedView(SavedRows.from_json(rows), self.storage)
+            for name, rows in document.get("saved_views", {}).items()
+        }
         return Snapshot(
             summary,
             unpack_deployment(json.dumps(document["deployment"]).encode(), document["worker_generation"]),
@@ -101,6 +106,7 @@ class SnapshotFolder:
             document["schemas"],
             logs,
             [self._decode_checkpoint(checkpoint, document["files"]) for checkpoint in document["checkpoints"]],
+            saved_views,
         )
 
     def read_files(self, snapshot_id: str) -> list[StoredFile]:
@@ -129,6 +135,7 @@ class SnapshotFolder:
             "schemas": snapshot.schemas,
             "logs": {topic: asdict(one) for topic, one in snapshot.logs.items()},
             "files": files,
+            "saved_views": {name: view.rows.to_json() for name, view in snapshot.saved_views.items()},
             "checkpoints": [_encode_checkpoint(checkpoint, root) for checkpoint in snapshot.checkpoints],
         }
         self._write(snapshot.summary.id, "state", document)

@@ -16,10 +16,10 @@ from fluvial.operations.snapshots.model import SnapshotSummary
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.links import link_key, pack_link
-from fluvial.stream_apps.checkpoints.opening import open_checkpoints
+from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.segments import FILES_PER_LINK
-from fluvial.stream_apps.checkpoints.storage import FileStorage, locate_partition
+from fluvial.stream_apps.checkpoints.storage import FileStorage, choose_link_partition
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.transport.admin import count_partitions
 from fluvial.transport.messages import write_records
@@ -52,13 +52,16 @@ class SnapshotKeeper:
         """Take a snapshot. Return None if they are switched off, or no table is stored."""
         if not self._settings.storage.snapshot_days:
             return None
+        with lease_files(self._settings):  # until the links are written
+            return self._capture_and_link(reason)
+
+    def _capture_and_link(self, reason: str) -> SnapshotSummary | None:
         storage = self.folder.storage
         snapshot = capture_snapshot(self._settings, self._store, reason)
         if not snapshot.summary.tables:
             return None
         if not all(map(storage.owns, snapshot.files)):
             raise StorageError(f"workers have not moved all files to {storage} yet", hint="let them run")
-        # Until the links are written, the grace period keeps the files.
         self.folder.begin(snapshot, storage.root)
         try:
             self._write_links(snapshot.summary.id, snapshot.files)
@@ -105,7 +108,7 @@ class SnapshotKeeper:
     def _write_links(self, snapshot_id: str, paths: Iterable[str]) -> None:
         paths_by_partition = defaultdict(list)
         for path in sorted(paths):
-            paths_by_partition[locate_partition(path)[1] % self._partitions].append(path)
+            paths_by_partition[choose_link_partition(path, self._partitions)].append(path)
         owner = self._name_owner(snapshot_id)
         for partition, own_paths in paths_by_partition.items():
             links = {

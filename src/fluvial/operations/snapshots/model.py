@@ -1,7 +1,7 @@
 """The parts of a snapshot. The attributes of `TableSummary`, `SnapshotSummary` and `SavedCheckpoint` are its stored fields."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -16,6 +16,7 @@ from fluvial.stream_apps.checkpoints.table_lists import (
     list_tables_of,
     select_tables,
 )
+from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.transport.deployment import DeploymentRecord, Rebuild
 
 
@@ -50,6 +51,7 @@ class SnapshotSummary:
     Attributes:
         complete_through_ms: its tables have all records that Kafka had acknowledged before. None if that is unknown.
         erasure_number: that of the last erasure before it. After a later one, it may have an erased id.
+        unsaved_views: why it lacks the current rows of views whose events expire, by view.
     """
 
     id: str
@@ -58,6 +60,11 @@ class SnapshotSummary:
     complete_through_ms: int | None
     erasure_number: int
     tables: Mapping[str, TableSummary]
+    unsaved_views: Mapping[str, str] = field(default_factory=dict)
+
+    def describe_unsaved_views(self) -> str:
+        """Return them with their reasons."""
+        return ", ".join(f"{view} ({gap})" for view, gap in self.unsaved_views.items())
 
     def compute_expiry_ms(self, snapshot_days: float) -> int:
         """Return when it is removed. Expired events must not stay for more than one further retention."""
@@ -97,6 +104,7 @@ class Snapshot:
         declarations: the applied files, as texts by name. Empty if they were never recorded.
         schemas: the latest registered one of each table, if the registry has shown it.
         logs: the topics of its checkpoints, read after these. No checkpoint has seen a record beyond their ends.
+        saved_views: the rows of the views whose events expire: all that its checkpoints have published, and maybe later ones.
     """
 
     summary: SnapshotSummary
@@ -105,6 +113,7 @@ class Snapshot:
     schemas: Mapping[str, Mapping[str, Any]]
     logs: Mapping[str, Log]
     checkpoints: Sequence[SavedCheckpoint]
+    saved_views: Mapping[str, SavedView] = field(default_factory=dict)
 
     @cached_property
     def tables(self) -> dict[TablePartition, ListedTable]:
@@ -115,7 +124,9 @@ class Snapshot:
     def files(self) -> dict[str, StoredFile]:
         """All files that it needs, by path. Removal and backups know only these."""
         components = (one for checkpoint in self.checkpoints for one in checkpoint.state["components"].values())
-        return {file.name: file for component in components for file in list_stored_files(component)}
+        files = [file for component in components for file in list_stored_files(component)]
+        files += [file for view in self.saved_views.values() for file in view.files]
+        return {file.name: file for file in files}
 
 
 @dataclass(frozen=True, slots=True)

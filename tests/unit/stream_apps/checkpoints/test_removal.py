@@ -42,8 +42,8 @@ async def test_requests_per_day_are_the_documented_ones(kafka, bucket, monkeypat
             await store.remove_unused_files(kafka, [HERE])
         requests_per_day[phase] = Counter({kind: 24 * count for kind, count in bucket.requests.items()})
 
-    assert requests_per_day["busy"] == Counter(list=5_856, write=2_880, upload=2_880, read=2_904, delete=5_760)
-    assert requests_per_day["idle"] == Counter(list=120, read=48)
+    assert requests_per_day["busy"] == Counter(list=5_880, write=2_880, upload=2_880, read=2_904, delete=5_760)
+    assert requests_per_day["idle"] == Counter(list=144, read=48)
     assert sum("/_lists/" in path for path in bucket.files) == 2
 
 

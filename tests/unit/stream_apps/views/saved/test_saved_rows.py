@@ -9,18 +9,19 @@ import pyarrow as pa
 import pytest
 
 from fluvial.declare.durations import DAY_MS
-from fluvial.errors import LostFileError, StorageError, StorageUnavailableError
-from fluvial.operations.files import saved_rows
+from fluvial.errors import StorageUnavailableError
 from fluvial.operations.files.backup import open_backup
-from fluvial.operations.files.saved_rows import copy_saved_rows, restore_saved_rows, verify_saved_rows
+from fluvial.operations.files.checking import FileChecker, LostFile
+from fluvial.operations.files.restore import needs_copy
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log
+from fluvial.stream_apps.checkpoints.view_lists import select_saved
 from fluvial.stream_apps.views.read.versions import VERSION
 from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.stream_apps.views.results.rows import store_rows
 from fluvial.stream_apps.views.saved import saving
 from fluvial.stream_apps.views.saved.entries import convert_scanned_rows, delete_entries
-from fluvial.stream_apps.views.saved.folder import ListReplacedError, SavedRows, ViewFolder
+from fluvial.stream_apps.views.saved.folder import ListReplacedError, SavedRows, SavedView, ViewFolder
 from fluvial.stream_apps.views.saved.history import RowHistory
 from fluvial.stream_apps.views.saved.selection import select_saved_views
 
@@ -100,7 +101,7 @@ def test_few_changes_leave_the_large_run_alone(topic, storage):
         saved = topic.save([(meter, 1, False)])
     assert saved.runs[-1] == large_run
     assert len(saved.runs) <= 4
-    assert len(storage.list_sizes(f"{storage.root}/views")) == len(saved.files) + 1
+    assert len(read_files(storage)) == len(saved.files)
 
 
 def test_expired_rows_and_old_tombstones_leave_an_idle_view(topic):
@@ -117,6 +118,10 @@ def write_file(folder, version, content, **fields):
 
 
 def read_files(storage):
+    """Return those that are left after a sweep."""
+    paths = set(storage.list_sizes(storage.views_folder))
+    for path in paths - select_saved(storage, paths):
+        storage.delete(path)
     return [storage.get(path) for path in storage.list_sizes(storage.root) if path.endswith(".parquet")]
 
 
@@ -135,6 +140,7 @@ def test_a_worker_does_not_overtake_a_rewrite_or_continue_a_dropped_view(storage
     worker = ViewFolder(storage, "days")
     file = command.add_file(command.rewrite_version, b"clean", 1)
     write_file(worker, 1, b"erased")
+    assert len(read_files(storage)) == 2
     command.commit(command.rewrite_version, replace(NOTHING, runs=((file,),)))
     assert read_files(storage) == [b"clean"]
     with pytest.raises(ListReplacedError):
@@ -146,38 +152,26 @@ def test_a_worker_does_not_overtake_a_rewrite_or_continue_a_dropped_view(storage
 
 
 def test_a_restore_keeps_newer_rows_unless_they_are_damaged(storage, tmp_path):
-    backup = open_marked(tmp_path / "backup")
-    write_file(ViewFolder(storage, "days"), 1, b"older", saved_ms=1)
-    copy_saved_rows(storage, backup, "days")
+    backup = ViewFolder(open_marked(tmp_path / "backup"), "days")
+    write_file(backup, 1, b"older", saved_ms=1)
     write_file(ViewFolder(storage, "days"), 2, b"newer", saved_ms=2)
-    assert restore_saved_rows(backup, storage) == []
+    assert not needs_copy(ViewFolder(storage, "days"), backup.saved, ())
 
     [path] = tmp_path.glob("storage/views/days/*.json")
     path.write_text(path.read_text().replace('"saved_ms": 2', '"saved_ms": 3'))
-    assert list(verify_saved_rows(storage)) == [f"days: the list {path} is damaged"]
-    with pytest.raises(LostFileError):
-        copy_saved_rows(storage, backup, "days")
-    assert restore_saved_rows(backup, storage) == ["days"]
+    assert list(FileChecker().find_lost_rows(storage)) == [LostFile("days", f"the list {path} is damaged")]
+    assert read_files(storage) == [b"newer"]
+    assert needs_copy(ViewFolder(storage, "days"), backup.saved, ())
+    ViewFolder(storage, "days").copy_from(SavedView(backup.saved, backup.storage))
     assert read_files(storage) == [b"older"]
 
 
-def test_rows_of_a_former_deployment_only_replace_newer_ones_together_with_their_tables(storage, tmp_path):
-    backup = open_marked(tmp_path / "backup")
-    write_file(ViewFolder(backup, "days"), 1, b"former", saved_ms=1, origin="lost")
-    write_file(ViewFolder(storage, "days"), 1, b"current", saved_ms=2, origin="new")
-    assert restore_saved_rows(backup, storage) == []
-    assert restore_saved_rows(backup, storage, {"days"}) == ["days"]
-
-
-def test_a_deployment_that_was_set_back_leaves_the_backup_its_rows(topic, storage, tmp_path, monkeypatch):
-    monkeypatch.setattr(saved_rows, "read_deployment", lambda _: mock.Mock(rebuilds={}))
-    monkeypatch.setattr(saved_rows, "read_manifests", lambda _: [])
-    backup = open_marked(tmp_path / "backup")
-    write_file(ViewFolder(backup, "days"), 1, b"later", next_offsets=(2,))
-    topic.save([(1, 0, False)])
-    with pytest.raises(StorageError, match="it keeps later ones"):
-        saved_rows.back_up_saved_rows(Settings(), storage, backup)
-    assert read_files(backup) == [b"later"]
+def test_rows_of_a_former_deployment_only_replace_newer_ones_together_with_their_tables(storage):
+    former_rows = replace(NOTHING, saved_ms=1, origin="lost")
+    folder = ViewFolder(storage, "days")
+    write_file(folder, 1, b"current", saved_ms=2, origin="new")
+    assert not needs_copy(folder, former_rows, ())
+    assert needs_copy(folder, former_rows, {"days"})
 
 
 def test_views_without_expiring_events_do_not_depend_on_the_storage(storage, monkeypatch):

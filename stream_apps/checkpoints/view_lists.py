@@ -1,0 +1,63 @@
+"""Which files the lists of saved rows need. `views.saved.folder` describes these lists, and gives their fields a meaning."""
+
+import json
+import re
+import zlib
+from collections.abc import Collection, Iterable
+from typing import Any
+
+from fluvial.formats.versions import FORMAT_FIELD, VIEW_LIST
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+
+VERSIONED_NAME = re.compile(r"(?P<folder>.*)/(?P<version>\d{20})(?P<suffix>\.json|-\w+\.parquet)")
+# Those of a damaged list.
+LIST_ERRORS = (ValueError, KeyError, TypeError)
+
+
+def pack_view_list(fields: dict[str, Any] | None) -> bytes:
+    """Return the content of a list. That of a dropped view has no fields."""
+    return json.dumps({FORMAT_FIELD: 1, "checksum": _compute_checksum(fields), "saved": fields}).encode()
+
+
+def unpack_view_list(content: bytes, location: str) -> dict[str, Any] | None:
+    """Return its fields. Raises one of `LIST_ERRORS`, or `UnknownFormatError`."""
+    document = VIEW_LIST.parse(content, location)
+    fields: dict[str, Any] | None = document["saved"]
+    if document["checksum"] != _compute_checksum(fields):
+        raise ValueError("wrong checksum")
+    return fields
+
+
+def locate_view_list(folder: str, version: int) -> str:
+    """Return the path of a list."""
+    return f"{folder}/{version:020}.json"
+
+
+def list_versions(storage: FileStorage, folder: str) -> list[int]:
+    """Return those of the lists in the folder of a view. Blocking."""
+    return [int(name["version"]) for name in _parse_names(storage.list_sizes(folder)) if name["suffix"] == ".json"]
+
+
+def select_saved(storage: FileStorage, paths: Collection[str]) -> set[str]:
+    """Return the files of views that their newest lists need, and those of lists that are being written. Blocking."""
+    needed_paths = {path for path in paths if path.startswith(f"{storage.views_folder}/")}
+    names = [name for name in _parse_names(needed_paths) if name["suffix"] != ".json"]
+    for folder in sorted({name["folder"] for name in names}):
+        version = max(list_versions(storage, folder), default=0)
+        path = locate_view_list(folder, version)
+        try:
+            fields = unpack_view_list(storage.get(path) or b"", f"{storage.url}/{path}")
+        except LIST_ERRORS:
+            continue  # it is damaged, or has just been replaced
+        listed_paths = {f"{folder}/{file['name']}" for run in (fields["runs"] if fields else ()) for file in run}
+        decided_paths = {name.string for name in names if name["folder"] == folder and int(name["version"]) <= version}
+        needed_paths -= decided_paths - listed_paths
+    return needed_paths
+
+
+def _parse_names(paths: Iterable[str]) -> list[re.Match[str]]:
+    return list(filter(None, map(VERSIONED_NAME.fullmatch, paths)))
+
+
+def _compute_checksum(fields: object) -> int:
+    return zlib.crc32(json.dumps(fields).encode())
