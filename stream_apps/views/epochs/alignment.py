@@ -150,6 +150,7 @@ class Aligner:
         """Let a new aligner have finished an epoch."""
         self.goal = self.finished = self.newest = epoch
         self._reached = {channel: [epoch] * len(epochs) for channel, epochs in self._reached.items()}
+        self._slowest = dict.fromkeys(self._reached, epoch)
 
     def give_up(self, epoch: int) -> None:
         """Leave out all epochs up to one."""
