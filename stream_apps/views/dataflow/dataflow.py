@@ -21,13 +21,23 @@ from fluvial.stream_apps.usage import Usage
 from fluvial.stream_apps.views.dataflow.checkpoint import StoredLimits, decode_node, encode_node
 from fluvial.stream_apps.views.dataflow.inbox import TABLE, Inbox
 from fluvial.stream_apps.views.nodes.factory import open_runner
-from fluvial.stream_apps.views.nodes.runner import RefreshContext, Rows, Status
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange, Node, Scan, ViewScan
+from fluvial.stream_apps.views.nodes.homes import Homes, derive_node_homes
+from fluvial.stream_apps.views.nodes.runner import NodeRunner, RefreshContext, Rows, Status
+from fluvial.stream_apps.views.plan.nodes import HOME, ID, SIGN, Exchange, Node, Scan, ViewScan
+from fluvial.stream_apps.views.plan.placement import keeps_ids
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.readable import trace_output
 from fluvial.stream_apps.views.results.layout import PLACE
-from fluvial.stream_apps.views.storage.changes import Failure, chain_changes, measure_rows, numbers_of, take_rows
+from fluvial.stream_apps.views.storage.changes import (
+    Failure,
+    chain_changes,
+    measure_rows,
+    numbers_of,
+    take_rows,
+    with_columns,
+)
 from fluvial.stream_apps.views.storage.file_format import serialize_taken
+from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.portions import INITIAL_MEMORY_MB
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -79,6 +89,7 @@ class Dataflow:
     """Runs the nodes of a view in one partition. Its output follows from the changes, and from where refreshes are between them.
 
     Attributes:
+        homes: None in division 0, where all rows have the partition as their home.
         inbox: the input for the next refresh.
         runners: by the numbers of their nodes. Whoever changes one calls `update_statuses`.
         status: that of all runners together.
@@ -93,6 +104,7 @@ class Dataflow:
         partition: int,
         workspace: Workspace,
         table: StoredTable | None,
+        homes: Homes | None = None,
         *,
         is_append_only: bool = False,
     ) -> None:
@@ -100,8 +112,10 @@ class Dataflow:
         self._view = view
         self._place = place
         self.partition = partition
+        self.homes = homes or (Homes() if view.division.is_routed else None)
+        self._has_several_homes = self.homes is not None and self.homes.count > 1
         self.runners = {
-            number: open_runner(view, node, workspace, partition, is_append_only=is_append_only)
+            number: self._open_runner(node, workspace, is_append_only=is_append_only)
             for number, node in enumerate(view.nodes)
             if node.traits.place == place
         }
@@ -117,6 +131,16 @@ class Dataflow:
         self.status = Status()
         self._statuses = dict.fromkeys(self.runners, self.status)
         self.update_statuses(self.runners)
+
+    def _open_runner(self, node: Node, workspace: Workspace, *, is_append_only: bool) -> NodeRunner:
+        homes = derive_node_homes(self._view, node, self.partition, self.homes)
+        if is_append_only:  # a frozen state publishes nothing, and views with other homes may inherit it
+            homes = replace(homes, columns=())
+        return open_runner(self._view, node, workspace, homes, is_append_only=is_append_only)
+
+    def list_home_columns(self, number: int) -> tuple[str, ...]:
+        """Return `HOME`, if the node with a number runs here and passes that column on."""
+        return self.runners[number].home_columns if number in self.runners else ()
 
     def purge(self, channel: int) -> None:
         """Let a purge follow the changes of a channel. An erasure needs it even without rows: old versions may have the id."""
@@ -199,6 +223,8 @@ class Dataflow:
                 if self._last_readers[source] == number:  # free the memory early
                     changes.pop(source, None)
             runner = self.runners[number]
+            if self._has_several_homes and not self._takes_homes(number):
+                inputs = [None if rows is None else _drop_homes(rows) for rows in inputs]
             earlier_failures = len(failures)
             started = read_cpu_seconds()
             output = runner.refresh(inputs, context)
@@ -209,9 +235,15 @@ class Dataflow:
             if output is not None and len(output):
                 self._usage[number].changed_rows += len(output)
                 changes[number] = output
-                refreshed.exchanged |= dict.fromkeys(edges.exchanges, output)
+                for exchange in edges.exchanges:
+                    refreshed.exchanged[exchange] = _identify_sent(self._view.exchanges[exchange], output)
         refreshed.last_changes = changes.get(len(self._view.nodes) - 1)
         return refreshed
+
+    def _takes_homes(self, number: int) -> bool:
+        """Return whether a node expects `HOME` in its input. Another reader of that input may need it."""
+        node = self._view.nodes[number]
+        return isinstance(node, Scan | ViewScan) or (keeps_ids(node) and bool(self.runners[number].home_columns))
 
     def _can_wait(self, request: RefreshRequest, node: Node) -> bool:
         if self._pending_purges or self.status.needs_table:
@@ -270,7 +302,7 @@ class Dataflow:
         unfinished = self._list_dirty_nodes().union(self._scans if request.is_table_ahead else ())
         if not unfinished.isdisjoint(map(self._view.nodes.index, trace_output(source))):
             return None
-        return self._read_node(self._view.nodes.index(source), request.table, None)
+        return map(_drop_homes, self._read_node(self._view.nodes.index(source), request.table, None))
 
     def _read_node(self, number: int, table: StoredTable | None, read_scanned: ReadScanned | None) -> Rows:
         """Return all rows that a node has passed on."""
@@ -283,9 +315,11 @@ class Dataflow:
                 node = self._view.nodes[number]
                 assert not node.inputs, "the rows of an exchange are not stored"
                 assert read_scanned is not None
-                yield from (rows.rename_columns([ID, SIGN, *node.columns]) for rows in read_scanned(number))
+                names = [ID, SIGN, *node.columns, *self.list_home_columns(number)]
+                yield from (rows.rename_columns(names) for rows in read_scanned(number))
             else:
-                yield from self._read_node(source, table, read_scanned)
+                portions = self._read_node(source, table, read_scanned)
+                yield from portions if self._takes_homes(number) else map(_drop_homes, portions)
 
         inputs = list(map(read_source, self._edges[number].sources))
         return filter(len, self.runners[number].unwrap().read_output(inputs))
@@ -370,6 +404,14 @@ class Dataflow:
         self.update_statuses(self.runners)
 
 
+def _identify_sent(exchange: Exchange, changes: pa.Table) -> pa.Table:
+    return with_columns(changes, {ID: hash_rows(changes, [ID, *exchange.key])}) if exchange.adds_key_to_ids else changes
+
+
+def _drop_homes(rows: pa.Table) -> pa.Table:
+    return rows.drop_columns(HOME) if HOME in rows.schema.names else rows
+
+
 def _list_edges(view: PlannedView) -> list[Edges]:
     numbers = {node: number for number, node in enumerate(view.nodes)}
     edges: dict[Node, Edges] = {}
@@ -397,9 +439,11 @@ def name_results(view: PlannedView, last_changes: pa.Table) -> pa.Table:
     return last_changes.select([ID, SIGN, *view.outputs, *view.place_columns]).rename_columns([ID, SIGN, *names])
 
 
-def serialize_for_scan(scan: ViewScan, last_changes: pa.Table) -> pa.Buffer:
+def serialize_for_scan(scan: ViewScan, last_changes: pa.Table, home_columns: Sequence[str] = ()) -> pa.Buffer:
     """Return what a reader must `Inbox.admit` for changes of a view. Its size follows from the rows alone."""
     changes = name_results(scan.view, last_changes).select([ID, SIGN, *(scan.fields[one] for one in scan.columns)])
+    for column in home_columns:
+        changes = changes.append_column(column, last_changes[column])
     return serialize_taken(changes, np.arange(len(changes)))
 
 

@@ -50,7 +50,9 @@ class NodeExpiry:
     def _open_frozen(self, number: int) -> FrozenState:
         if number not in self._frozen:
             step = self._first_steps[number]
-            frozen = self._frozen[number] = FrozenState(step, self._workspace, self._dataflow.partition)
+            frozen = self._frozen[number] = FrozenState(
+                step, self._workspace, self._dataflow.partition, self._dataflow.homes
+            )
             queue = self._inherited[number] = ChangeQueue(self._workspace, [ID, SIGN, *step.node.columns])
             runners = self._dataflow.runners
             runners[number] = FirstStepRunner(runners[number], frozen, queue, self._horizons)
@@ -148,7 +150,9 @@ class FirstStepRunner(RunnerWrapper):
         # A correction needs the node to have applied all changes of the table.
         if is_stale and not self._inner.status.is_dirty and context.read_input(self._node) is not None:
             assert context.table is not None
-            corrections = self._frozen.correct(self.stores, context.table, self._horizons)
+            corrections = self._select_output(
+                self._frozen.correct(self.stores, self._homes, context.table, self._horizons)
+            )
             changes = corrections if changes is None else chain_changes([changes, corrections])
         if self._inherited:
             self._inherited.append(changes)

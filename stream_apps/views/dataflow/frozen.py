@@ -16,11 +16,12 @@ from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
+from fluvial.stream_apps.views.nodes.homes import Homes, NodeHomes
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers, NodeCutoffs
-from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.plan.nodes import HOME, ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import ADDED, is_among, numbers_of, with_sign
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.portions import cut_portions
@@ -41,10 +42,11 @@ class FrozenState:
         stale_scopes: those in which the node needs `correct` after an erasure.
     """
 
-    def __init__(self, step: FirstStep, workspace: Workspace, partition: int) -> None:
+    def __init__(self, step: FirstStep, workspace: Workspace, partition: int, homes: Homes | None = None) -> None:
         self.step = step
         self._workspace = workspace
         self._partition = partition
+        self._homes = homes
         self._dataflow, self.runner = self._open_copy()
         self.complete_from: int | None = None
         self.began_late = False
@@ -53,7 +55,9 @@ class FrozenState:
     def _open_copy(self) -> tuple[Dataflow, NodeRunner]:
         """Return empty copies of the nodes from the table to the step, and the runner of the last."""
         step = self.step
-        dataflow = Dataflow(step.plan, step.scan.table, self._partition, self._workspace, None, is_append_only=True)
+        dataflow = Dataflow(
+            step.plan, step.scan.table, self._partition, self._workspace, None, self._homes, is_append_only=True
+        )
         return dataflow, dataflow.runners[max(dataflow.runners)].unwrap()
 
     def add_events(self, events: Iterable[pa.Table], memory_mb: int) -> None:
@@ -108,8 +112,10 @@ class FrozenState:
             store.drop_rows(find_erased if has_column else lambda rows: is_among(numbers_of(rows, SCOPE), scopes))
         return scopes
 
-    def correct(self, stores: Sequence[Store], table: StoredTable, horizons: Mapping[str, int]) -> pa.Table:
-        """Compute the stale scopes of the node from this state and the table, and return the changes of its output."""
+    def correct(
+        self, stores: Sequence[Store], homes: NodeHomes, table: StoredTable, horizons: Mapping[str, int]
+    ) -> pa.Table:
+        """Compute the stale scopes of the node from this state and the table, and return the changes of its last store."""
         dataflow, exact = self._open_copy()
         exact.restore(arrays_of(self.runner.state()))
         self._feed(dataflow, table.scan(), self._dataflow.memory_mb)
@@ -119,8 +125,12 @@ class FrozenState:
         changes = []
         for store, exact_store in zip(stores, exact.stores, strict=True):
             compared = [name for name in store.schema.names if name not in (POSITION, ID, SIGN)]
-            changes.append(store.write_difference(store.read(regions), exact_store.read(regions), compared))
-        return changes[-1].select([ID, SIGN, *self.step.node.columns])
+            old = store.read(regions)
+            new = exact_store.read(regions)
+            if HOME in store.schema.names:
+                new = homes.attach_by_scope(new, [exact.stores[0].read(regions), old])
+            changes.append(store.write_difference(old, new, compared))
+        return changes[-1]
 
     # --- checkpoints
 

@@ -127,7 +127,10 @@ class Inbox:
     def _read_channel(self, channel: int) -> pa.Table:
         if channel == TABLE:
             return self.projection.consolidate(self._open_table_changes())
-        names = [ID, SIGN, *self._view.nodes[channel].columns]
+        if exchange := self._view.exchanges.get(channel):
+            names = [ID, SIGN, *exchange.columns]
+        else:
+            names = [ID, SIGN, *self._view.nodes[channel].columns, *self._runners[channel].home_columns]
         changes = concat_rows([segment.open(names) for segment in self.changes[channel]])
         # A single message is as good as the output of a node. Only earlier plans must sort it.
         is_net_effect = len(self.changes[channel]) == 1 and self._view.sorts_backlogs

@@ -21,7 +21,7 @@ from fluvial.stream_apps.spare_thread import read_cpu_seconds
 from fluvial.stream_apps.usage import Usage
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT, ROW_ID, SHARD, ViewLayout
+from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT, PARTITION, ROW_ID, SHARD, ViewLayout
 from fluvial.stream_apps.views.results.rows import cells_to_fields, compute_cells, fields_to_cells
 from fluvial.stream_apps.views.storage.changes import ADDED, are_distinct, filter_versions, numbers_of
 from fluvial.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_left_out_row
@@ -38,6 +38,7 @@ class ViewChanges(ResultChanges):
     """What one refresh has changed in a view, and the version of these changes.
 
     ``rows`` is an Arrow table with the view's columns, an id and a sign. An id has at most one removal, and then one addition.
+    If the view has several homes, the column `PARTITION` has that of each row. ``partition`` and ``offset`` are of the task.
     """
 
     view: PlannedView
@@ -105,16 +106,19 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
     is_removal = rows[SIGN].to_numpy() < 0
     if has_removals := np.count_nonzero(is_removal):
         additions = pa.array(np.arange(len(rows)), mask=is_removal)
-        primary_key = (ID, *layout.identifying_columns)
+        primary_key = (ID, PARTITION, *layout.identifying_columns)
         rows = pa.table(
             {name: rows[name] if name in primary_key else rows[name].take(additions) for name in rows.schema.names}
         )
-    cells = compute_cells(layout, rows, numbers_of(rows, ID), changes.partition)
+    division = changes.view.division
+    cells = compute_cells(layout, rows, numbers_of(rows, ID), 0 if division.is_routed else changes.partition)
+    if PARTITION in rows.schema.names:
+        cells[PARTITION] = numbers_of(rows, PARTITION).astype(np.int32)
     if has_removals and (is_overwritten := _find_overwritten(layout, cells, is_removal)).any():
         needed_rows = np.flatnonzero(~is_overwritten)
         cells = {name: column.take(needed_rows) for name, column in cells.items()}
         is_removal = is_removal[needed_rows]
-    return cells_to_records(changes.view, cells, changes.generation, changes.offset), is_removal
+    return cells_to_records(changes.view, cells, changes.generation, division.version_base + changes.offset), is_removal
 
 
 def cells_to_records(
@@ -147,7 +151,8 @@ def _drop_replaced(layout: ViewLayout, rows: pa.Table) -> pa.Table:
     )
     if has_float_key or np.count_nonzero(is_addition) == len(rows):
         return rows
-    return filter_versions(rows, layout.identifying_columns, lambda keys: is_addition | (np.bincount(keys)[keys] == 1))
+    compared = [*layout.identifying_columns, *([PARTITION] if PARTITION in rows.schema.names else [])]
+    return filter_versions(rows, compared, lambda keys: is_addition | (np.bincount(keys)[keys] == 1))
 
 
 def _find_overwritten(layout: ViewLayout, cells: Mapping[str, Any], is_removal: Mask) -> Mask:
@@ -159,7 +164,7 @@ def _find_overwritten(layout: ViewLayout, cells: Mapping[str, Any], is_removal: 
     old = np.flatnonzero(is_removal)[among_removals]
     new = np.flatnonzero(~is_removal)[among_additions]
     is_overwritten = np.zeros(len(ids), np.bool_)
-    is_overwritten[old] = True
+    is_overwritten[old] = cells[PARTITION][old] == cells[PARTITION][new]
     for name in layout.identifying_columns if len(old) else ():
         old_cells = cells[name].take(old)
         new_cells = cells[name].take(new)

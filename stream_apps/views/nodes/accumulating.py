@@ -5,6 +5,7 @@ from collections.abc import Mapping
 import numpy as np
 import pyarrow as pa
 
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.partials import fold_groups
 from fluvial.stream_apps.views.nodes.runner import RunnerTraits
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
@@ -18,7 +19,6 @@ from fluvial.stream_apps.views.storage.changes import (
     with_sign,
 )
 from fluvial.stream_apps.views.storage.equality import make_distinct
-from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
@@ -29,8 +29,8 @@ class AccumulateRunner(SummaryRunner):
     _node: Accumulate
     traits = RunnerTraits(is_aggregate=True, consolidates=True)
 
-    def __init__(self, node: Accumulate, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: Accumulate, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         self._compared = list(node.partials)
         self._open_output(
             [*node.groups, *node.partials], FREQUENT_LOOKUPS, is_by_time=self._access.position is not None
@@ -42,7 +42,7 @@ class AccumulateRunner(SummaryRunner):
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
         node = self._node
         groups, _ = fold_groups(node.groups, node.partials, previous, changes)
-        new_ids = hash_rows(groups[len(previous) :], node.groups, seed=1 + self._partition)
+        new_ids = self._homes.hash_rows(groups[len(previous) :], node.groups, first_seed=1)
         ids = make_distinct(np.concatenate([numbers_of(previous, ID), new_ids]))
         new = with_sign(with_columns(groups, {ID: ids}), ADDED).select(previous.schema.names)
         return take_rows(new, numbers_of(new, next(iter(node.partials))) > 0)

@@ -12,6 +12,7 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, Status
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, ClockFilter, columns_in
 from fluvial.stream_apps.views.storage.changes import (
@@ -53,13 +54,13 @@ class ClockFilterRunner(NodeRunner):
 
     _node: ClockFilter
 
-    def __init__(self, node: ClockFilter, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: ClockFilter, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         [source] = node.inputs
         self._compared = [column for column in source.columns if column in columns_in(node.clauses)]
-        schema = workspace.schema_of([*KEY_COLUMNS, *source.columns], types)
+        schema = workspace.schema_of([*KEY_COLUMNS, *source.columns, *homes.columns], types)
         self._store = Store(workspace, schema, is_by_time=True)
-        self._waiting = ChangeQueue(workspace, [ID, SIGN, *source.columns])
+        self._waiting = ChangeQueue(workspace, [ID, SIGN, *source.columns, *homes.columns])
         self.stores = [self._store]
         self.queues = [self._waiting]
         # This only decides when barriers are written, and is in no checkpoint.

@@ -6,6 +6,7 @@ from fluvial.stream_apps.views.nodes.accumulating import AccumulateRunner
 from fluvial.stream_apps.views.nodes.backlog_sorting import BacklogSorter, PackSorter, can_sort
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.folding import WindowAggregateRunner
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner
 from fluvial.stream_apps.views.nodes.map_queue import MapRunner
 from fluvial.stream_apps.views.nodes.merging import MergeRunner
@@ -16,7 +17,7 @@ from fluvial.stream_apps.views.nodes.reducing import ReduceRunner
 from fluvial.stream_apps.views.nodes.remembering import FunctionMapRunner
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.nodes.running import RunningWindowRunner
-from fluvial.stream_apps.views.nodes.stateless import ForwardRunner, ScanRunner, UnionRunner
+from fluvial.stream_apps.views.nodes.stateless import ExchangeRunner, ForwardRunner, ScanRunner, UnionRunner
 from fluvial.stream_apps.views.nodes.top_n import TopNRunner
 from fluvial.stream_apps.views.nodes.totals import TotalRunner
 from fluvial.stream_apps.views.plan import nodes
@@ -29,7 +30,7 @@ _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
     nodes.ClockFilter: ClockFilterRunner,
     nodes.DeltaJoin: DeltaJoinRunner,
     nodes.Distinct: AccumulateRunner,
-    nodes.Exchange: ForwardRunner,
+    nodes.Exchange: ExchangeRunner,
     nodes.Fold: WindowAggregateRunner,
     nodes.Join: RecomputeRunner,
     nodes.Leaders: AppendOnlyTopNRunner,
@@ -48,7 +49,7 @@ _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
 
 
 def open_runner(
-    view: PlannedView, node: nodes.Node, workspace: Workspace, partition: int, *, is_append_only: bool
+    view: PlannedView, node: nodes.Node, workspace: Workspace, homes: NodeHomes, *, is_append_only: bool
 ) -> NodeRunner:
     """Return the runner of a node. If it never gets a removal, it need not store the answers of functions."""
     runner_class = _RUNNERS[type(node)]
@@ -56,7 +57,7 @@ def open_runner(
         runner_class = ForwardRunner
     if isinstance(node, nodes.Map) and nodes.find_functions(node) and not is_append_only:
         runner_class = FunctionMapRunner
-    runner = runner_class(node, view.types, workspace, partition)
+    runner = runner_class(node, view.types, workspace, homes)
     if not isinstance(node, nodes.Recompute) or isinstance(node, nodes.ClockFilter) or not can_sort(node, view.types):
         return runner
     return PackSorter(runner, Packer(view, node)) if isinstance(node, nodes.Fold) else BacklogSorter(runner)

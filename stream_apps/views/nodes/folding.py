@@ -7,6 +7,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.mapping import Mapper
 from fluvial.stream_apps.views.nodes.partials import fold_partial
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
@@ -33,8 +34,8 @@ class WindowAggregateRunner(RecomputeRunner):
     _node: Fold
     traits = RunnerTraits(is_aggregate=True, needs_event_order=True)
 
-    def __init__(self, node: Fold, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: Fold, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         self._keys = [column for column in node.groups if column != node.bucket]
         self._mapper = None
         if node.mapping is not None:
@@ -63,7 +64,7 @@ class WindowAggregateRunner(RecomputeRunner):
         results = [take_rows(new, numbers_of(new, next(iter(partials))) > 0)]
         if is_unchanged.any():
             results.append(take_rows(old, is_unchanged).select(new.schema.names))
-        return self._replace(old, results).select(self._output_columns)
+        return self._select_output(self._replace(old, results))
 
     def _match_groups(self, old: pa.Table, groups: pa.Table) -> I64:
         """Return the old row of each group, or `ABSENT`."""

@@ -15,6 +15,7 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits, Status
@@ -78,8 +79,8 @@ class DeltaJoinRunner(NodeRunner):
     _node: DeltaJoin
     traits = RunnerTraits(consolidates=True)
 
-    def __init__(self, node: DeltaJoin, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: DeltaJoin, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         numbers = {f"{IDENTITY}{side}": f"__input{side}.{ID}" for side in (0, 1)}
         compared = columns_in(node.clauses)
         inputs = [replace(one, columns=tuple(name for name in one.columns if name in compared)) for one in node.inputs]
@@ -90,7 +91,7 @@ class DeltaJoinRunner(NodeRunner):
         self._has_one_partner = [
             node.sorts_backlogs and is_unique_in(node.inputs[other], node.accesses[other]) for other in (1, 0)
         ]
-        self._empty = workspace.find_empty_table(workspace.schema_of([ID, SIGN, *node.columns], types))
+        self._empty = workspace.find_empty_table(workspace.schema_of(self._output_columns, types))
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
         schemas = [workspace.schema_of([*KEY_COLUMNS, *one.columns], types) for one in node.inputs]
         policy = WIDE_ROWS.adapt_to(node.accesses[0])
@@ -229,14 +230,19 @@ class DeltaJoinRunner(NodeRunner):
         if max_rows is not None:
             check_joined_bytes(inputs, pairs)
         failures += pair_failures
-        # With the partition in it, an id is only ever changed by one writer, whose offsets order its versions.
-        ids = np.full(len(pairs[0]), self._partition, np.int64)
-        columns = {SIGN: numbers_of(changes, SIGN)[pairs[side]]}
+        # With the scope in it, an id is only ever changed by one task, whose offsets order its versions.
+        ids = homes = self._find_homes(side, changes, pairs[side])
+        columns = {SIGN: numbers_of(changes, SIGN)[pairs[side]], **dict.fromkeys(self._homes.columns, homes)}
         for rows, numbers in zip(inputs, pairs, strict=True):
             ids = mix(ids, hash_rows(rows, (SCOPE, POSITION, ID))[numbers])
             names = [name for name in rows.schema.names if name in self._node.columns]
             columns |= zip(names, take_rows(rows.select(names), numbers).columns, strict=True)
         return pa.table({ID: ids, **columns}).select(self._empty.schema.names)
+
+    def _find_homes(self, side: int, changes: pa.Table, numbers: I64) -> I64:
+        """Return the homes of the changes with some numbers."""
+        homes = self._homes.find(changes, side)
+        return homes[numbers] if isinstance(homes, np.ndarray) else np.full(len(numbers), homes, np.int64)
 
     def _match_keys(self, side: int, changes: pa.Table, partners: pa.Table, max_rows: int | None) -> list[I64]:
         """Like `_match_in_sql`, if keys are the only condition. The partners are sorted. At most one side has null keys."""

@@ -5,12 +5,14 @@ limits has added the row.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.mapping import Mapper
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits, Status
 from fluvial.stream_apps.views.plan.memory_meter import (
@@ -44,10 +46,10 @@ class MapRunner(NodeRunner):
     _node: Map
     traits = RunnerTraits(is_row_by_row=True, tracks_oversized=True)
 
-    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
-        self._mapper = Mapper(node, types, workspace)
-        self._columns = [ID, SIGN, *node.inputs[0].columns]
+    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
+        self._mapper = Mapper(replace(node, columns=(*node.columns, *homes.columns)), types, workspace)
+        self._columns = [ID, SIGN, *node.inputs[0].columns, *homes.columns]
         self._waiting: list[Segment] = []
         self._oversized_ids: set[int] = set()
 

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 import pyarrow as pa
 
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.partials import fold_partial
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Merge
@@ -29,8 +30,8 @@ class MergeRunner(NodeRunner):
 
     _node: Merge
 
-    def __init__(self, node: Merge, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: Merge, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         [self._access] = node.accesses
         schema = workspace.schema_of([*KEY_COLUMNS, *node.columns], types)
         self.stores = [Store(workspace, schema, is_by_time=self._access.position is not None, policy=FREQUENT_LOOKUPS)]
@@ -66,8 +67,8 @@ class MergeRunner(NodeRunner):
             index = group_equal_rows(rows.select(node.groups), numbers_of(rows, SCOPE), signs)
             groups = take_rows(rows.select([SCOPE, SIGN, *node.groups]), index.first_rows)
             hashes = mix(fingerprint_rows(groups, node.groups), numbers_of(groups, SCOPE))
-            columns = {ID: mix(hashes, self._partition)}
+            columns = {ID: mix(hashes, self._homes.find(groups))}
             for column, partial in node.partials.items():
                 columns[column] = fold_partial(partial, pa.nulls(len(groups), rows[column].type), rows, index.numbers)
             rows = with_columns(groups, columns)
-        return rows.select(self._output_columns)
+        return self._select_output(rows)

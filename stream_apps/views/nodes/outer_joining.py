@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.nodes.first_matches import FIRST, write_matches
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner, JoinProgress, check_joined_bytes
 from fluvial.stream_apps.views.nodes.runner import Rows
 from fluvial.stream_apps.views.plan.nodes import ID, OPTIONAL_SIDES, POSITION, SCOPE, SIGN, OuterJoin
@@ -45,12 +46,12 @@ class OuterJoinRunner(DeltaJoinRunner):
     _node: OuterJoin
     _batch_columns = (_IS_MISSING,)
 
-    def __init__(self, node: OuterJoin, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+    def __init__(self, node: OuterJoin, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
         inputs = tuple(
             replace(source, columns=tuple(name for name in source.columns if name in (*access.scope, *node.columns)))
             for source, access in zip(node.inputs, node.accesses, strict=True)
         )
-        super().__init__(replace(node, inputs=inputs), types, workspace, partition)
+        super().__init__(replace(node, inputs=inputs), types, workspace, homes)
         self._node = node  # the copy only leaves unused columns out of the stores
         self._optional_sides = OPTIONAL_SIDES[node.join_type]
         self._is_filter = node.is_filter
@@ -141,8 +142,9 @@ class OuterJoinRunner(DeltaJoinRunner):
         pairs[side] = np.where(is_missing[own_rows], _MISSING, own_rows)
         pairs[1 - side] = partner_rows
         key_hashes = mix(fingerprint_rows(changes, self._node.accesses[side].scope), numbers_of(changes, SCOPE))
-        ids = mix(key_hashes[own_rows], self._partition)
-        columns = {SIGN: numbers_of(changes, SIGN)[own_rows]}
+        homes = self._find_homes(side, changes, own_rows)
+        ids = mix(key_hashes[own_rows], homes)
+        columns = {SIGN: numbers_of(changes, SIGN)[own_rows], **dict.fromkeys(self._homes.columns, homes)}
         for rows, numbers in zip(inputs, pairs, strict=True):
             ids = mix(ids, _identify_within_key(rows, numbers))
             names = [name for name in rows.schema.names if name in self._node.columns]

@@ -6,6 +6,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import Mask
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
 from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in
 from fluvial.stream_apps.views.storage.changes import (
@@ -35,8 +36,8 @@ _NUMBER = "__number"
 class AppendOnlyTopNRunner(SummaryRunner):
     """Maintains a top N of events. Output rows are identified by their ranks. DuckDB only gets the columns that decide these."""
 
-    def __init__(self, node: Leaders, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: Leaders, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         values = node.inputs[0].columns
         self._ranks = {column: node.select[column] for column in node.columns if column not in values}
         self._types = {**types, SOURCE_ID: "BIGINT", _NUMBER: "BIGINT"}
@@ -82,17 +83,16 @@ class AppendOnlyTopNRunner(SummaryRunner):
         rows = take_rows(rows, self._find_contenders(rows))
         numbered = with_columns(rows.select(self._deciding), {_NUMBER: np.arange(len(rows))})
         ranked = self._workspace.run(self._query, [numbered], self._types)
-        numbers = numbers_of(ranked, _NUMBER)
-        scopes = numbers_of(rows, SCOPE)[numbers]
-        sources = numbers_of(rows, ID)[numbers]
-        ids = mix(mix(scopes, self._partition), numbers_of(ranked, IDENTITY))
+        rows = take_rows(rows, numbers_of(ranked, _NUMBER))
+        sources = numbers_of(rows, ID)
+        ids = mix(mix(numbers_of(rows, SCOPE), self._homes.find(rows)), numbers_of(ranked, IDENTITY))
         columns = {
             ID: mix(ids, number_repetitions(ids, sources)),
             SOURCE_ID: sources,
             IDENTITY: ranked[IDENTITY],
             **{column: ranked[column] for column in self._ranks},
         }
-        return with_columns(take_rows(rows, numbers), columns).select([*previous.schema.names, IDENTITY])
+        return with_columns(rows, columns).select([*previous.schema.names, IDENTITY])
 
     def _limit_scopes(self, rows: pa.Table, failures: list[Failure]) -> pa.Table:
         """Leave out the last rows of a scope with too many ties. Better rows still displace the others."""

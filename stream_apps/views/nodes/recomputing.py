@@ -13,6 +13,7 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time, list_changed
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerTraits, Status
@@ -26,6 +27,7 @@ from fluvial.stream_apps.views.plan.memory_meter import (
     Limits,
 )
 from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, UNLIMITED, Access, Join, Recompute
+from fluvial.stream_apps.views.plan.placement import find_key
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     Failure,
@@ -77,8 +79,8 @@ class RecomputeRunner(NodeRunner):
     _node: Recompute
     traits = RunnerTraits(tracks_oversized=True)
 
-    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         # Whether its output can have many times the rows of its inputs.
         self._multiplies = isinstance(node, Join)
         self._identity = [column for column in node.select if column.startswith(IDENTITY)]
@@ -88,9 +90,13 @@ class RecomputeRunner(NodeRunner):
         is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
         policy = replace(WIDE_ROWS, spares_newest=node.batches_backlogs) if node.merges_rarely else MergePolicy()
         self._awaits_complete_groups = node.batches_backlogs and node.kind == "aggregate"
+        has_key = len(node.inputs) == 1 and set(find_key(node) or ()) <= set(self._values)
+        self._takes_homes_from_input = bool(homes.finders) and not has_key
+        # The input of a removed row is gone, so its home must be stored.
+        stored_values = [*self._values, *(homes.columns if self._takes_homes_from_input else ())]
         self.stores = [
             Store(workspace, workspace.schema_of([*KEY_COLUMNS, *columns], types), is_by_time=is_by_time, policy=policy)
-            for columns in (*(one.columns for one in node.inputs), self._values)
+            for columns in (*(one.columns for one in node.inputs), stored_values)
         ]
         self._output = self.stores[-1]
         # The stores of which a shorter region needs fewer rows.
@@ -102,7 +108,7 @@ class RecomputeRunner(NodeRunner):
         if self._divisible and self._multiplies:
             self._divisible.append(self._output)
         self.dirty = (
-            Regions(*np.zeros((3, 1), np.int64)) if node.has_rows_without_input and partition == 0 else NO_REGIONS
+            Regions(*np.zeros((3, 1), np.int64)) if node.has_rows_without_input and homes.task == 0 else NO_REGIONS
         )
         # The totals whose statement has failed. They have no row to update, so their next change recomputes them.
         self._failed = NO_REGIONS
@@ -145,7 +151,7 @@ class RecomputeRunner(NodeRunner):
             self.dirty |= growing
         self._shared.forget_clean(self.dirty)
         self._credit = max(self._credit - self.rows_read, 0) if len(self.dirty) else 0
-        return concat_rows(outputs).select(self._output_columns)
+        return self._select_output(concat_rows(outputs))
 
     def _write_input(self, store: Store, access: Access, changes: pa.Table) -> pa.Table:
         keys = {SCOPE: hash_rows(changes, access.scope), POSITION: positions_of(changes, access)}
@@ -304,7 +310,8 @@ class RecomputeRunner(NodeRunner):
                 rows = self._run_statement(inputs, limits, context)
                 result_bytes += measure_rows(rows) if pending else 0
                 # Rows at the edges were only read for their neighbours, and lack their own.
-                results.append(take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))))
+                rows = take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION)))
+                results.append(self._add_homes(rows, inputs))
             except (ExpressionError, LimitExceededError) as error:
                 halves_are_smaller = len(regions) > 1 or bool(self._divisible) or self._multiplies
                 can_halving_help = halves_are_smaller or isinstance(error, ExpressionError)
@@ -318,6 +325,10 @@ class RecomputeRunner(NodeRunner):
         for postponed, _ in pending:
             self.dirty |= postponed
         return self._replace(concat_rows(old), results)
+
+    def _add_homes(self, rows: pa.Table, inputs: Sequence[pa.Table]) -> pa.Table:
+        """Return a result of the statement in a form from which its homes follow."""
+        return self._homes.attach_by_scope(rows, inputs) if self._takes_homes_from_input else rows
 
     def _run_statement(self, inputs: Sequence[pa.Table], limits: Limits, context: RefreshContext) -> pa.Table:
         return self._isolator.run(inputs, context.failures, limits, halves_subqueries=context.halves_subqueries)
@@ -350,8 +361,8 @@ class RecomputeRunner(NodeRunner):
         new = self._output.empty
         if results:
             new = concat_rows(results)
-            # With the partition in it, an id is only ever changed by one writer, whose offsets order its versions.
-            ids = hash_rows(new, (SCOPE, POSITION, *self._identity), self._partition)
+            # With the scope in it, an id is only ever changed by one task, whose offsets order its versions.
+            ids = self._homes.hash_rows(new, (SCOPE, POSITION, *self._identity))
             repetitions = 0 if are_distinct(ids) else number_repetitions(ids, hash_contents(new, self._values))
             new = with_columns(new, {ID: mix(ids, repetitions)})
             new = with_sign(new, ADDED).select(self._output.schema.names)

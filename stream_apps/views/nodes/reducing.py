@@ -4,12 +4,12 @@ from collections.abc import Mapping
 
 import pyarrow as pa
 
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.runner import Rows, RunnerTraits
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
 from fluvial.stream_apps.views.plan.nodes import ID, IS_STALE, Reduce
 from fluvial.stream_apps.views.storage.changes import ADDED, with_columns, with_sign
 from fluvial.stream_apps.views.storage.equality import make_distinct
-from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.stream_apps.views.storage.portions import cut_portions
 from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS
 from fluvial.stream_apps.views.storage.workspace import Workspace, select_list
@@ -20,8 +20,8 @@ class ReduceRunner(SummaryRunner):
 
     traits = RunnerTraits(is_aggregate=True, needs_event_order=True)
 
-    def __init__(self, node: Reduce, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: Reduce, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         select = {column: text for column, text in node.select.items() if column != IS_STALE}
         self._compared = [column for column in select if column not in KEY_COLUMNS]
         self._open_output(self._compared, FREQUENT_LOOKUPS, is_by_time=self._access.position is not None)
@@ -30,7 +30,7 @@ class ReduceRunner(SummaryRunner):
 
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
         new = self._workspace.run(self._query, [changes.combine_chunks(), previous.combine_chunks()], self._types)
-        ids = make_distinct(hash_rows(new, self._groups, seed=1 + self._partition))
+        ids = make_distinct(self._homes.hash_rows(new, self._groups, first_seed=1))
         return with_sign(with_columns(new, {ID: ids}), ADDED).select(previous.schema.names)
 
     def _select_stale(self, portions: Rows) -> Rows:

@@ -13,6 +13,7 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.map_queue import MapRunner
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
 from fluvial.stream_apps.views.plan.memory_meter import Limits
@@ -40,15 +41,16 @@ class FunctionMapRunner(MapRunner):
     It also stores the times of that row, by which answers expire. An input row that is filtered out or fails has no stored row.
     """
 
-    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
         [source] = node.inputs
         self._times = [column for column in source.columns if is_time(types[column])]
         sources = {column: node.computed.get(column, column) for column in node.columns}
         self._copied = {column: text for column, text in sources.items() if text in source.columns}
+        self._copied |= {column: column for column in homes.columns}
         self._answers = [column for column in node.columns if column not in self._copied]
         columns = tuple(dict.fromkeys((*node.columns, *self._times, POSITION)))
-        super().__init__(replace(node, columns=columns), types, workspace, partition)
-        self._output_columns = [ID, SIGN, *node.columns]
+        super().__init__(replace(node, columns=columns), types, workspace, homes)
+        self._output_columns = [ID, SIGN, *node.columns, *homes.columns]
         schema = workspace.schema_of([*KEY_COLUMNS, *self._answers, *self._times], types)
         # The ids of events ascend, like times.
         self._store = Store(workspace, schema, is_by_time=not source.traits.is_changing)

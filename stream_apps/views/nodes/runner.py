@@ -12,6 +12,7 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Node
 from fluvial.stream_apps.views.storage.changes import Failure
@@ -73,12 +74,12 @@ class NodeRunner:
     stores: Sequence[Store] = ()
     queues: Sequence[ChangeQueue] = ()
 
-    def __init__(self, node: Node, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+    def __init__(self, node: Node, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
         self._node = node
         self._types = types
         self._workspace = workspace
-        self._partition = partition
-        self._output_columns = [ID, SIGN, *node.columns]
+        self._homes = homes
+        self._output_columns = [ID, SIGN, *node.columns, *homes.columns]
 
     @abstractmethod
     def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table | None:
@@ -87,12 +88,20 @@ class NodeRunner:
     def read_output(self, inputs: Sequence[Rows]) -> Rows:
         """Return all rows that it has passed on; by default from its last store. It must not be dirty."""
         del inputs
-        return (rows.select(self._output_columns) for rows in self.stores[-1].scan())
+        return map(self._select_output, self.stores[-1].scan())
+
+    def _select_output(self, rows: pa.Table) -> pa.Table:
+        return self._homes.attach(rows).select(self._output_columns)
 
     @property
     def status(self) -> Status:
         """Its present status."""
         return Status(is_dirty=any(self.queues))
+
+    @property
+    def home_columns(self) -> tuple[str, ...]:
+        """`HOME`, if its output has that column."""
+        return self._homes.columns
 
     def list_stores(self) -> Sequence[Store]:
         """Return its stores, with those that wrappers add. Safe to call during a refresh."""
@@ -140,7 +149,7 @@ class RunnerWrapper(NodeRunner):
     """Holds back a runner's input, or adds to its output. For anything but refreshes and state, callers `unwrap` it."""
 
     def __init__(self, inner: NodeRunner) -> None:
-        super().__init__(inner._node, inner._types, inner._workspace, inner._partition)
+        super().__init__(inner._node, inner._types, inner._workspace, inner._homes)
         self._inner = inner
         self.traits = inner.traits
         self.stores = inner.stores

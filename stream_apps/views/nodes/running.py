@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import RefreshContext
@@ -13,6 +14,7 @@ from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access, Reach,
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import LAST
 from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
 _PRECEDING_ROW = Access(before=Reach(rows=1))
@@ -24,8 +26,8 @@ class RunningWindowRunner(RecomputeRunner):
     A change makes the rest of its scope dirty, and portions begin at its start. So all earlier output is up to date.
     """
 
-    def __init__(self, node: RunningWindow, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: RunningWindow, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         self._input = self.stores[0]
         self._divisible = [self._input]
         self._counts_rows = True
@@ -40,11 +42,11 @@ class RunningWindowRunner(RecomputeRunner):
         before = Regions(
             computed.scopes, find_needed(self._output, _PRECEDING_ROW, computed).firsts, computed.firsts - 1
         )
-        preceding = self._output.read(before)
+        preceding = self._output.read(before).select([*KEY_COLUMNS, *self._values])
         rows = self._input.read(computed)
         self._observe_keys(rows, access)
         self._observe_keys(preceding if set(access.scope) <= set(self._values) else self._input.read(before), access)
-        rows = self._workspace.run(self._query, [rows, preceding], self._types)
+        rows = self._add_homes(self._workspace.run(self._query, [rows, preceding], self._types), [rows])
         if len(self._shared.scopes):
             rows = take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION)))
         return self._replace(self._output.read(regions), [rows])

@@ -5,13 +5,13 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, RunnerTraits
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Scan
+from fluvial.stream_apps.views.plan.nodes import HOME, ID, SIGN, Scan
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
 from fluvial.stream_apps.views.storage.hashing import mix
 
 
 class ForwardRunner(NodeRunner):
-    """Passes on its input: the changes of an exchange or of another view, or the packs for a `Fold`."""
+    """Passes on its input: the changes of another view, or the packs for a `Fold`."""
 
     traits = RunnerTraits(is_row_by_row=True)
 
@@ -27,6 +27,14 @@ class ForwardRunner(NodeRunner):
         return rows
 
 
+class ExchangeRunner(ForwardRunner):
+    """Passes on the rows that an exchange has brought. They may include a key that only decides their homes."""
+
+    def _convert(self, _side: int, rows: pa.Table) -> pa.Table:
+        is_output = not self._homes.columns and rows.num_columns == len(self._output_columns)
+        return rows if is_output else self._select_output(rows)
+
+
 class ScanRunner(ForwardRunner):
     """Gives the fields of a table the names that they have in the plan."""
 
@@ -34,7 +42,8 @@ class ScanRunner(ForwardRunner):
 
     def _convert(self, _side: int, rows: pa.Table) -> pa.Table:
         fields = self._node.fields
-        return rows.select([ID, SIGN, *fields.values()]).rename_columns([ID, SIGN, *fields])
+        renamed = rows.select([ID, SIGN, *fields.values()]).rename_columns([ID, SIGN, *fields])
+        return with_columns(renamed, {HOME: self._homes.find_each(rows)}) if self._homes.columns else renamed
 
 
 class UnionRunner(ForwardRunner):

@@ -13,6 +13,7 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, Status
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, SIGN, Access, Recompute
 from fluvial.stream_apps.views.storage.changes import (
@@ -37,8 +38,8 @@ class SummaryRunner(NodeRunner):
     _compared: list[str]
     _can_subtract = False
 
-    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         [self._access] = node.accesses
         self._stale_scopes: I64 = np.zeros(0, np.int64)
 
@@ -76,7 +77,7 @@ class SummaryRunner(NodeRunner):
     def _apply(self, inputs: Inputs, failures: list[Failure]) -> pa.Table:
         changes = self._take_portion(None if inputs[0] is None else self._with_scopes(inputs[0]))
         if changes is None or not len(changes := self._drop_stale(changes)):
-            return self._output.empty.select(self._output_columns)
+            return self._select_output(self._output.empty)
         old = self._output.read(Regions.of_rows(numbers_of(changes, SCOPE), numbers_of(changes, POSITION)))
         return self._replace(old, self._limit_scopes(self._combine(old, changes), failures))
 
@@ -109,7 +110,7 @@ class SummaryRunner(NodeRunner):
                 yield take_rows(rows, is_stale)
 
     def _replace(self, old: pa.Table, new: pa.Table) -> pa.Table:
-        return self._output.write_difference(old, new, self._compared).select(self._output_columns)
+        return self._select_output(self._output.write_difference(old, new, self._compared))
 
     def state(self) -> State:
         return super().state() | {"stale": self._stale_scopes}

@@ -14,6 +14,7 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import RefreshContext
@@ -48,8 +49,8 @@ _RANK = "__rank"
 class TopNRunner(RecomputeRunner):
     """Maintains a top N of changing rows. A shortlist has all rows of its scope up to its last, which ranks after the top N."""
 
-    def __init__(self, node: TopN, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
-        super().__init__(node, types, workspace, partition)
+    def __init__(self, node: TopN, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+        super().__init__(node, types, workspace, homes)
         self._counts_rows = True
         self._input = self.stores[0]
         [self._access] = node.accesses

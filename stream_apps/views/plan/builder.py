@@ -7,6 +7,7 @@ from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.declare.functions import find_stored_names
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import (
+    HOME,
     ID,
     POSITION,
     SCOPE,
@@ -78,7 +79,7 @@ class Builder:
     """
 
     def __init__(self) -> None:
-        self.types = {ID: "BIGINT", SCOPE: "BIGINT", POSITION: "BIGINT", SIGN: "TINYINT"}
+        self.types = {ID: "BIGINT", SCOPE: "BIGINT", POSITION: "BIGINT", SIGN: "TINYINT", HOME: "BIGINT"}
         self.labels: dict[str, str] = {}
         self.window_ends: dict[str, Tree] = {}
         self.planned_queries = 0

@@ -21,6 +21,7 @@ ID = "__id"  # identifies a row among those of its node
 SIGN = "__sign"  # 1: the row is added; −1: it is removed
 SCOPE = "__scope"  # a hash of the row's scope; see `scopes_of`
 POSITION = "__position"  # orders the rows of a scope
+HOME = "__home"  # the partition under which a row is published; see `nodes.homes`
 # Columns that statements return.
 IDENTITY = "__identity"  # the prefix of those that tell the rows of one scope and position apart
 IS_STALE = "__is_stale"  # see `Total`
@@ -198,9 +199,14 @@ class Map(Node):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Exchange(Node):
-    """Sends each row through the shuffle topic, to the partition that ``key`` decides."""
+    """Sends each row through the shuffle topic, to the partition that ``key`` decides.
+
+    Attributes:
+        adds_key_to_ids: whether a row gets another id for each value of its key.
+    """
 
     key: tuple[str, ...]
+    adds_key_to_ids: bool = False
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

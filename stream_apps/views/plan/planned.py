@@ -26,6 +26,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     ViewScan,
     find_functions,
 )
+from fluvial.stream_apps.views.plan.placement import adapt_exchange
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns
 from fluvial.stream_apps.views.results.layout import RESERVED_PREFIX, ViewLayout
 
@@ -225,8 +226,9 @@ class PlannedView:
 
     @cached_property
     def exchanges(self) -> dict[int, Exchange]:
-        """Those among its nodes, by their numbers."""
-        return {number: node for number, node in enumerate(self.nodes) if isinstance(node, Exchange)}
+        """Those among its nodes, by their numbers, with the keys and columns that senders use."""
+        numbered = enumerate(self.nodes)
+        return {number: adapt_exchange(self, node) for number, node in numbered if isinstance(node, Exchange)}
 
     @property
     def table_topics(self) -> dict[str, str]:

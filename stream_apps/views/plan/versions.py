@@ -31,6 +31,7 @@ from fluvial.stream_apps.views.plan.rules.folds import fold_totals
 from fluvial.stream_apps.views.plan.rules.join_conditions import move_conditions_into_key
 from fluvial.stream_apps.views.plan.rules.joined_totals import aggregate_before_joins
 from fluvial.stream_apps.views.plan.rules.key_joins import join_changes
+from fluvial.stream_apps.views.plan.rules.keyed_ids import add_keys_to_ids
 from fluvial.stream_apps.views.plan.rules.membership import match_distinct_keys, split_nullable_in
 from fluvial.stream_apps.views.plan.rules.merges import accumulate_wide_sums, compile_merge
 from fluvial.stream_apps.views.plan.rules.ordered_scopes import order_scopes
@@ -64,7 +65,7 @@ def add_versions_5_and_6(view: PlannedView, upstream: Sequence[PlannedView]) -> 
     root_5 = rewrite_nodes(view.nodes[-1], partial(upgrade, 5))
     root_6 = rewrite_nodes(_plan_version_6(builder, root_5), partial(upgrade, 6))
     view = replace(view, types=builder.types, labels=builder.labels)
-    return view.with_plan(5, list_nodes(root_5)).with_plan(6, list_nodes(root_6))
+    return view.with_plan(5, list_nodes(root_5)).with_plan(6, list_nodes(add_keys_to_ids(view, root_6)))
 
 
 def plan_version_1(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:

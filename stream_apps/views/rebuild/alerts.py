@@ -13,6 +13,8 @@ from fluvial.serving.alerts.stored import TABLE
 from fluvial.settings import KafkaSettings
 from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.views.messages.marks import AlertMark
+from fluvial.stream_apps.views.plan.placement import has_alerts_in_one_task
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.alerts import Alert
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.transport.admin import partition_counts
@@ -44,7 +46,8 @@ async def hand_over_alerts(
     Raises:
         PublishError, TransportError: Kafka does not answer.
     """
-    marks = _divide(alerts, partition_counts(kafka, {plan.topic})[plan.topic])
+    planned = next(one for one in plan.views if one.name == view)
+    marks = _divide(planned, alerts, partition_counts(kafka, {plan.topic})[plan.topic])
     await _publish_marks(kafka, plan, view, generation, marks)
 
 
@@ -56,9 +59,9 @@ async def _publish_marks(
         await (await publisher.publish_records(plan.topic, records))
 
 
-def _divide(alerts: Sequence[Alert], partitions: int) -> Iterator[tuple[int, AlertMark]]:
+def _divide(view: PlannedView, alerts: Sequence[Alert], partitions: int) -> Iterator[tuple[int, AlertMark]]:
     keys = pa.table({"key": pa.array([alert.key for alert in alerts], pa.large_string())})
-    targets = hash_rows(keys, ["key"]) % partitions
+    targets = hash_rows(keys, ["key"]) % (1 if has_alerts_in_one_task(view) else partitions)
     for partition in range(partitions):
         own = [alerts[number] for number in np.flatnonzero(targets == partition).tolist()]
         for first in range(0, len(own), ALERTS_PER_MARK):

@@ -173,7 +173,7 @@ class ViewAlerts:
     def _as_columns(self, alerts: list[Alert], offset: int) -> dict[str, Column]:
         count = len(alerts)
         texts = {"rule": self._view.name, "pipeline": self._view.name, "severity": self._declared.severity}
-        numbers = self._origin | {"source_offset": offset}
+        numbers = self._origin | {"source_offset": self._view.division.version_base + offset}
         starts = longs(np.array([alert.window_start for alert in alerts]))
         values = doubles(np.array([alert.value for alert in alerts], np.float64))
         is_resolved = np.array([alert.resolved_at is not None for alert in alerts])

@@ -101,7 +101,7 @@ def _join_runners(views: Sequence[ViewOperator], routes: Routes) -> None:
         joined: list[ViewRunner] = []
         for runner in view.runners:
             inputs = (view.table, _list_scanned(runner, joined), _list_pieces(routes, runner))
-            key = (runner.vertex, runner.lineage, inputs) if runner.can_be_shared else runner
+            key = (runner.vertex, runner.lineage, runner.homes, inputs) if runner.can_be_shared else runner
             joined.append(originals.setdefault(key, runner))
         view.replace_runners(joined)
 

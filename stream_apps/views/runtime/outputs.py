@@ -20,9 +20,10 @@ from fluvial.stream_apps.views.dataflow.dataflow import name_results
 from fluvial.stream_apps.views.messages.bundles import BundledRecords
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.views.messages.shuffle import Sending, ShuffledRecords
-from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.views.plan.nodes import HOME, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import ViewStep
+from fluvial.stream_apps.views.results.layout import PARTITION
 from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
 from fluvial.stream_apps.views.runtime.view_runner import Outcome, Refresh, ViewRunner
 from fluvial.stream_apps.views.storage.changes import Failure
@@ -78,6 +79,8 @@ class ViewOutputs:
                 (metrics.VIEW_CHANGES, (self._view.name, change), int(np.count_nonzero(signs == sign)))
             )
         rows = name_results(self._view, last_changes)
+        if HOME in last_changes.schema.names:
+            rows = rows.append_column(PARTITION, last_changes[HOME])
         self._usage.changed_rows += len(rows)
         changes = ViewChanges(self._view, rows, context.generation, context.partition, offset, time_ms, self._usage)
         output.changes.append(_FormerChanges(changes, self._step.name) if self._step.is_former else changes)

@@ -66,7 +66,7 @@ class ShuffleChecksums:
             case Barrier() if (message.checksum or 0) != checksum:
                 raise self._explain_difference()
             case Changes(stream):
-                columns = self._view.nodes[sender.channel].columns
+                columns = self._view.exchanges[sender.channel].columns
                 try:
                     changes = deserialize_rows(stream).rename_columns([ID, SIGN, *columns])
                     changes.validate(full=True)

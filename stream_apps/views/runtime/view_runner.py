@@ -17,6 +17,7 @@ from typing import NamedTuple, Self
 import numpy as np
 import pyarrow as pa
 
+from fluvial.errors import FluvialError
 from fluvial.formats.columnar.records import Column
 from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
@@ -44,8 +45,10 @@ from fluvial.stream_apps.views.messages.shuffle import (
     Sender,
     partition_changes,
 )
+from fluvial.stream_apps.views.nodes.homes import Homes
 from fluvial.stream_apps.views.plan.graph import Vertex
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN
+from fluvial.stream_apps.views.plan.placement import explain_unsafe_ids
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
 from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
@@ -62,6 +65,7 @@ from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, Failure, n
 from fluvial.stream_apps.views.storage.file_format import deserialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.transport.deployment import APPLY_HINT
 
 # Once this share of the changes of a refresh are removals, the rows of a backlog wait for its end.
 HELD_REMOVAL_SHARE = 0.1
@@ -141,19 +145,15 @@ class ViewRunner:
     def __init__(
         self, view: PlannedView, place: str, recipient: str, context: OperatorContext, workspace: Workspace
     ) -> None:
+        if view.division.is_routed and (obstacle := explain_unsafe_ids(view)):
+            raise FluvialError(obstacle, hint=APPLY_HINT)
         self.view = view
         self.vertex = Vertex(view.name, view.digest, view.outputs)
         self._place = place
         self._context = context
         self._workspace = workspace
-        # The plan of a former version may have an outdated declaration.
-        declared = next((step.table for step in context.plan.tables), view.tables.get(place))
-        table = None if declared is None else open_table(declared, workspace, context.partition)
-        self.dataflow = Dataflow(view, place, context.partition, workspace, table)
-        self.expiry = NodeExpiry(view, place, self.dataflow, workspace)
-        self.input = self.input_class(view, place, self.dataflow, workspace, context.partitions)
+        self.set_homes(None)
         self.scanned_names = {scan.view_name for scan in self.input.view_scans.values()}
-        self._outbox = Outbox(workspace, view)
         self._holds_output = view.has_transient_rows
         self._receiver = Receiver()
         self._checksums = ShuffleChecksums(view) if view.stored_function_names and SHUFFLE in view.topics else None
@@ -173,6 +173,28 @@ class ViewRunner:
         self.dirty_since_ms: int | None = None
         self.refreshes = 0
         self.has_sorted = False
+
+    @property
+    def homes(self) -> Homes | None:
+        """Those of its rows; None in division 0."""
+        return self.dataflow.homes
+
+    def set_homes(self, homes: Homes | None) -> None:
+        """Open empty nodes with some homes, or with those of a new view. It must not have received anything."""
+        view = self.view
+        place = self._place
+        context = self._context
+        workspace = self._workspace
+        # The plan of a former version may have an outdated declaration.
+        declared = next((step.table for step in context.plan.tables), view.tables.get(place))
+        table = None if declared is None else open_table(declared, workspace, context.partition)
+        self.dataflow = Dataflow(view, place, context.partition, workspace, table, homes)
+        self.expiry = NodeExpiry(view, place, self.dataflow, workspace)
+        self.input = self.input_class(view, place, self.dataflow, workspace, context.partitions)
+        self._outbox = self._open_outbox()
+
+    def _open_outbox(self) -> Outbox:
+        return Outbox(self._workspace, self.view, self.dataflow.list_home_columns(len(self.view.nodes) - 1))
 
     def _list_mark_generations(self) -> range:
         """Marks count for all generations, because a reader may outlive the generation with which it began."""
@@ -232,7 +254,7 @@ class ViewRunner:
         """Begin with the rows that some of the views which it reads have published so far. ``running`` is by name."""
         for number, scan in self.input.view_scans.items():
             for rows in running[scan.view_name].read_published(running, table) if scan.view_name in running else ():
-                stream = serialize_for_scan(scan, rows)
+                stream = self._serialize_scanned(number, rows)
                 self._extend_lineage(int.from_bytes(hashlib.blake2b(stream, digest_size=7).digest()))
                 self.input.receive(Sender(number), Changes(stream))
 
@@ -245,10 +267,10 @@ class ViewRunner:
         def read_scanned(number: int) -> Iterator[pa.Table]:
             scan = self.input.view_scans[number]
             published = running[scan.view_name].read_published(running, table)
-            return (deserialize_rows(serialize_for_scan(scan, rows)) for rows in published)
+            return (deserialize_rows(self._serialize_scanned(number, rows)) for rows in published)
 
         copy = self.copy_for(self.recipients)
-        unpublished = Outbox(self._workspace, self.view)
+        unpublished = self._open_outbox()
         while copy._outbox:
             unpublished.hold(copy._outbox.release(None))
         for _ in copy.input.admit_everything():
@@ -330,13 +352,16 @@ class ViewRunner:
                 continue
             sender = Sender(number)
             if refresh.changes is not None:
-                self.input.receive(sender, Changes(serialize_for_scan(scan, refresh.changes)))
+                self.input.receive(sender, Changes(self._serialize_scanned(number, refresh.changes)))
             if refresh.ends_purge:
                 self.input.receive(sender, Purge())
             if refresh.ended_epoch and refresh.finished_before is not None:
                 self.input.horizons.add_horizons(sender, refresh.ended_epoch, refresh.horizons)
                 is_triggered |= self.input.receive_barrier(sender, refresh.ended_epoch, refresh.finished_before - 1)
         return is_triggered
+
+    def _serialize_scanned(self, number: int, changes: pa.Table) -> pa.Buffer:
+        return serialize_for_scan(self.input.view_scans[number], changes, self.dataflow.list_home_columns(number))
 
     def _extend_lineage(self, checksum: int) -> None:
         self.lineage = (self.lineage + checksum) % (1 << 63)
@@ -473,6 +498,7 @@ class ViewRunner:
         return {
             "part": np.array(StoredPosition(self.schedule.unrefreshed_bytes, self.lineage), np.int64),
             "recipients": np.frombuffer(",".join(self.recipients).encode(), np.uint8),
+            **({"homes": self.homes.as_array()} if self.homes else {}),
             **(self.alerts.state() if self.alerts else {}),
             **with_prefix("epochs", self.input.state()),
             **with_prefix("nodes", self.dataflow.state() | self.expiry.state()),
@@ -483,6 +509,8 @@ class ViewRunner:
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
+        if "homes" in arrays and (homes := Homes.from_array(arrays["homes"])) != self.homes:
+            self.set_homes(homes)
         self.schedule.unrefreshed_bytes, self.lineage = StoredPosition(*arrays["part"].tolist())
         self.recipients = tuple(arrays["recipients"].tobytes().decode().split(","))
         if self.alerts is not None:

@@ -16,13 +16,16 @@ from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
 from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
+    is_among,
     keys_of,
+    numbers_of,
     starts_of,
     take_rows,
     with_columns,
     with_sign,
 )
 from fluvial.stream_apps.views.storage.hashing import hash_rows
+from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.runs import Key
 from fluvial.stream_apps.views.storage.store import Store
@@ -107,12 +110,17 @@ class ChangingTable(StoredTable):
     def _replace_versions(self, records: pa.Table, offsets: I64) -> pa.Table:
         table = self.declared
         scopes = hash_rows(records, table.primary_key)
-        ids = hash_rows(records, table.primary_key, seed=1 + self.partition)
+        ids = hash_rows(records, table.primary_key, seed=1 if table.division.is_routed else 1 + self.partition)
         records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})
         records = match_names(records, self.store.schema)
+        regions = Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids))
         if table.has_change_data:
+            if table.division.is_routed:
+                records = self._keep_stored_ids(records, self.store.read(regions))
             return pa.concat_tables(ChangeApplier(self.store, self._write).apply(records, offsets))
-        stored = self.store.read(Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids)))
+        stored = self.store.read(regions)
+        if table.division.is_routed:
+            records = self._keep_stored_ids(records, stored)
         versions = pa.concat_tables([stored, records]).combine_chunks()
         causes, states = self._follow_versions(versions)
         previous = np.where(starts_of(*keys_of(states)), -1, np.arange(len(states)) - 1)
@@ -127,6 +135,23 @@ class ChangingTable(StoredTable):
         else:
             self._write(changes)
         return changes
+
+    def _keep_stored_ids(self, records: pa.Table, stored: pa.Table) -> pa.Table:
+        """Give records the ids that their keys have got in division 0, where each partition has its own seed."""
+        scopes, _, ids = keys_of(records)
+        is_former = ~is_among(numbers_of(stored, ID), ids)
+        if not is_former.any():
+            return records
+        key = self.declared.primary_key
+        former = take_rows(stored.select([SCOPE, POSITION, ID, *key]), is_former)
+        former_scopes, _, former_ids = keys_of(former)
+        # A truncated row has lost its key, so only its scope can be compared.
+        has_key = hash_rows(former, key) == former_scopes
+        index = PairIndex(former_scopes, np.where(has_key, hash_rows(former, key, seed=1), 0))
+        matches = index.find(scopes, ids)
+        if not has_key.all():
+            matches = np.where(matches == ABSENT, index.find(scopes, np.zeros_like(ids)), matches)
+        return with_columns(records, {ID: np.where(matches == ABSENT, ids, former_ids[matches])})
 
     def _write(self, changes: pa.Table) -> pa.Table:
         if not self.store.runs:

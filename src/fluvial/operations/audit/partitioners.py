@@ -1,28 +1,15 @@
 """Guesses which partitioner has put keys into partitions other than those of murmur2."""
 
-import zlib
 from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.transport.other_partitioners import crc32_partition, fnv1a_partition
 from fluvial.transport.partitioner import partition_for
 
 # A partitioner is named if it explains this share of the keys that chance would not explain.
 EXPLAINED_SHARE = 0.5
-
-
-def crc32_partition(key: bytes, partitions: int) -> int:
-    """Return the partition that librdkafka's ``consistent`` and ``consistent_random`` choose."""
-    return zlib.crc32(key) % partitions
-
-
-def fnv1a_partition(key: bytes, partitions: int) -> int:
-    """Return the partition that Sarama's hash partitioner and librdkafka's ``fnv1a`` choose."""
-    value = 0x811C9DC5
-    for byte in key:
-        value = (value ^ byte) * 0x01000193 & 0xFFFFFFFF
-    return abs(value - (1 << 32) if value >> 31 else value) % partitions
 
 
 PARTITIONERS: dict[str, Callable[[bytes, int], int]] = {

@@ -1,0 +1,100 @@
+"""Runs the nodes of a view in any number of tasks, on the changes of tables that have their own partitions."""
+
+from collections import Counter, defaultdict
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.division import Division
+from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest, name_results, serialize_for_scan
+from fluvial.stream_apps.views.messages.shuffle import partition_changes
+from fluvial.stream_apps.views.plan.nodes import HOME, ID, SHUFFLE, SIGN, ViewScan
+from fluvial.stream_apps.views.plan.table_schemas import list_record_key_columns
+from fluvial.stream_apps.views.storage.hashing import hash_rows
+from support.dataflows import admit, shared_workspace
+
+
+class Tasks:
+    """Without ``homes``, they are the partitions of division 0. It checks that no two of them change one id.
+
+    Attributes:
+        rows: by home and id.
+        input_rows: how many changes each task has got, from tables and through exchanges.
+    """
+
+    def __init__(self, view, count, homes=None):
+        self.view = view.with_division(Division(1, count)) if homes else view
+        self.rows = {}
+        self.input_rows = Counter()
+        self._count = count
+        self._homes = homes
+        self._writers = defaultdict(dict)
+        scans = {number: node for number, node in enumerate(view.nodes) if isinstance(node, ViewScan)}
+        self._scanned = {number: Tasks(node.view, count, homes) for number, node in scans.items()}
+        self.flows = {(place, task): self._open(place, task) for place in view.topics for task in range(count)}
+
+    def _open(self, place, task):
+        return Dataflow(self.view, place, task, shared_workspace(), None, self._homes)
+
+    def restart(self):
+        for place, flow in self.flows.items():
+            self.flows[place] = self._open(*place)
+            self.flows[place].restore(flow.state())
+
+    def send(self, name, partition, changes):
+        """Pass on the changes of a partition of a table."""
+        for scanned in self._scanned.values():
+            scanned.send(name, partition, changes)
+        if name not in self.view.tables or not self.flows[name, 0].reads_table:
+            return
+        tasks = np.full(len(changes), partition)
+        if self._homes:
+            tasks = hash_rows(changes, list_record_key_columns(self.view.tables[name]), seed=7) % self._count
+        for task in np.unique(tasks).tolist():
+            self.flows[name, task].inbox.receive_rows(changes.filter(tasks == task))
+            self.input_rows[task] += int(np.count_nonzero(tasks == task))
+
+    @property
+    def is_dirty(self):
+        return any(one.is_dirty for one in (*self.flows.values(), *self._scanned.values()))
+
+    def settle(self):
+        while self.is_dirty:
+            self.refresh()
+
+    def refresh(self):
+        """Return the changes of the view, by place and task. Exchanged rows wait for the next call."""
+        for number, scanned in self._scanned.items():
+            for place, changes in scanned.refresh().items():
+                flow = self.flows[place]
+                admit(
+                    flow, number, serialize_for_scan(self.view.nodes[number], changes, flow.list_home_columns(number))
+                )
+        request = RefreshRequest(is_backlog=False)
+        outcomes = {place: flow.refresh(request) for place, flow in self.flows.items() if flow.is_dirty}
+        for (_, task), outcome in outcomes.items():
+            for number, changes in outcome.exchanged.items():
+                self._exchange(number, task, changes)
+            if outcome.last_changes is not None:
+                self._publish(task, outcome.last_changes)
+        return {place: one.last_changes for place, one in outcomes.items() if one.last_changes is not None}
+
+    def _exchange(self, number, sender, changes):
+        assert all(self._writers[number].setdefault(row_id, sender) == sender for row_id in changes[ID].to_pylist())
+        for task, message in partition_changes(self.view.exchanges[number], changes, self._count):
+            admit(self.flows[SHUFFLE, task], number, message.stream)
+            self.input_rows[task] += len(pa.ipc.open_stream(message.stream).read_all())
+
+    def _publish(self, task, changes):
+        homes = [0 if self._homes else task] * len(changes)
+        if self._homes and self._homes.count > 1:
+            homes = changes[HOME].to_pylist()
+        for home, change in zip(homes, name_results(self.view, changes).to_pylist(), strict=True):
+            identity = (home, change.pop(ID))
+            # With a single writer, the order of the changes is that of their versions.
+            assert self._writers["result"].setdefault(identity, task) == task
+            if change.pop(SIGN) > 0:
+                assert identity not in self.rows
+                self.rows[identity] = tuple(change.values())
+            else:
+                del self.rows[identity]

@@ -1,0 +1,164 @@
+"""Any number of tasks publish the rows, ids and partitions that the partitions of division 0 would."""
+
+import random
+from dataclasses import replace
+from datetime import date
+from decimal import Decimal
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from fluvial import Declaration
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.division import Division
+from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
+from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records
+from fluvial.stream_apps.views.nodes.homes import Homes, list_fitting_partitioners
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.plan.placement import explain_unsafe_ids, has_alerts_in_one_task
+from fluvial.stream_apps.views.results.layout import PARTITION
+from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.transport.other_partitioners import crc32_partition, fnv1a_partition
+from fluvial.transport.partitioner import partition_for
+from support.dataflows import (
+    ORDERS,
+    START,
+    TABLES,
+    assert_same_rows,
+    plan,
+    random_records,
+    rows_by_sql,
+    shared_workspace,
+)
+from support.random_views import Grammar, IncrementalGrammar, draw_view
+from support.seeds import split_seeds
+from support.tasks import Tasks
+from support.view_runs import naming
+
+pytestmark = pytest.mark.slow
+PARTITIONERS = {
+    "murmur2": lambda key, count: int(partition_for(spans_from_strings([key]), count)[0]),
+    "crc32": crc32_partition,
+    "fnv1a": fnv1a_partition,
+}
+# None of these has its key among its columns.
+VIEWS = {
+    "events": "SELECT unnest(tags) AS tag FROM readings",
+    "changing table": "SELECT weight FROM orders WHERE amount > 0",
+    "fold": "SELECT max(n) AS m FROM readings GROUP BY meter, date_trunc('hour', t)",
+    "total": "SELECT count(*) AS c FROM readings GROUP BY meter",
+    "reduce": "SELECT arg_max(n, t) AS m FROM readings GROUP BY meter",
+    "merge": "SELECT max(weight) AS m FROM orders GROUP BY meter",
+    "median": "SELECT median(n) AS m FROM readings GROUP BY meter",
+    "running": "SELECT sum(n) OVER (PARTITION BY meter ORDER BY t) AS s FROM readings",
+    "leaders": "SELECT n FROM readings QUALIFY row_number() OVER (PARTITION BY meter ORDER BY t) <= 2",
+    "join": "SELECT n, weight FROM readings JOIN orders USING (meter)",
+    "outer join": "SELECT a.weight, b.amount FROM orders a LEFT JOIN orders b ON a.version = b.id",
+    "full join": "SELECT n, weight FROM readings r FULL JOIN orders o ON r.meter = o.meter AND n = 1 + id % (n + 1)",
+    "union": "SELECT n FROM readings UNION ALL SELECT count(*) FROM orders GROUP BY meter",
+    "shared step": "WITH c AS (SELECT meter, median(n) AS m FROM readings GROUP BY ALL) "
+    "SELECT m FROM c UNION ALL SELECT median(m) FROM c GROUP BY meter",
+    "scan": "SELECT c + 1 AS d FROM counts",
+    "clock": "SELECT weight FROM orders WHERE placed > now() - INTERVAL 2 HOURS",
+}
+COUNTS = "SELECT meter, count(*) AS c FROM orders GROUP BY ALL"
+UNUSED_WINDOW = (
+    "SELECT id FROM (SELECT id, lag(id) OVER (PARTITION BY x ORDER BY id) "
+    "FROM (SELECT *, version::TINYINT AS x FROM orders))"
+)
+
+
+def compare_with_partitions(view, homes, task_count, seed=0):
+    """Return the rows of a view, and its input."""
+    records = random_records(random.Random(seed))
+    runs = [Tasks(view, homes.count), Tasks(view, task_count, homes)]
+    choose = PARTITIONERS[homes.partitioner]
+    tables = [open_table(one, shared_workspace(), home) for one in view.tables.values() for home in range(homes.count)]
+    for begin, end in ((0, 40), (40, 60), (60, 72)):
+        for table in tables:
+            name = table.declared.name
+            batch = records[name][begin:end]
+            own = [
+                row for row in batch if choose(str(row[table.declared.key]).encode(), homes.count) == table.partition
+            ]
+            changes = table.apply(pa.Table.from_pylist(own, table.schema), begin + np.arange(len(own)))
+            for run in runs:
+                run.send(name, table.partition, changes)
+        with naming(view):
+            for run in runs:
+                for flow in run.flows.values():
+                    flow.set_clock(int(START.timestamp() + 180 * end) * 1000)
+                run.settle()
+            runs[1].restart()
+            assert runs[1].rows.keys() == runs[0].rows.keys()
+    assert_same_rows(*([(str(identity), *row) for identity, row in run.rows.items()] for run in runs))
+    return runs[1].rows, records
+
+
+@pytest.mark.parametrize("name", VIEWS)
+def test_home_reaches_the_result_without_its_key(name):
+    rows, _ = compare_with_partitions(plan(VIEWS[name], counts=COUNTS), Homes(3), task_count=2)
+    assert any(home for home, _ in rows)
+
+
+@pytest.mark.parametrize("seed", split_seeds(range(24), default=1, unit=0))
+def test_tasks_publish_what_partitions_would(seed):
+    rng = random.Random(seed)
+    select, earlier = draw_view(seed, (1, 1, 2)[seed % 3], (Grammar, IncrementalGrammar)[seed % 2])
+    view = plan(select, **earlier).in_version(rng.choice([1, 5, 6, 6]))
+    homes = Homes(rng.choice([1, 3, 4]), rng.choice(list(PARTITIONERS)))
+    assert not any(map(explain_unsafe_ids, view.parts))
+    compare_with_partitions(view, homes, rng.choice([2, 5]), seed)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_row_that_an_update_moves_to_another_task_gets_another_id(count):
+    view = plan(UNUSED_WINDOW)
+    rows, records = compare_with_partitions(view, Homes(count), task_count=4)
+    assert_same_rows(rows.values(), rows_by_sql(view, records))
+    assert explain_unsafe_ids(view) is None
+    assert "window function" in explain_unsafe_ids(view.in_version(5))
+
+
+@pytest.mark.parametrize(("select", "is_in_one_task"), [("SELECT meter, id FROM orders", True), (COUNTS, False)])
+def test_alerts_are_in_one_task_only_if_a_row_can_change_its_key(select, is_in_one_task):
+    declaration = Declaration.from_sql(f"CREATE MATERIALIZED VIEW v WITH (alert = true, key = 'meter') AS {select};")
+    [view] = Catalog([replace(declaration, tables=tuple(TABLES.values()))]).views
+    compare_with_partitions(view, Homes(2), task_count=5)
+    assert has_alerts_in_one_task(view.with_division(Division(1, 5))) == is_in_one_task
+    assert not has_alerts_in_one_task(view)
+
+
+def test_key_keeps_the_id_that_its_partition_has_given_it():
+    def store(table, version, keys):
+        records = pa.Table.from_pylist([{"id": key, "version": version} for key in keys], table.schema)
+        changes = table.apply(records, np.arange(len(keys)))
+        return {(row["id"], row[SIGN]): row[ID] for row in changes.to_pylist()}
+
+    old = open_table(ORDERS, shared_workspace(), 3)
+    first_ids = store(old, 1, [1, 2])
+    tasks = [open_table(replace(ORDERS, division=Division(1, 2)), shared_workspace(), task) for task in (0, 1)]
+    tasks[0].restore(arrays_of(old.state()))
+    new_id = store(tasks[1], 2, [9])[9, 1]
+    assert store(tasks[0], 2, [9, 2]) == {(2, -1): first_ids[2, 1], (2, 1): first_ids[2, 1], (9, 1): new_id}
+
+
+@pytest.mark.parametrize(("homes", "expected"), [(None, [0]), ([2, 2], [2]), ([1, 2], [1, 2])])
+def test_records_have_the_homes_of_their_rows_and_the_versions_of_their_division(homes, expected):
+    view = plan("SELECT id, weight FROM orders").with_division(Division(1, 8, version_base=1000))
+    update = {ID: [5, 5], SIGN: [-1, 1], "id": [1, 1], "weight": [1.0, 2.0]} | ({PARTITION: homes} if homes else {})
+    records, is_deletion = changes_to_records(ViewChanges(view, pa.table(update), 0, partition=7, offset=19))
+    assert records.columns["source_partition"].values.tolist() == expected
+    assert set(records.columns["source_offset"].values) == {1019}
+    assert is_deletion.tolist() == [True, False][-len(expected) :]
+
+
+@pytest.mark.parametrize("name", PARTITIONERS)
+def test_stored_keys_tell_their_partitioner(name):
+    keys = [key for key in range(100) if PARTITIONERS[name](b"%d" % key, 3) == 1]
+    dates = [date.fromordinal(date(1970, 1, 1).toordinal() + key) for key in keys]
+    for values in (keys, list(map(str, keys)), dates, [Decimal(key).scaleb(-2) for key in keys]):
+        assert list_fitting_partitioners(pa.array(values), 1, 3) == {name}
+    assert not list_fitting_partitioners(pa.array(range(100)), 1, 3)
