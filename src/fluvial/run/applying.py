@@ -48,7 +48,7 @@ from fluvial.stream_apps.pipelines.rebuild.replays import EarlierReplay, needs_w
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, plan_steps
 from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
 from fluvial.stream_apps.pipelines.replay.run import ReplayRun
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.live_changes import can_reload, list_live_former_views
 from fluvial.stream_apps.views.rebuild.own_shuffles import delete_own_shuffles
@@ -73,6 +73,7 @@ class Application:
         self, settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress = no_report
     ) -> None:
         self._settings = settings
+        catalog = catalog.with_division(plan.deployment.division)
         # An earlier release may have begun a rebuild.
         self._catalog = catalog.with_versions({name: one.digest for name, one in plan.deployment.rebuilds.items()})
         self._report = report
@@ -331,7 +332,7 @@ class Application:
         rekeyed += [view.shuffle_topic for view in views if view.original.shuffle_topic in view.topics.values()]
         results: list[PlannedPipeline | PlannedView] = [*pipelines, *views]
         self._report(ProgressStep("tables", "altering tables, topics and schemas"))
-        used_topics = [s.kafka.topic(SHARED_SHUFFLE_TOPIC)] if self._deployment.live_former_views else []
+        used_topics = [catalog.shuffle_topic] if self._deployment.live_former_views else []
         delete_checkpoints(s, [*rekeyed, *(topic for topic in self._plan.lost_topics if topic not in used_topics)])
         self._drop_saved_rows()
         delete_topics(self._admin, [*rekeyed, *self._plan.dropped_topics])
@@ -384,7 +385,7 @@ class Application:
         if self._can_reload:
             self._deployment = replace(self._deployment, live_former_views=())
             self._announce_and_wait()
-        shuffle_topic = self._settings.kafka.topic(SHARED_SHUFFLE_TOPIC)
+        shuffle_topic = self._catalog.shuffle_topic
         if shuffle_topic not in self._catalog.plans():
             delete_checkpoints(self._settings, [shuffle_topic])
         self._alter_tables(names)

@@ -33,7 +33,7 @@ from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild import rewriting
 from fluvial.stream_apps.views.rebuild.deletions import require_no_new_deletions
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
@@ -114,7 +114,7 @@ class _PlanSeeding:
         catalog = self.catalog
         plan = self.plan
         rebuilds = dict(plan.deployment.rebuilds)
-        shuffle_topic = self.settings.kafka.topic(SHARED_SHUFFLE_TOPIC)
+        shuffle_topic = catalog.shuffle_topic
         if running is not None and shuffle_topic in running.topics:
             for name, seeded in self._store_shuffled(shuffle_topic, number, running).items():
                 rebuilds[name] = replace(rebuilds[name], tables=(*rebuilds[name].tables, seeded))
@@ -122,7 +122,7 @@ class _PlanSeeding:
         seeded_inputs = []
         for recipe in plan.recipes:
             step = recipe.step
-            topic = step.table.topic
+            topic = step.table.task_topic
             checkpoints = FormerCheckpoints(self.settings, self.recorded)
             former = FormerTable(checkpoints, catalog.plans()[topic], step, self.registry, recipe.restored)
             if recipe.log in ("truncated", "recreated"):
@@ -199,7 +199,7 @@ class TableSeeding:
         self._recipe = inputs.recipe
         self._former = inputs.former
         self._step = inputs.recipe.step
-        self._topic = topic = self._step.table.topic
+        self._topic = topic = self._step.table.task_topic
         self._plan = catalog.plans()[topic]
         self._partition_count = len(self._former.log.end_offsets)
         if self._recipe.log == "copied":

@@ -34,15 +34,21 @@ class ShuffleStart(NamedTuple):
         return TopicShape(self.topic_id, len(self.offsets))
 
 
+def name_shared_shuffle(settings: Settings, deployment: DeploymentRecord) -> str:
+    """Return the shuffle topic of all views in the deployed division."""
+    return deployment.division.name_shuffle_topic(settings.kafka.topic(SHARED_SHUFFLE_TOPIC))
+
+
 def read_shuffle_starts(settings: Settings, deployment: DeploymentRecord) -> dict[str, ShuffleStart]:
-    """Return the starts of the current generations, by view. Blocking.
+    """Return the starts of the current generations and division, by view. Blocking.
 
     Raises:
         TransportError: Kafka does not answer.
     """
+    topic = name_shared_shuffle(settings, deployment)
     starts: dict[str, ShuffleStart] = {}
     for key, value in open_worker_records(settings).read_all():
-        if key.startswith(_PREFIX):
+        if key.startswith(_PREFIX) and value["topic"] == topic:
             _, view, generation, _ = key.split("|")
             if int(generation) == deployment.generation(view):
                 starts.setdefault(view, ShuffleStart(**value))
@@ -58,7 +64,7 @@ def settle_shuffle_starts(
         CheckpointError: since a view began, the topic was created again or has got more partitions.
         TransportError: Kafka does not answer, or does not accept the record.
     """
-    topic = settings.kafka.topic(SHARED_SHUFFLE_TOPIC)
+    topic = name_shared_shuffle(settings, deployment)
     if topic not in plans:
         return {}
     views = plans[topic].views

@@ -205,7 +205,7 @@ class FormerTable:
     @cached_property
     def edit(self) -> TableEdit:
         """How its declaration has changed, if at all."""
-        schemas = read_table_schemas(self._registry, f"{self._plan.topic}-value")
+        schemas = read_table_schemas(self._registry, f"{self.step.table.topic}-value")
         if self.restored is not None and self.restored.schema is not None:
             schemas = chain([self.restored.schema], schemas)
         elif self.is_undone:  # its declaration was set back, and the newest schemas are those of the mistake
@@ -300,7 +300,7 @@ class FormerTable:
             StageRebuilds(self._plan, number, replace(deployment, rebuilds=rebuilds)),
             self.find_read_offset(number) if self.has_other_topic else self.log.first_offsets[number],
             partial(self._load_copies, number),
-            partial(self._registry.list_schema_ids, self._plan.topic),
+            partial(self._registry.list_schema_ids, self.step.table.topic),
         )
 
     def _load_copies(self, number: int) -> Snapshot | None:

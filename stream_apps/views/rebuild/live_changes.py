@@ -3,7 +3,6 @@
 from fluvial.operations.rebuild.changes import ChangePlan
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
 
 
 def can_reload(plan: ChangePlan, catalog: Catalog) -> bool:
@@ -14,7 +13,7 @@ def can_reload(plan: ChangePlan, catalog: Catalog) -> bool:
     read_topics = set(catalog.plans())
     # A loss of the shuffle topic rebuilds its views. Otherwise, its checkpoints only go because its last view has left.
     if not any(SHUFFLE in view.topics for view in catalog.views if view.name in changed_names):
-        read_topics.discard(catalog.kafka.topic(SHARED_SHUFFLE_TOPIC))
+        read_topics.discard(catalog.shuffle_topic)
     has_lost_topics = not read_topics.isdisjoint(plan.lost_topics)
     return changed_names <= sql_names and not (plan.copies or may_change_rules or has_lost_topics)
 

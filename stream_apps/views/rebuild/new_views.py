@@ -22,10 +22,13 @@ def check_new_views(settings: Settings, catalog: Catalog) -> None:
     Raises:
         ChangeError: see `require_whole_logs`.
     """
-    views = catalog.select_views(settings.worker.pipelines)
-    topics = {topic for view in views for topic in view.table_topics.values()}
+    if not any(view.tables for view in catalog.select_views(settings.worker.pipelines)):
+        return
     try:
-        if not topics or not (_has_shortened_log(settings, topics) or read_deployment(settings).rebuilds):
+        deployment = read_deployment(settings)
+        views = catalog.with_division(deployment.division).select_views(settings.worker.pipelines)
+        topics = {topic for view in views for topic in view.table_topics.values()}
+        if not deployment.rebuilds and not _has_shortened_log(settings, topics):
             return
         deployed = read_deployed(settings, topics)
     except FluvialError as error:  # this user may not be allowed to read checkpoints

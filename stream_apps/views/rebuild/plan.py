@@ -95,7 +95,7 @@ class ViewPlanner:
     @property
     def is_added(self) -> bool:
         """Whether it is new, and there is anything to do for it."""
-        has_input = any(any(self._deployed.log(topic).end_offsets) for topic in self.view.table_topics.values())
+        has_input = any(any(self._deployed.log(table.topic).end_offsets) for table in self.view.tables.values())
         has_input |= any(TABLE_PREFIX + name in self._deployed.deployment.rebuilds for name in self.view.tables)
         return self._is_new and (self._table.is_missing or has_input)
 
@@ -273,7 +273,7 @@ class ViewPlanner:
         has_input = any(table.has_rows or any(table.plan_input().end_offsets) for table in tables)
         for table in tables:
             topic = table.step.table.topic
-            if (topic in damage.emptied and not table.has_state) or (
+            if (table.step.table.task_topic in damage.emptied and not table.has_state) or (
                 self._generation_of_rows is not None and not has_input
             ):
                 yield AcceptedLoss(
@@ -290,7 +290,7 @@ class ViewPlanner:
             readers = [self._last] if any(table.topic == topic for table in self._last.tables) else rebuilds
             kinds = ("lost", "split") if self.view.needs_keys_together(name) else ("lost",)
             losses = dict.fromkeys(loss for reader in readers for loss in reader.losses)
-            yield from (loss for loss in losses if loss.topic == topic and loss.kind in kinds)
+            yield from (loss for loss in losses if loss.topic == self.view.tables[name].topic and loss.kind in kinds)
 
     def _find_former_losses(self) -> list[AcceptedLoss]:
         """Return what its table lacks now, and so until the end of the rebuild."""

@@ -85,7 +85,7 @@ def find_abandoned_topics(catalog: Catalog, deployed: Deployed, changed: Collect
     topics = {state.topic for name in names for state in deployed.stored(name)}
     topics -= {view.original.shuffle_topic for view in catalog.views}  # `delete_own_shuffles` waits for their rebuilds
     read_topics = set(catalog.plans())
-    shuffle_topic = catalog.kafka.topic(SHARED_SHUFFLE_TOPIC)
+    shuffle_topic = catalog.shuffle_topic
     if not any(_uses_shared_shuffle(view, deployed, changed) for view in catalog.views):
         read_topics.discard(shuffle_topic)
     remaining_tables = [name for name in list_undeclared_tables(catalog, deployed) if name not in changed]
@@ -101,7 +101,8 @@ def _uses_shared_shuffle(view: PlannedView, deployed: Deployed, changed: Collect
 def _has_own_rows(name: str, topic: str, deployed: Deployed) -> bool:
     if name.startswith(TABLE_PREFIX):
         return True
-    shuffle_topics = (f"fluvial.{name}.shuffle", SHARED_SHUFFLE_TOPIC)
+    division = deployed.deployment.division
+    shuffle_topics = tuple(map(division.name_shuffle_topic, (f"fluvial.{name}.shuffle", SHARED_SHUFFLE_TOPIC)))
     if SELECT_OF + name not in deployed.description(name) or topic.endswith(shuffle_topics):
         return False
     arrays = (manifest.arrays.get(name, {}) for manifest in deployed.checkpoints_of(topic).values())

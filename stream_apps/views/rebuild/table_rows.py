@@ -275,7 +275,7 @@ class TableRows:
 
 def continue_partition(factory: StageFactory, partition: TablePartition) -> PartitionStage:
     """Return a stage whose steps all begin at the offset of a partition, and whose table is that partition."""
-    stage = factory.new_stage(partition.table.declared.topic, partition.table.partition)
+    stage = factory.new_stage(partition.table.declared.task_topic, partition.table.partition)
     [operator] = stage.operators_of(TableOperator)
     operator.table = partition.table
     for branch in stage.branches:

@@ -60,9 +60,9 @@ class TablePlanner:
         self._restored = options.restored.get(step.table.name)
         self._new_copy: NewCopy | None = damage.new_copies.get(self._topic)
         self._former = FormerTable(
-            checkpoints, sources.catalog.plans()[self._topic], step, sources.registry, self._restored
+            checkpoints, sources.catalog.plans()[self._table.task_topic], step, sources.registry, self._restored
         )
-        if self._topic in damage.emptied:
+        if step.table.task_topic in damage.emptied:
             self._former.prefer_newer_lists()
         self._last = self._former.last_rebuild
         self._edit = self._former.edit
@@ -176,7 +176,8 @@ class TablePlanner:
         if not (views or is_recorded) or not self._keeps_rows:
             return None
         has_edited_records = bool(self._edit_reasons or self._last.edits) and self._has_input
-        has_first_state = self.has_rows or self._restored or self._topic in continued_topics
+        has_first_state = self.has_rows or self._restored or self._table.task_topic in continued_topics
+        has_first_state = has_first_state or (self._table.division.is_routed and self._last.differs_from_log)
         if not (has_first_state or self.redistributes or has_edited_records or any(self._former.log.first_offsets)):
             return None
         alters_rows = self._counts.changes_rows or self._has_lost_files
@@ -185,7 +186,9 @@ class TablePlanner:
     def plan_input(self) -> RebuildInput:
         """Return what a rebuild reads of the topic if it has no seed. The offsets of a new copy are not known yet."""
         log = self._former.log
-        return RebuildInput(self._topic, () if self._new_copy else (0,) * len(log.end_offsets), log.end_offsets)
+        return RebuildInput(
+            self._table.task_topic, () if self._new_copy else (0,) * len(log.end_offsets), log.end_offsets
+        )
 
     def plan(self) -> tuple[Rebuild, Change] | None:
         """Return its rebuild and the description of that; None if workers just continue it."""
@@ -261,14 +264,14 @@ class TablePlanner:
         offsets = zip(former.snapshots, former.own_components, strict=True)
         is_ahead = any(component["next_offset"] > ends.get(number, 0) for number, component in offsets)
         is_ahead |= self._restored is not None and self._restored.is_log_truncated
-        return "truncated" if is_ahead or (self._topic in self._damage.emptied and self.has_rows) else "same"
+        return "truncated" if is_ahead or (self._table.task_topic in self._damage.emptied and self.has_rows) else "same"
 
     def _find_moves(self) -> Iterator[str]:
         """Yield why rows are not in the partitions of their record keys."""
         former = self._former
         count = len(former.log.end_offsets)
-        if count and (former.partition_count != count or self._topic in self._damage.widened):
-            yield f"topic {self._topic} has {count} partitions now"
+        if count and (former.partition_count != count or self._table.task_topic in self._damage.widened):
+            yield f"topic {self._table.task_topic} has {count} partitions now"
         record_key = self.step.describe()["record key"]
         former_key = former.record_key or self._read_registered_key() or record_key
         if former_key != record_key:
@@ -361,7 +364,7 @@ class TablePlanner:
         return TableInputs(sources.settings, sources.registry, schema, self._former, self._last, recipe)
 
     def _open_rows(self, inputs: TableInputs) -> TableRows:
-        plan = self._sources.catalog.plans()[self._topic]
+        plan = self._sources.catalog.plans()[self._table.task_topic]
         return TableRows(inputs, plan, self._deployment.generation(self.step.name) + 1)
 
     def _count_conversion(self) -> EditCounts:

@@ -13,8 +13,7 @@ from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, add_owners
 from fluvial.stream_apps.rebuilds import FORMER_PREFIX, drop_moved_components, list_needed_seeds, seed_name
-from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
+from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, name_shared_shuffle, read_shuffle_starts
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.messages import write_records
@@ -130,7 +129,7 @@ def read_deployed(settings: Settings, topics: Collection[str]) -> Deployed:
         for place, manifest in complete.items()
         if place.generation == checkpointed
     }
-    has_shuffle = settings.kafka.topic(SHARED_SHUFFLE_TOPIC) in topics
+    has_shuffle = name_shared_shuffle(settings, deployment) in topics
     shuffle_starts = read_shuffle_starts(settings, deployment) if has_shuffle else {}
     # Read last, so that no checkpoint or start is beyond the end of its log.
     return Deployed(deployment, read_logs(settings, topics), manifests, shuffle_starts)

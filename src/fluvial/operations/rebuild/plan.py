@@ -37,7 +37,7 @@ from fluvial.stream_apps.pipelines.rebuild.steps import Step, with_dependents
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.rebuilds import operator_owners
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, SHUFFLE_SUFFIX, PlannedView
+from fluvial.stream_apps.views.plan.planned import SHUFFLE_SUFFIX, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.plan import (
     Damage,
@@ -55,7 +55,7 @@ from fluvial.stream_apps.views.rebuild.removals import (
     list_undeclared_tables,
     refuse_to_discard_rows,
 )
-from fluvial.transport.deployment import Horizon, Rebuild, Status
+from fluvial.transport.deployment import Horizon, Rebuild, Status, read_deployment
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints
@@ -72,6 +72,7 @@ def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | No
         FluvialError: a server or the archive does not answer.
     """
     options = options or PlanOptions()
+    catalog = catalog.with_division(read_deployment(settings).division)
     with Registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
         rows = StoredRows(session, settings.cassandra.keyspace)
         return _plan_with_readers(
@@ -114,7 +115,10 @@ class _ChangePlanner:
         self._plans = catalog.plans(settings.worker.pipelines)
         views = catalog.select_views(settings.worker.pipelines)
         self._running_plans = read_deployed_catalog(settings, catalog).plans(settings.worker.pipelines)
-        self._deployed = read_deployed(settings, self._plans | self._running_plans)
+        table_topics = [table.topic for table in catalog.select_tables(settings.worker.pipelines)]
+        self._deployed = read_deployed(
+            settings, list(dict.fromkeys([*self._plans, *self._running_plans, *table_topics]))
+        )
         self._deployment = self._deployed.deployment
         self._rebuilds = RebuildPlanner(
             settings, catalog, registry, self._deployed, rows, settings.worker.archive or ""
@@ -179,7 +183,7 @@ class _ChangePlanner:
         irreplaceable, discarded = self._divide_undeclared_states([table.step.name for table in tables.values()])
         replaced_topics = {state.topic for name in (*reasons, *discarded) for state in self._deployed.stored(name)}
         for table in tables.values():
-            table.loses_view_state = table.step.table.topic in replaced_topics
+            table.loses_view_state = table.step.table.task_topic in replaced_topics
             name = table.step.name
             if planned := table.plan():
                 rebuilds[name], change = planned
@@ -272,13 +276,13 @@ class _ChangePlanner:
         from fluvial.operations.rebuild.running_views import RunningViews  # loads DuckDB
 
         intact_topics = {
-            table.step.table.topic
+            table.step.table.task_topic
             for table in tables.values()
             if table.is_intact_for(self._list_beginning_views(table))
         }
         # A seed in the shuffle topic depends on the numbers of partitions of all its senders.
         if not self._lost_topics:
-            intact_topics.add(self._settings.kafka.topic(SHARED_SHUFFLE_TOPIC))
+            intact_topics.add(self._catalog.shuffle_topic)
         running = RunningViews(self._checkpoints, self._catalog)
         running.choose(views, intact_topics.difference(self._lost_topics))
         return running.topics, running.effects
@@ -308,7 +312,7 @@ class _ChangePlanner:
             table = tables[pending[0]]
             examined[pending[0]] = self._list_beginning_views(table)
             table.provide_for(examined[pending[0]])
-            for view in self._plans[table.step.table.topic].views if table.reasons else ():
+            for view in self._plans[table.step.table.task_topic].views if table.reasons else ():
                 self._add_reason(view.name, f"table {table.step.table.name} is rebuilt")
             self._restart_interrupted_rebuilds()
         return tables
@@ -327,7 +331,7 @@ class _ChangePlanner:
         return self._catalog.with_versions({name: view.digest for name, view in versions.items()})
 
     def _list_beginning_views(self, table: "TablePlanner") -> list[PlannedView]:
-        views = self._plans[table.step.table.topic].views
+        views = self._plans[table.step.table.task_topic].views
         return [view for view in views if self._is_beginning(view.name)]
 
     def _plan_copies(self) -> list[Change]:
@@ -353,7 +357,8 @@ class _ChangePlanner:
                 for step in self._steps.values():
                     if name in step.input_topics and not step.upstream:
                         self._add_reason(step.name, _copy_reason(name))
-                for view in self._plans[name].views:
+                views = [planner.view for planner in self._views.values()]
+                for view in (view for view in views if any(table.topic == name for table in view.tables.values())):
                     self._add_reason(view.name, _copy_reason(name))
         return changes
 
@@ -386,7 +391,7 @@ class _ChangePlanner:
             if loss.kind == "table lost" and loss.pipeline in self._lost_tables:
                 continue  # it may need no rebuild
             # Other views may have begun in the shared topic after the loss.
-            if loss.topic not in self._running_plans or loss.topic == self._settings.kafka.topic(SHARED_SHUFFLE_TOPIC):
+            if loss.topic not in self._running_plans or loss.topic == self._catalog.shuffle_topic:
                 self._add_reason(loss.pipeline, loss.reason)
             elif loss.topic not in self._lost_topics:
                 self._lost_topics.append(loss.topic)
@@ -594,7 +599,8 @@ class _ChangePlanner:
     def _list_view_topics(self, name: str) -> list[str]:
         """Its dead letters stay until they expire, like the notes of which ones were handled."""
         result_topic = self._settings.kafka.topic(f"fluvial.{name}")
-        return [result_topic, result_topic + SHUFFLE_SUFFIX] if self._rows.is_view(name) else []
+        own_shuffle = self._catalog.division.name_shuffle_topic(result_topic + SHUFFLE_SUFFIX)
+        return [result_topic, own_shuffle] if self._rows.is_view(name) else []
 
     # --- descriptions
 

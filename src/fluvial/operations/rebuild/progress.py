@@ -190,7 +190,7 @@ def _list_rounds(steps: Sequence[AwaitedStep]) -> list[list[_AwaitedOperator]]:
 def _operators(step: AwaitedStep) -> list[tuple[str, str]]:
     """Return the names of a step's operators, each with the topic that it reads."""
     if isinstance(step, TableStep):
-        return [(step.name, step.table.topic)]
+        return [(step.name, step.table.task_topic)]
     if isinstance(step, PlannedView):
         return [(step.name, topic) for topic in step.route]
     declared = step.declared

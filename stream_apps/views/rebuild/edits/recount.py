@@ -26,7 +26,7 @@ def recount_edit(
         FluvialError: Kafka, the registry or the store does not answer.
     """
     step = TableStep(table)
-    plan = catalog.plans()[table.topic]
+    plan = catalog.plans()[table.task_topic]
     former = FormerTable(FormerCheckpoints(settings, deployment), plan, step, registry)
     last_rebuild = deployment.rebuilds.get(step.name, Rebuild("", 0))
     inputs = TableInputs(settings, registry, catalog.schema_of(table.topic), former, last_rebuild, TableRecipe(step))

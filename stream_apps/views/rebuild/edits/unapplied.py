@@ -29,7 +29,7 @@ class UnappliedEdits:
 
     def __init__(self, settings: Settings, catalog: Catalog, registry: Registry, deployment: DeploymentRecord) -> None:
         self._settings = settings
-        self._catalog = catalog
+        self._catalog = catalog = catalog.with_division(deployment.division)
         self._registry = registry
         self._deployment = deployment
         # `fluvial apply` restarts workers after it has asked, but before it registers the schemas.
@@ -64,7 +64,7 @@ class UnappliedEdits:
 
     def _is_new_to_workers(self, table: SqlTable) -> bool:
         """Workers may go on with the columns that they store already, as in an upgrade or a rolling deployment."""
-        positions = GroupProgress(self._settings.kafka).positions(self._settings.worker.group, [table.topic])
+        positions = GroupProgress(self._settings.kafka).positions(self._settings.worker.group, [table.task_topic])
         digests = {decode_table_digest(position.metadata) for position in positions if position.committed >= 0}
         if not digests:
             has_records = any(position.end for position in positions)
