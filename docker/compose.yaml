@@ -81,6 +81,8 @@ x-fluvial: &fluvial
     FLUVIAL_WORKER__DECLARATIONS: ${DECLARATIONS:-}
     FLUVIAL_CASSANDRA__BULK_LOAD: 1
     FLUVIAL_WORKER__SHIPPED: ${SHIPPED:-auto}
+    # An existing deployment keeps its tasks until the next `apply`, or for good if this is empty.
+    FLUVIAL_WORKER__PARALLELISM: ${PARALLELISM-2}
     FLUVIAL_WORKER__VIEW_CACHE_DIR: views # on a disk: /tmp would count as memory
     FLUVIAL_STORAGE__URL: /home/fluvial/storage
     FLUVIAL_KAFKA__BROKERS: ${KAFKA_BROKERS:-kafka-1:19092}
@@ -198,6 +200,8 @@ services:
   worker:
     <<: *fluvial
     command: [worker]
+    deploy:
+      replicas: ${WORKERS:-2}
     depends_on: &after-init
       init: {condition: service_completed_successfully}
 

@@ -18,6 +18,9 @@ storage:
 # The settings of fluvial.toml, for all services. Passwords belong into a Secret.
 settings:
   log_format: json
+  # The tasks of views, which limit the pods of workers. `fluvial apply` changes them. Without this setting, an upgrade keeps them,
+  # and a new installation gets one for each pod that services.worker may have, but at least four.
+  # worker: {parallelism: 8}
   kafka:
     brokers: kafka:9092
     partitions: 12
@@ -67,8 +70,9 @@ init:
 #   cache         for workers: the volume in which views cache their rows. It may be lost at any time. `gigabytes` is its size, of
 #                 which views use at most 90 %. With a `storageClass`, each pod claims a volume. Otherwise it is on the node's
 #                 disk, and the pod requests that size and 1 GiB more as ephemeral storage
-#   autoscale     starts more pods, up to kafka.partitions, when the consumer lag per pod exceeds `lag`. It needs KEDA, names in
-#                 kafka.brokers that resolve in KEDA's namespace, and a TriggerAuthentication if Kafka requires a login or TLS
+#   autoscale     starts more pods when the consumer lag per pod exceeds `lag`: up to kafka.partitions, and workers of views up to
+#                 worker.parallelism. It needs KEDA, names in kafka.brokers that resolve in KEDA's namespace, and a
+#                 TriggerAuthentication if Kafka requires a login or TLS
 services:
   worker:
     args: [worker]

@@ -108,6 +108,7 @@ def project(engine: Engine, network: Network, tmp_path: Path) -> Iterator[Projec
         "DECLARATIONS": "office,/declarations/views.sql",
         "DECLARATIONS_DIR": str(tmp_path / "office"),
         "SHIPPED": "false",
+        "WORKERS": "1",  # in one network namespace, two would need the same port
     }
     with engine.docker_socket(tmp_path) as socket:
         project = Project(engine, command, os.environ | socket | variables, tmp_path / "compose.log")

@@ -23,11 +23,31 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- with empty $storage.claim | ternary $storage.url "/storage" }}
 {{- $_ := set $defaults "storage" (dict "url" .) }}
 {{- end }}
+{{- if and (eq (index . 1) "init") (index . 0).Release.IsInstall }}
+{{- /* Only the first job has this default, so that no later `apply` resizes a deployment unasked. */}}
+{{- $isScaled := dig "worker" "autoscale" "enabled" false $values.services }}
+{{- $pods := $isScaled | ternary $values.settings.kafka.partitions (dig "worker" "replicas" 0 $values.services) }}
+{{- $_ := mergeOverwrite $defaults (dict "worker" (dict "parallelism" (max 4 $pods))) }}
+{{- end }}
 {{- with (index . 2).cache }}
 {{- /* A worker that reaches its own limit explains that; one that fills the volume is only evicted. */}}
 {{- $_ := mergeOverwrite $defaults (dict "worker" (dict "view_cache_dir" "/cache" "view_disk_mb" (mulf .gigabytes 900 | int))) }}
 {{- end }}
 {{- mergeOverwrite $defaults (deepCopy $values.settings) (deepCopy ((index . 2).settings | default dict)) | toJson }}
+{{- end }}
+
+{{- /* How many of its pods can have work, and what they share, as JSON. Pipelines are divided by partitions. */}}
+{{- define "fluvial.limit" -}}
+{{- $settings := include "fluvial.settings" . | fromJson }}{{ $worker := $settings.worker | default dict }}
+{{- $tasks := has (first (index . 2).args) (list "worker" "run") | ternary (int $worker.parallelism) 0 }}
+{{- $isOnlySql := regexMatch "^([^,]+\\.sql,?)+$" ($worker.declarations | default "") }}
+{{- $hasPipelines := or (not $isOnlySql) (eq (toString $worker.shipped) "true") }}
+{{- $partitions := int $settings.kafka.partitions }}
+{{- if gt $tasks ($hasPipelines | ternary $partitions 0) }}
+{{- dict "pods" $tasks "shared" "tasks (settings.worker.parallelism)" | toJson }}
+{{- else }}
+{{- dict "pods" $partitions "shared" "partitions (settings.kafka.partitions)" | toJson }}
+{{- end }}
 {{- end }}
 
 {{- /* The port of an address such as http://0.0.0.0:8070. Arguments: the name of the setting and its value. */}}

@@ -1,10 +1,10 @@
-{{- $partitions := int .Values.settings.kafka.partitions }}
 {{- range $name, $own := .Values.services }}
 {{- if $own.replicas }}
-{{- if and $own.stable (gt (int $own.replicas) $partitions) }}
-{{- fail (printf "services.%s.replicas: %v pods cannot share %d partitions (settings.kafka.partitions)" $name $own.replicas $partitions) }}
-{{- end }}
 {{- $service := list $ $name $own }}
+{{- $limit := include "fluvial.limit" $service | fromJson }}
+{{- if and $own.stable (gt (int $own.replicas) (int $limit.pods)) }}
+{{- fail (printf "services.%s.replicas: %v pods cannot share %v %s" $name $own.replicas $limit.pods $limit.shared) }}
+{{- end }}
 {{- $full := printf "%s-%s" $.Release.Name $name }}
 {{- $labels := include "fluvial.labels" $service }}
 {{- $ports := include "fluvial.ports" $service | fromJson }}
@@ -83,7 +83,7 @@ metadata:
 spec:
   scaleTargetRef: {kind: StatefulSet, name: {{ $full }}}
   minReplicaCount: {{ $own.replicas }}
-  maxReplicaCount: {{ $partitions }}
+  maxReplicaCount: {{ $limit.pods }}
   triggers:
     - type: kafka
       metadata:

@@ -17,7 +17,7 @@ from support.container_engine import compose_program
 
 ROOT = Path(__file__).parents[3]
 DOCKER = ROOT / "docker"
-USER_VARIABLES = {"BASE_IMAGE", "DECLARATIONS", "DECLARATIONS_DIR", "SHIPPED", "WEBHOOK_URL"}
+USER_VARIABLES = {"BASE_IMAGE", "DECLARATIONS", "DECLARATIONS_DIR", "SHIPPED", "WEBHOOK_URL", "WORKERS"}
 
 
 def _compose() -> str:
@@ -30,7 +30,7 @@ def _three() -> dict[str, str]:
 
 
 def _substituted(text: str, variables: dict[str, str]) -> str:
-    return re.sub(r"\$\{(\w+):-([^}]*)\}", lambda m: variables.get(m[1], m[2]), text)
+    return re.sub(r"\$\{(\w+):?-([^}]*)\}", lambda m: variables.get(m[1], m[2]), text)
 
 
 def _version(coordinate: str) -> str:
@@ -62,6 +62,16 @@ def test_environment_of_the_services_is_valid(variables: dict[str, str]) -> None
     assert len(settings.kafka.brokers.split(",")) == settings.kafka.replication_factor == replicas
     assert len(settings.cassandra.contact_points.split(",")) == settings.cassandra.replication_factor == replicas
     assert settings.kafka.min_insync_replicas == (2 if variables else 1)
+
+
+@pytest.mark.parametrize(("variables", "tasks"), [({}, 2), ({"PARALLELISM": ""}, None)])
+def test_two_workers_share_the_views(variables: dict[str, str], tasks: int | None) -> None:
+    services = yaml.safe_load(_substituted(_compose(), variables))["services"]
+    assert services["worker"]["deploy"]["replicas"] == 2
+    name = "FLUVIAL_WORKER__PARALLELISM"
+    environment = {name: str(services["init"]["environment"][name] or "")}
+    settings = load_settings(environ=environment, config_file=Path("none.toml"), cluster_file=Path("none.json"))
+    assert settings.worker.parallelism == tasks
 
 
 def test_three_env_sets_all_variables_of_the_servers() -> None:

@@ -21,12 +21,12 @@ CHART = ROOT / "deploy" / "helm"
 OBJECTS_WITHOUT_SCHEMA = {"ScaledObject"}  # KEDA's
 
 
-def render(folder: Path, values: Mapping[str, Any], code: int = 0) -> Any:
+def render(folder: Path, values: Mapping[str, Any], *options: str, code: int = 0) -> Any:
     """Return the rendered objects by kind and name, without the prefix of the release; or the error message."""
     helm = shutil.which("helm") or pytest.skip("helm is not installed")
     (folder / "values.yaml").write_text(json.dumps(values))
     command = [helm, "template", "x", str(CHART), "--values", str(folder / "values.yaml"), "--kube-version", "1.34.0"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run([*command, *options], capture_output=True, text=True, check=False)
     assert done.returncode == code, done.stderr
     if code:
         return done.stderr
@@ -219,6 +219,24 @@ def test_storage_is_an_object_store_or_a_shared_volume(tmp_path: Path) -> None:
     objects = render(tmp_path, {"storage": {"url": "s3://bucket/tables"}})
     assert settings_in(variables(pod_of(objects, "worker"))).storage.url == "s3://bucket/tables"
     assert "that all pods share" in render(tmp_path, {"storage": {"url": "/tables"}}, code=1)
+
+
+@pytest.mark.parametrize(("worker", "tasks"), [({}, 4), ({"replicas": 6}, 6), ({"autoscale": SCALED}, 12)])
+def test_only_a_new_installation_gets_a_default_parallelism(worker: Any, tasks: int, tmp_path: Path) -> None:
+    values = {"declarations": {"views.sql": ""}, "services": {"worker": worker}}
+    for options, expected in (([], [tasks, None]), (["--is-upgrade"], [None, None])):
+        objects = render(tmp_path, values, *options)
+        settings = [settings_in(variables(pod_of(objects, name))) for name in ("init", "worker")]
+        assert [one.worker.parallelism for one in settings] == expected
+
+
+@pytest.mark.parametrize(("file", "tasks", "pods"), [("views.sql", 3, 3), ("views.py", 3, 12), ("views.py", 20, 20)])
+def test_limit_of_workers_follows_the_parallelism(file: str, tasks: int, pods: int, tmp_path: Path) -> None:
+    values = {"declarations": {file: "DECLARATION"}, "settings": {"worker": {"parallelism": tasks}}}
+    objects = render(tmp_path, values | {"services": {name: {"autoscale": SCALED} for name in ("worker", "sink")}})
+    assert [objects["ScaledObject", name]["spec"]["maxReplicaCount"] for name in ("worker", "sink")] == [pods, 12]
+    assert settings_in(variables(pod_of(objects, "init"))).worker.parallelism == tasks
+    assert f"cannot share {pods}" in render(tmp_path, values | {"services": {"worker": {"replicas": pods + 1}}}, code=1)
 
 
 def test_chart_rejects_more_consumers_than_partitions(tmp_path: Path) -> None:
