@@ -1,18 +1,21 @@
 """The commands that run services: ``worker``, ``sink``, ``run``, ``ticker``, ``copier``, ``gateway`` and ``api``."""
 
 import sys
+from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
 from fluvial.cli.console import progress
 from fluvial.cli.options import HttpPortOption
 from fluvial.cli.settings import settings_and_catalog
+from fluvial.process_share import read_process_share, stop_with_supervisor
 
 if TYPE_CHECKING:
     from fluvial.plan.graph import Catalog
     from fluvial.settings import Settings
+    from fluvial.transport.gaps import AcceptedGaps
 
 EXIT_INTERRUPTED = 130
 
@@ -22,6 +25,12 @@ PipelinesOption = Annotated[
 FromAvailableOption = Annotated[
     list[str] | None,
     typer.Option(help="Skip records deleted before processing, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."),
+]
+ProcessesOption = Annotated[
+    int,
+    typer.Option(
+        min=1, max=256, help="Use so many processes, which share worker.view_memory_mb and worker.view_disk_mb."
+    ),
 ]
 
 
@@ -44,8 +53,9 @@ def run(
     pipelines: PipelinesOption = None,
     from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
+    processes: ProcessesOption = 1,
 ) -> None:
-    """Keep all results up to date, in one process.
+    """Keep all results up to date, with one command.
 
     It combines worker, sink and ticker. The ticker advances the watermark of idle partitions, so that their windows close.
     If topics of other systems are declared, a copier reads them. Runs until Ctrl-C or SIGTERM.
@@ -54,32 +64,66 @@ def run(
 
     Example: fluvial run --until-caught-up
     """
-    import asyncio
-
-    from fluvial.run.deployed import run_deployed
-    from fluvial.run.snapshot_tasks import remove_expired_snapshots
-    from fluvial.run.together import run_together, run_until_caught_up
     from fluvial.storage.log.replays import check_generation
     from fluvial.transport.gaps import AcceptedGaps
 
+    stop_with_supervisor()
     settings, catalog = settings_and_catalog({"worker.pipelines": pipelines, "watch.port": http_port})
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
+    if processes > 1:
+        from fluvial.run.processes import BOUNDED_OPTION, run_processes
+
+        arguments = ["run", *_format_options(pipelines, from_available)]
+        if not until_caught_up:
+            run_processes(settings, catalog, arguments, processes)
+            return
+        if not run_processes(settings, catalog, [*arguments, BOUNDED_OPTION], processes):
+            _exit_interrupted()
     if until_caught_up:
-        with progress() as report:
-            caught_up = asyncio.run(run_until_caught_up(settings, catalog, report, accepted))
-        if not caught_up:
-            typer.echo("Interrupted before all records were processed. Run the command again to continue.", err=True)
-            raise typer.Exit(EXIT_INTERRUPTED)
-        if catalog.tables:
-            remove_expired_snapshots(settings)
-    else:
-        run_deployed(
-            settings,
-            catalog,
-            "run",
-            lambda revision, follow: run_together(revision.settings, revision.catalog, accepted, follow=follow),
-        )
+        _run_bounded(settings, catalog, accepted)
+        return
+    from fluvial.run.deployed import run_deployed
+    from fluvial.run.together import run_together
+
+    run_deployed(
+        settings,
+        catalog,
+        "run",
+        lambda revision, follow: run_together(revision.settings, revision.catalog, accepted, follow=follow),
+    )
+
+
+def _run_bounded(settings: "Settings", catalog: "Catalog", accepted: "AcceptedGaps") -> None:
+    import asyncio
+
+    from fluvial.diagnostics.progress import no_report
+    from fluvial.run.snapshot_tasks import remove_expired_snapshots
+    from fluvial.run.together import run_until_caught_up
+
+    share = read_process_share()
+    with progress() if share.number == 0 else nullcontext(no_report) as report:
+        caught_up = asyncio.run(run_until_caught_up(settings, catalog, report, accepted))
+    if share.is_supervised:  # the supervisor finishes the run
+        return
+    if not caught_up:
+        _exit_interrupted()
+    if catalog.tables:
+        remove_expired_snapshots(settings)
+
+
+def _exit_interrupted() -> NoReturn:
+    typer.echo("Interrupted before all records were processed. Run the command again to continue.", err=True)
+    raise typer.Exit(EXIT_INTERRUPTED)
+
+
+def _format_options(
+    pipelines: str | None, from_available: list[str] | None, generation: int | None = None
+) -> list[str]:
+    """Return the options that all processes of ``--processes`` get."""
+    options = [("pipelines", pipelines), ("generation", generation)]
+    options += [("from-available", choice) for choice in from_available or ()]
+    return [f"--{name}={value}" for name, value in options if value is not None]
 
 
 def worker(
@@ -92,19 +136,19 @@ def worker(
     ] = None,
     from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
+    processes: ProcessesOption = 1,
 ) -> None:
     """Aggregate events from source topics into result topics.
 
     Results are exact across restarts. Ctrl-C or SIGTERM completes current batches, writes a checkpoint and stops the
-    worker. Start several workers to distribute the partitions.
+    worker. Start several workers, or one with --processes, to distribute the work.
 
     Example: fluvial worker --pipelines meter_hour,building_day
     """
-    from fluvial.run.deployed import run_deployed
-    from fluvial.run.worker import run_worker
     from fluvial.storage.log.replays import check_generation
     from fluvial.transport.gaps import AcceptedGaps
 
+    stop_with_supervisor()
     settings, catalog = settings_and_catalog(
         {
             "worker.pipelines": pipelines,
@@ -115,6 +159,14 @@ def worker(
     )
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
+    if processes > 1:
+        from fluvial.run.processes import run_processes
+
+        run_processes(settings, catalog, ["worker", *_format_options(pipelines, from_available, generation)], processes)
+        return
+    from fluvial.run.deployed import run_deployed
+    from fluvial.run.worker import run_worker
+
     run_deployed(
         settings,
         catalog,

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fluvial.diagnostics.housekeeping import Housekeeping
+from fluvial.process_share import read_process_share
 from fluvial.settings import Settings
 
 if TYPE_CHECKING:
@@ -71,12 +72,15 @@ def stop_on_signal() -> Iterator[asyncio.Event]:
         yield stop
     finally:
         _stop_events.remove(stop)
-        for number in () if _stop_events else SIGNALS:
+        # An init system may signal all processes of a service. The signal of their supervisor is then the second.
+        expects_repetition = stop.is_set() and read_process_share().is_supervised
+        for number in () if _stop_events or expects_repetition else SIGNALS:
             loop.remove_signal_handler(number)
 
 
 @contextmanager
-def _handling(number: signal.Signals, handler: Callable[[], None]) -> Iterator[None]:
+def handling_signal(number: signal.Signals, handler: Callable[[], None]) -> Iterator[None]:
+    """Call a function in the event loop for each such signal, while the block runs."""
     if not owns_process():
         yield
         return
@@ -111,7 +115,7 @@ async def run_apps(apps: "Sequence[BatchApp]", *until: Awaitable[object]) -> Non
                     app.leaves_group = False
                 stop.set()
 
-            with _handling(signal.SIGUSR1, stop_for_restart):
+            with handling_signal(signal.SIGUSR1, stop_for_restart):
                 log.info("starting %s", ", ".join(str(app.conf.id) for app in apps))
                 ends.append(asyncio.create_task(stop.wait()))
                 done, _ = await asyncio.wait([*running, *ends], return_when=asyncio.FIRST_COMPLETED)

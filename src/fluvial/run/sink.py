@@ -198,6 +198,9 @@ def build_sink(
         sink.view_generations = _list_view_generations(catalog, deployment)
         if catalog.tables:
             sink.app.fetch_options = FetchOptions.for_bursts(FETCH_BYTES, VIEW_WAIT_MS)
+            sink.app.standby_hint = (
+                "add partitions to the result topics of views (docs/deployment.md#use-several-cores)"
+            )
         sink.app.revision = deployment.revision
         sink.watch(StoreWatch(StoreCheck(settings, catalog, deployment, session, registry)))
     except FluvialError:

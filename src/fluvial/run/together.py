@@ -13,6 +13,7 @@ from fluvial.diagnostics.traces import traced
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.monitoring.health import ReadinessCheck, monitored
 from fluvial.plan.graph import Catalog
+from fluvial.process_share import read_process_share
 from fluvial.producers.ticks import Ticker
 from fluvial.run.external import Copiers, open_copiers
 from fluvial.run.lifecycle import run_apps, service_metrics
@@ -79,7 +80,8 @@ async def _run_together(
         _worker_and_sink(settings, catalog, from_available, follow) as (worker, sink),
         Publisher(settings.kafka) as publisher,
     ):
-        ticker = new_ticker(settings, live_topics(settings, catalog), publisher)
+        ticked_topics = live_topics(settings, catalog) if read_process_share().number == 0 else set()
+        ticker = new_ticker(settings, ticked_topics, publisher)
         ready, asks = (
             _ready(worker, sink, copiers, ticker),
             (*service_metrics(worker, sink), sink.stores.collect, ticker.collect, copiers.collect),

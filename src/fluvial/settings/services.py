@@ -10,6 +10,8 @@ from fluvial.paths import local_path, object_url
 from fluvial.settings.section import Section
 from fluvial.settings.servers import CassandraSettings, KafkaSettings, RegistrySettings
 
+MIN_VIEW_MEMORY_MB = 256
+
 
 class WorkerSettings(Section):
     """Workers, which aggregate events."""
@@ -78,9 +80,17 @@ class WorkerSettings(Section):
         description="directory in which the files of tables and views are cached, also across restarts; empty: a temporary one",
     )
     view_disk_mb: int = Field(
-        50_000, ge=1, description="size of that cache for one worker, beyond which it evicts files"
+        50_000, ge=1, description="size of that cache for all processes of one worker, beyond which it evicts files"
     )
-    view_memory_mb: int = Field(1024, ge=256, description="the most memory of the views of one worker")
+    view_memory_mb: int = Field(
+        1024, ge=MIN_VIEW_MEMORY_MB, description="the most memory of the views in all processes of one worker"
+    )
+
+    @field_validator("parallelism", mode="before")
+    @classmethod
+    def _unset_if_empty(cls, value: object) -> object:
+        """A Compose file can empty a variable, but not remove it."""
+        return None if value == "" else value
 
 
 class StorageSettings(Section):

@@ -217,6 +217,8 @@ class BatchApp(faust.App):  # type: ignore[misc]
     #: Whether a regular stop leaves the group. A static member that does not leave keeps its partitions for the session.
     leaves_group: bool = True
     instance_id: str | None = None
+    #: What would give work to a member without partitions.
+    standby_hint: str = "use topics with more partitions (docs/sizing.md)"
     #: Kafka's ids of the topics, as of the last assignment. A recreated topic has another id.
     topic_ids: Mapping[str, str] = {}
     _member_id: MemberId | None = None

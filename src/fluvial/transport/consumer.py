@@ -9,6 +9,7 @@ attributes that are used or overridden here.
 
 import asyncio
 import contextlib
+import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -39,6 +40,8 @@ from fluvial.transport.lag import PartitionStatus
 from fluvial.transport.thread import ConsumerThread, RebalanceListener
 from fluvial.transport.timeouts import running_timeout
 
+log = logging.getLogger(__name__)
+
 # The time limit of the last commit in a drain. If positions come from checkpoints, only lag tools need the commit.
 COMMIT_SECONDS = 10.0
 FULL_BUFFER_SECONDS = 0.02
@@ -62,6 +65,8 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         self.commit_metadata: dict[TP, str] = {}
         #: It falls when Kafka refuses a commit for its size.
         self.max_metadata_bytes = MAX_METADATA_BYTES
+        #: Whether its last assignment was empty.
+        self.is_standby = False
         self._handed_over = True
         self._drained = False
         self._draining = asyncio.Lock()
@@ -97,6 +102,14 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         """First discard the app's state if the group continued without this member: others may have processed more."""
         missed = self._generation is not None and generation_id - self._generation not in (0, 1)
         self._generation, self._joining = generation_id, False
+        if not assigned and not self.is_standby:
+            log.warning(
+                "this process has no work in the group %s, which has more members than partitions. "
+                "It stands by until another ends. To give it work, %s",
+                self.app.conf.id,
+                self.app.standby_hint,
+            )
+        self.is_standby = not assigned
         if (missed or not assigned) and self.app.positions is not None and not self.app.should_stop:
             try:
                 await self.app.positions(frozenset())

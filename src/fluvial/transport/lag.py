@@ -196,13 +196,13 @@ class GroupMetrics:
             assigned = consumer.assignment()
         except ConsumerNotStarted:
             return STARTING
-        if app.rebalancing or not assigned:
-            return "it has no partitions: the group is rebalancing, or has more members than partitions"
+        if app.rebalancing or not (assigned or consumer.is_standby):
+            return "it has no partitions: the group is rebalancing"
         if app.is_waiting:
             return "it is waiting for an unavailable server, which the log names"
         if app.standing_seconds > STALLED_SHARE * app.stall_seconds:
             return f"a partition with waiting records has made no progress for {app.standing_seconds:.0f} s"
-        return self._unreachable(min(assigned).topic)
+        return self._unreachable(min(assigned).topic if assigned else min(app.list_subscribed_topics()))
 
     def _unreachable(self, topic: str) -> str | None:
         with self._probing:

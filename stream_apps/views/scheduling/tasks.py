@@ -74,6 +74,7 @@ class ViewTasks(WorkerExtension):
             if not context.clients.is_simulated:  # the simulation has no copiers
                 worker.app.timer(POLL_SECONDS, name="fluvial.copiers")(self._poll_copiers)
             self._cache_tasks = CacheTasks(worker)
+            worker.app.standby_hint = "raise worker.parallelism and run `fluvial apply`"
             worker.app.describe_commit = self._describe_commit
 
     async def on_assigned(self) -> None:

@@ -13,6 +13,7 @@ import duckdb
 import pyarrow as pa
 
 from fluvial.errors import ViewMemoryError
+from fluvial.process_share import read_process_share
 from fluvial.stream_apps.views.plan.carriers import print_carried
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.function_registry import describe_error, install_functions, watch_memory
@@ -123,8 +124,10 @@ class Workspace:
 
 @cache
 def open_workspace(cache_dir: str, memory_mb: int, disk_mb: int) -> Workspace:
-    """Return the workspace of this process, for the settings of its workers."""
-    return Workspace(Path(cache_dir) if cache_dir else None, memory_mb << 20, disk_mb << 20)
+    """Return the workspace of this process, with its share of a worker's limits. No row depends on that share."""
+    processes = read_process_share().processes
+    parent = Path(cache_dir) if cache_dir else None
+    return Workspace(parent, (memory_mb << 20) // processes, (disk_mb << 20) // processes)
 
 
 def select_list(expressions: Mapping[str, str], types: Mapping[str, str]) -> str:

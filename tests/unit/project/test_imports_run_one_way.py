@@ -40,6 +40,7 @@ LAYERS = (
         "errors",
         "operations.packages",
         "paths",
+        "process_share",
         "processes",
         "settings",
         "storage",

@@ -247,6 +247,13 @@ def app() -> Iterator[Any]:
     loop.close()
 
 
+def test_member_that_stands_by_is_ready(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GroupMetrics, "_unreachable", lambda *_: None)
+    app._consumer = SimpleNamespace(assignment=set, is_standby=True)
+    app.list_subscribed_topics = lambda: {"t"}
+    assert GroupMetrics(app).not_ready_reason() is None
+
+
 def test_member_reports_lag_in_records_and_seconds(app: Any) -> None:
     meter = GroupMetrics(app, wall=lambda: 1000.0)
     found = values(meter.partition_status())
@@ -270,6 +277,7 @@ def test_member_reports_lag_in_records_and_seconds(app: Any) -> None:
         ({"_consumer": None}, "starting or stopping"),  # requesting the property `consumer` would create one
         ({"_consumer": StartingConsumer()}, "starting or stopping"),
         ({"rebalancing": True}, "no partitions"),
+        ({"_consumer": SimpleNamespace(assignment=set, is_standby=False)}, "no partitions"),
         ({"is_waiting": True}, "waiting for an unavailable server"),
         ({"standing_seconds": 61.0}, "has made no progress for 61 s"),
         ({}, "Kafka does not answer"),

@@ -47,6 +47,16 @@ def test_sixty_members_keep_most_partitions_of_many_topics():
     assert sum(before[tp] != after[tp] for tp in after) < 0.05 * len(after)
 
 
+def test_each_joining_member_gets_tasks_and_narrow_result_topics():
+    tasks = dict.fromkeys(["likes.1.tasks", "users.1.tasks", "fluvial.all-views.1.shuffle"], 4)
+    results = {f"fluvial.view{number}": 1 for number in range(12)}
+    for topics in (tasks, results):
+        members = {}
+        for name in "hgfedcba":
+            members[name] = StickyAssignor()
+            assert set(rebalance(members, topics).values()) == members.keys()
+
+
 def test_member_that_missed_a_rebalance_shares_no_partition():
     members = {"a": StickyAssignor(), "b": StickyAssignor()}
     for name, member in members.items():

@@ -128,6 +128,16 @@ async def test_positions_are_discarded_if_the_group_rebalances_again(member: Any
     assert app.failure is None
 
 
+async def test_member_without_work_says_so_once(member: Any, caplog: pytest.LogCaptureFixture) -> None:
+    app, thread, _ = member
+    await thread.joins(1)
+    await thread.joins(2)
+    assert app.consumer.is_standby
+    assert caplog.text.count(f"To give it work, {app.standby_hint}") == 1
+    await thread.joins(3, P)
+    assert not app.consumer.is_standby
+
+
 async def test_app_is_notified_when_its_state_is_no_longer_valid(member: Any) -> None:
     _, thread, positions = member
     await thread.joins(4, P)

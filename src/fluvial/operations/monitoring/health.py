@@ -8,12 +8,16 @@ import contextlib
 import json
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from prometheus_client import CollectorRegistry
 
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily, ServiceCollector
 from fluvial.errors import FluvialError
+from fluvial.process_share import announce_port
 from fluvial.settings import WatchSettings
 
 BEAT_SECONDS = 0.5
@@ -56,20 +60,16 @@ class Heartbeat:
         return f"the event loop has been blocked for {silent:.0f} s" if silent > SILENT_SECONDS else None
 
 
-class MonitoringServer:
+class HealthServer(ABC):
     """Serves the metrics of a registry and the health checks until `close`."""
 
-    def __init__(self, settings: WatchSettings, service: str, ready: ReadinessCheck, heartbeat: Heartbeat) -> None:
+    def __init__(self, settings: WatchSettings, registry: CollectorRegistry) -> None:
         """Start the server; with ``settings.port`` 0 it takes any free port, see `port`.
 
         Raises:
             MonitoringError: the port is in use, or the host is not an address of this machine.
         """
-        self.registry = metrics.new_registry(service)
-        self._ready = ready
-        self._heartbeat = heartbeat
-        self._service = service
-        self.registry.register(ServiceCollector(self._process_metrics))
+        self.registry = registry
         try:
             self._http = _Server((settings.host, settings.port or 0), self)
         except OSError as e:
@@ -92,10 +92,31 @@ class MonitoringServer:
         if path == "/metrics":
             return 200, metrics.MEDIA_TYPE, metrics.render(self.registry)
         if path == "/healthz":
-            return _status_response("alive", self._heartbeat.not_alive_reason())
+            return _status_response("alive", self._not_alive_reason())
         if path == "/readyz":
             return _status_response("ready", self._not_ready_reason())
         return 404, "text/plain; charset=utf-8", b"not found; see /metrics, /healthz and /readyz\n"
+
+    @abstractmethod
+    def _not_alive_reason(self) -> str | None: ...
+
+    @abstractmethod
+    def _not_ready_reason(self) -> str | None: ...
+
+
+class MonitoringServer(HealthServer):
+    """The server of a service in this process."""
+
+    def __init__(self, settings: WatchSettings, service: str, ready: ReadinessCheck, heartbeat: Heartbeat) -> None:
+        self._ready = ready
+        self._heartbeat = heartbeat
+        self._service = service
+        registry = metrics.new_registry(service)
+        registry.register(ServiceCollector(self._process_metrics))
+        super().__init__(settings, registry)
+
+    def _not_alive_reason(self) -> str | None:
+        return self._heartbeat.not_alive_reason()
 
     def _not_ready_reason(self) -> str | None:
         return self._heartbeat.not_alive_reason() or self._ready()
@@ -125,9 +146,11 @@ async def monitored(
     server = MonitoringServer(settings, service, ready, heartbeat)
     server.registry.register(ServiceCollector(*collectors))
     beating = asyncio.create_task(heartbeat.beat())
+    announce_port(server.port)
     try:
         yield server
     finally:
+        announce_port(0)
         beating.cancel()
         await asyncio.to_thread(server.close)
 
@@ -138,7 +161,7 @@ def _status_response(good: str, reason: str | None) -> tuple[int, str, bytes]:
 
 
 class _Server(ThreadingHTTPServer):
-    def __init__(self, address: tuple[str, int], watch: MonitoringServer) -> None:
+    def __init__(self, address: tuple[str, int], watch: HealthServer) -> None:
         self.watch = watch
         super().__init__(address, _Handler)
 

@@ -1,0 +1,54 @@
+"""What a process knows if it is one of several that ``--processes`` has started.
+
+Its standard input is a socket to its supervisor. Like its environment, that stays when it executes its command again.
+"""
+
+import os
+import signal
+import threading
+from contextlib import suppress
+from typing import NamedTuple
+
+SHARE_VARIABLE = "FLUVIAL_PROCESS_SHARE"
+_SUPERVISOR_SOCKET = 0
+
+
+class ProcessShare(NamedTuple):
+    """The place of a process among those that share the limits of one worker. They are numbered from 0."""
+
+    number: int = 0
+    processes: int = 1
+
+    @property
+    def is_supervised(self) -> bool:
+        """Whether a supervisor has started the process."""
+        return self.processes > 1
+
+    def encode(self) -> str:
+        """Return the value of `SHARE_VARIABLE`."""
+        return f"{self.number}/{self.processes}"
+
+
+def read_process_share() -> ProcessShare:
+    """Return that of this process."""
+    text = os.environ.get(SHARE_VARIABLE)
+    return ProcessShare(*map(int, text.split("/"))) if text else ProcessShare()
+
+
+def announce_port(port: int) -> None:
+    """Tell the supervisor, if there is one, where this process serves its health and metrics; 0 for nowhere."""
+    if read_process_share().is_supervised:
+        with suppress(OSError):  # the supervisor was killed
+            os.write(_SUPERVISOR_SOCKET, b"%d\n" % port)
+
+
+def stop_with_supervisor() -> None:
+    """Let this process stop as after SIGTERM when its supervisor is gone, if it has one."""
+    if read_process_share().is_supervised:
+        threading.Thread(target=_await_supervisor, name="fluvial-supervisor", daemon=True).start()
+
+
+def _await_supervisor() -> None:
+    with suppress(OSError):
+        os.read(_SUPERVISOR_SOCKET, 1)  # it never writes
+    os.kill(os.getpid(), signal.SIGTERM)
