@@ -9,7 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial import Declaration
+from fluvial import Declaration, function
+from fluvial.formats.avro.sql_types import IS_TRUNCATION, SOURCE_MS, TOMBSTONE
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.division import Division
 from fluvial.plan.graph import Catalog
@@ -20,6 +21,7 @@ from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.placement import explain_unsafe_ids, has_alerts_in_one_task
 from fluvial.stream_apps.views.results.layout import PARTITION
 from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.transport.other_partitioners import crc32_partition, fnv1a_partition
 from fluvial.transport.partitioner import partition_for
 from support.dataflows import (
@@ -27,11 +29,13 @@ from support.dataflows import (
     START,
     TABLES,
     assert_same_rows,
+    declare,
     plan,
     random_records,
     rows_by_sql,
     shared_workspace,
 )
+from support.expiring import ExpiringCluster, declare_expiring
 from support.random_views import Grammar, IncrementalGrammar, draw_view
 from support.seeds import split_seeds
 from support.tasks import Tasks
@@ -162,3 +166,65 @@ def test_stored_keys_tell_their_partitioner(name):
     for values in (keys, list(map(str, keys)), dates, [Decimal(key).scaleb(-2) for key in keys]):
         assert list_fitting_partitioners(pa.array(values), 1, 3) == {name}
     assert not list_fitting_partitioners(pa.array(range(100)), 1, 3)
+
+
+@pytest.mark.parametrize(
+    "select",
+    [
+        "SELECT time_bucket(INTERVAL 20 MINUTE, t) AS b, median(n) AS m FROM readings GROUP BY meter, b",
+        "SELECT t, sum(n) OVER (PARTITION BY meter ORDER BY t) AS s FROM readings",
+        "SELECT m + 1 AS above FROM peaks",
+    ],
+    ids=["median", "running", "scan"],
+)
+def test_homes_last_through_restarts_expiry_and_erasure(select, monkeypatch):
+    """With as many homes as partitions, the home of each row must be the partition that publishes it."""
+    published = []
+
+    def note_changes(*fields):
+        changes = ViewChanges(*fields)
+        published.extend((home, changes.partition) for home in changes.rows[PARTITION].to_pylist())
+        return changes
+
+    monkeypatch.setattr("fluvial.stream_apps.views.runtime.outputs.ViewChanges", note_changes)
+    cluster = ExpiringCluster(declare_expiring(select, {"peaks": "SELECT max(n) AS m FROM readings GROUP BY meter"}))
+    for stage in cluster._stages.values():
+        for runner in (runner for view in stage.operators_of(ViewOperator) for runner in view.runners):
+            runner.set_homes(Homes(3))
+    cluster.send_four_hours(seed=1)
+    cluster.check_rows()
+    for meter in "abd":
+        cluster.erase("meter", meter)
+    cluster.run()
+    assert set(published) == {(1, 1), (2, 2)}
+
+
+@function
+def double_it(number: int) -> int:
+    return 2 * number
+
+
+@pytest.mark.parametrize(
+    "select",
+    ["SELECT double_it(version) AS d FROM orders", "SELECT sum(double_it(n)) AS s FROM readings GROUP BY meter"],
+)
+def test_home_passes_functions_and_the_exchange_that_checks_them(select):
+    [view] = Catalog([replace(declare(select), functions=(double_it,))]).views
+    rows, _ = compare_with_partitions(view, Homes(3), task_count=2)
+    assert any(home for home, _ in rows)
+
+
+def test_truncated_key_keeps_its_id():
+    def store(table, time_ms, record):
+        defaults = {TOMBSTONE: False, IS_TRUNCATION: False, SOURCE_MS: time_ms}
+        changes = table.apply(pa.Table.from_pylist([defaults | record], table.schema), np.array([time_ms]))
+        return [(row[SIGN], row[ID]) for row in changes.to_pylist()]
+
+    text = "CREATE TABLE t (id BIGINT PRIMARY KEY) WITH (external = 'shop.t', format = 'debezium');"
+    [declared] = Declaration.from_sql(text).tables
+    old = open_table(declared, shared_workspace(), 3)
+    [(_, row_id)] = store(old, 1, {"id": 7})
+    task = open_table(replace(declared, division=Division(1, 2)), shared_workspace(), 0)
+    task.restore(arrays_of(old.state()))
+    assert store(task, 2, {TOMBSTONE: True, IS_TRUNCATION: True}) == [(-1, row_id)]
+    assert store(task, 3, {"id": 7}) == [(1, row_id)]
