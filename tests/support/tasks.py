@@ -1,9 +1,8 @@
 """Runs the nodes of a view in any number of tasks, on the changes of tables that have their own partitions."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 
 import numpy as np
-import pyarrow as pa
 
 from fluvial.formats.division import Division
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest, name_results, serialize_for_scan
@@ -19,13 +18,11 @@ class Tasks:
 
     Attributes:
         rows: by home and id.
-        input_rows: how many changes each task has got, from tables and through exchanges.
     """
 
     def __init__(self, view, count, homes=None):
         self.view = view.with_division(Division(1, count)) if homes else view
         self.rows = {}
-        self.input_rows = Counter()
         self._count = count
         self._homes = homes
         self._writers = defaultdict(dict)
@@ -52,7 +49,6 @@ class Tasks:
             tasks = hash_rows(changes, list_record_key_columns(self.view.tables[name]), seed=7) % self._count
         for task in np.unique(tasks).tolist():
             self.flows[name, task].inbox.receive_rows(changes.filter(tasks == task))
-            self.input_rows[task] += int(np.count_nonzero(tasks == task))
 
     @property
     def is_dirty(self):
@@ -79,11 +75,17 @@ class Tasks:
                 self._publish(task, outcome.last_changes)
         return {place: one.last_changes for place, one in outcomes.items() if one.last_changes is not None}
 
+    def take_work(self):
+        """Return for each task how many changes its own nodes have passed on since the last call."""
+        work = np.zeros(self._count, np.int64)
+        for (_, task), flow in self.flows.items():
+            work[task] += sum(usage.changed_rows for usage in flow.take_usage().values())
+        return work
+
     def _exchange(self, number, sender, changes):
         assert all(self._writers[number].setdefault(row_id, sender) == sender for row_id in changes[ID].to_pylist())
         for task, message in partition_changes(self.view.exchanges[number], changes, self._count):
             admit(self.flows[SHUFFLE, task], number, message.stream)
-            self.input_rows[task] += len(pa.ipc.open_stream(message.stream).read_all())
 
     def _publish(self, task, changes):
         homes = [0 if self._homes else task] * len(changes)

@@ -25,6 +25,7 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.pruning import prune_columns
 from fluvial.stream_apps.views.plan.rules.changing_tops import bound_top
 from fluvial.stream_apps.views.plan.rules.distinct_counts import split_distinct_counts
+from fluvial.stream_apps.views.plan.rules.distinct_sets import has_distinct_sets, split_distinct_sets
 from fluvial.stream_apps.views.plan.rules.distinct_totals import shorten_distinct_counts
 from fluvial.stream_apps.views.plan.rules.eager_aggregation import aggregate_before_join
 from fluvial.stream_apps.views.plan.rules.folds import fold_totals
@@ -89,6 +90,10 @@ def plan_version_2(builder: Builder, root: Node, outputs: Set[str], tables: Mapp
         filter_in_window,
     )
     root = plan_version_1(builder, root, outputs, tables)
+    return _count_distinct_values(builder, root)
+
+
+def _count_distinct_values(builder: Builder, root: Node) -> Node:
     return _apply(builder, root, partial(split_distinct_counts, can_merge=is_mergeable), summarize, drop_stored_input)
 
 
@@ -98,6 +103,8 @@ def plan_version_3(root: Node) -> Node:
 
 
 def _plan_version_6(builder: Builder, root: Node) -> Node:
+    if any(has_distinct_sets(builder, node) for node in list_nodes(root)):
+        root = _count_distinct_values(builder, _apply(builder, root, split_distinct_sets))
     root = _apply(builder, root, move_conditions_into_key, join_changes, shorten_distinct_counts)
     root = _apply(builder, aggregate_before_joins(builder, root), accumulate_wide_sums, compile_merge)
     return _apply(builder, root, bound_top, limit_filtered_ranks, limit_sorted_ranks)

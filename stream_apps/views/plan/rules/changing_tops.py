@@ -48,8 +48,10 @@ def bound_top(builder: Builder, node: Node) -> Node:
     if not node.rank_limit or not isinstance(source, Exchange) or not has_one_busy_scope:
         return top
     [rows] = source.inputs
-    if isinstance(rows, Leaders) or not rows.traits.is_changing:
+    # A local top N of events that can expire would be a first step, for which a rebuild has no frozen state.
+    if isinstance(rows, Leaders) or (not rows.traits.is_changing and any(list_links(node, builder.types))):
         return top
     select = {SCOPE: SCOPE, POSITION: "0", IDENTITY: ID} | {column: column for column in rows.columns}
-    local = replace(top, inputs=(rows,), columns=rows.columns, traits=rows.traits, select=select)
-    return replace(top, inputs=(replace(source, inputs=(local,)),))
+    traits = replace(rows.traits, is_changing=True)
+    local = replace(top, inputs=(rows,), columns=rows.columns, traits=traits, select=select)
+    return replace(top, inputs=(replace(source, inputs=(local,), traits=replace(source.traits, is_changing=True)),))

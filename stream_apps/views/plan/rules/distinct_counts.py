@@ -35,7 +35,7 @@ def split_distinct_counts(builder: Builder, node: Node, can_merge: Callable[[Bui
     totals = {}
     for column in (column for column in node.columns if column not in key):
         call = parse_expression(node.select[column])
-        if (counted := _find_counted_column(call)) and counted not in key:
+        if (counted := find_counted_column(call)) and counted not in key:
             counts.setdefault(counted, {})[column] = print_expression(call["filter"]) if call["filter"] else None
         elif can_merge(builder, call):
             totals[column] = call
@@ -62,7 +62,8 @@ def split_distinct_counts(builder: Builder, node: Node, can_merge: Callable[[Bui
     )
 
 
-def _find_counted_column(call: Tree) -> str | None:
+def find_counted_column(call: Tree) -> str | None:
+    """Return the argument of ``count(DISTINCT column)``; None for any other call."""
     if function_of(call) != "count" or not call["distinct"] or call["export_state"] or len(arguments_of(call)) != 1:
         return None
     return column_of(arguments_of(call)[0])

@@ -4,7 +4,7 @@ Exchange → arg_max(x, t) by site        becomes     Total by site → Exchange
 sum(x) by ROLLUP (site, meter)          becomes     the union of one aggregate for each set
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.aggregates import recompute_groups
@@ -44,19 +44,32 @@ def split_grouping_sets(builder: Builder, node: Node) -> Node:
     """Replace an aggregate with several grouping sets, if all of its functions are mergeable."""
     if not isinstance(node, Recompute) or not 1 < len(node.grouping_sets) <= MAX_GROUPING_SETS:
         return node
+    if not all(is_mergeable(builder, call) for call in list_aggregates(node)):
+        return node
+    branches = plan_grouping_sets(builder, node, node.inputs[0], lambda groups: groups)
+    return Union(inputs=branches, columns=node.columns, traits=node.traits)
+
+
+def list_aggregates(node: Recompute) -> list[Tree]:
+    """Return the calls of an aggregate, apart from those of ``GROUPING``."""
+    return [call for call in _parse_calls(node).values() if call["type"] != "GROUPING_FUNCTION"]
+
+
+def plan_grouping_sets(
+    builder: Builder, node: Recompute, rows: Node, place: Callable[[Node], Node]
+) -> tuple[Node, ...]:
+    """Return the results of each set of an aggregate. ``place`` brings groups into the partitions of that node."""
     calls = _parse_calls(node)
     groupings = {column: call for column, call in calls.items() if call["type"] == "GROUPING_FUNCTION"}
     results = {column: node.select[column] for column in calls if column not in groupings}
-    if not all(is_mergeable(builder, calls[column]) for column in results):
-        return node
     branches = []
     for columns in node.grouping_sets:
         key = tuple(dict.fromkeys(columns))
-        groups = recompute_groups(builder, node.inputs[0], key, [key], results)
+        groups = place(recompute_groups(builder, rows, key, [key], results))
         constants = {column: "NULL" for column in node.columns if column not in groups.columns}
         constants |= {column: str(_compute_grouping(call, key)) for column, call in groupings.items()}
         branches.append(Map(inputs=(groups,), columns=node.columns, traits=node.traits, computed=constants))
-    return Union(inputs=tuple(branches), columns=node.columns, traits=node.traits)
+    return tuple(branches)
 
 
 def _parse_calls(node: Recompute) -> dict[str, Tree]:

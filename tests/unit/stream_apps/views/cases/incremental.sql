@@ -21,3 +21,8 @@ SELECT site, sum(x) AS s, avg(y) AS a FROM (SELECT *, (n - 4) * 2000000000000000
 SELECT id, count(*) AS c, sum(n) AS s FROM orders o LEFT JOIN readings r ON o.meter = r.meter AND amount > 0 GROUP BY ALL; -- exchange total exchange join total exchange merge
 SELECT id, count(*) AS c, max(n) AS m FROM readings r LEFT JOIN orders o ON o.meter = r.meter AND n > 2 GROUP BY ALL; -- total exchange exchange join total exchange merge
 SELECT meter, t FROM readings QUALIFY dense_rank() OVER (PARTITION BY site, t::DATE ORDER BY n) <= 2; -- exchange top
+SELECT site, meter, grouping(site, meter) AS g, count(DISTINCT n) AS d, max(power) AS p FROM readings GROUP BY ROLLUP (site, meter); -- total exchange total exchange total total exchange merge total exchange total exchange total total exchange merge exchange total total total merge exchange
+SELECT t::DATE AS day, site, count(DISTINCT meter) FILTER (n > 2) AS d, count(*) AS c FROM readings GROUP BY day, ROLLUP (site); -- total total exchange merge total total exchange merge exchange
+SELECT d, rank() OVER (ORDER BY w) AS r FROM (SELECT count(DISTINCT amount) AS d, count(DISTINCT id) AS w FROM orders GROUP BY CUBE (meter, weight)); -- total exchange total total exchange total total exchange merge total exchange total total exchange total total exchange merge exchange total exchange total total exchange total total exchange merge exchange total exchange total total exchange total total exchange merge exchange ranking
+SELECT t, n FROM readings QUALIFY dense_rank() OVER (ORDER BY n DESC) <= 2; -- top exchange top
+SELECT t, rank() OVER (ORDER BY power) AS r FROM readings ORDER BY power, t LIMIT 4; -- top exchange top top
