@@ -9,6 +9,7 @@ from fluvial.plan.steps import Step
 from fluvial.stream_apps.isolation.stopwatch import Stopwatch
 from fluvial.stream_apps.isolation.suspended import Pause, SuspendedOperator
 from fluvial.stream_apps.left_out import Components
+from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator
 
 
@@ -61,6 +62,9 @@ class Branch:
         unseen = len(records) - int(records.offset.searchsorted(self.next_offset))
         self.records += unseen
         self.dead_lettered += unseen - len(flow.batch) + sum(len(rejection.offsets) for rejection in flow.rejections)
+        if flow.batch.unpacked is not None:  # their contents count instead of the packs
+            self.records += sum(map(len, flow.slots)) - int((flow.batch.kind == EVENT).sum())
+            self.dead_lettered += len(flow.batch.unpacked.list_errors(flow.slots))
         self.next_offset = records.next_offset
         if len(records):
             self.newest_record_ms = int(records.timestamp[-1])

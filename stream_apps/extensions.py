@@ -39,6 +39,9 @@ class WorkerExtension:
     def on_batch(self, state: PartitionState) -> None:
         """Note that a partition has processed a batch. Its output is among the unfinished tasks."""
 
+    def on_barriers(self) -> None:
+        """Note that Kafka has acknowledged barriers of this worker."""
+
     def on_skipped(self, state: PartitionState) -> None:
         """Note that a partition has passed over deleted records."""
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from fluvial.errors import CheckpointError
-from fluvial.formats.columnar.records import Mask
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.plan.digests import SELECT_OF
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.checkpoints.keys import DIVISION
@@ -23,6 +23,8 @@ from fluvial.transport.gaps import MissingOffsetsError
 # Followed by the name of a view: that of its former version, which runs while the view is rebuilt.
 FORMER_PREFIX = "former:"
 _NO_OFFSETS = np.zeros(0, np.int64)
+# Routed records are named by their offset in the table's topic times this, plus their partition.
+_ORIGIN_PARTITIONS = 1 << 16
 
 
 def seed_name(topic: str, number: int = 0) -> str:
@@ -94,9 +96,10 @@ class StageRebuilds:
         self.deployment = deployment
         self._place = f"{plan.topic}[{partition}]"
         self._partition = partition
+        self._is_routed = plan.is_routed
         self._erased = erased.get((plan.topic, partition), _NO_OFFSETS)
         self._skipped_by_views = {
-            name: (skipped_by_views or {}).get(name, NOTHING_ERASED).get((plan.topic, partition), _NO_OFFSETS)
+            name: _list_skipped((skipped_by_views or {}).get(name, NOTHING_ERASED), plan, partition)
             for name in plan.erasing_steps
         }
         self._has_sql_steps = bool(plan.erasing_steps)
@@ -218,17 +221,20 @@ class StageRebuilds:
             if other in skipped and generation == self.generation(other):
                 skipped[view] = np.intersect1d(skipped[view], skipped[other])
 
-    def skip_same_events(self, table: str, view: str, first_offset: int) -> bool:
-        """Return whether a table and a view ignore the same erased records from an offset on."""
+    def skip_same_events(self, table: str, view: str, first_offset: int, origin_offsets: Sequence[int] = ()) -> bool:
+        """Return whether a table and a view ignore the same erased records from an offset on, or from some origin offsets."""
         of_table = self._skipped_by_views[table]
         of_view = self._skipped_by_views[view]
+        if self._is_routed:
+            offsets, partitions = np.divmod(np.setxor1d(of_table, of_view), _ORIGIN_PARTITIONS)
+            return bool((offsets < np.take([*origin_offsets, 0], partitions, mode="clip")).all())
         return np.array_equal(of_table[of_table >= first_offset], of_view[of_view >= first_offset])
 
     def skip_old_events(self, operator: str, batch: StageBatch) -> StageBatch:
         """Mark what a rebuild must not read again as filtered: erased records, and events before its horizon."""
         if operator in self._skipped_by_views:
             offsets = self._skipped_by_views[operator]
-            return _filter_events(batch, np.isin(batch.offset, offsets)) if len(offsets) else batch
+            return _filter_erased(batch, offsets) if len(offsets) else batch
         if not len(batch) or not self.is_rereading(operator, int(batch.offset[0])):
             return batch
         rebuild = self._rereading[operator]
@@ -236,6 +242,22 @@ class StageRebuilds:
         if rebuild.horizon is not None:
             is_skipped |= batch.events.longs(self._event_time).values < rebuild.horizon.skipped_before
         return _filter_events(batch, is_skipped & (batch.offset < rebuild.end_offsets[self._partition]))
+
+
+def _list_skipped(erased: ErasedOffsets, plan: TopicPlan, partition: int) -> I64:
+    if not plan.is_routed:
+        return erased.get((plan.topic, partition), _NO_OFFSETS)
+    own = {number: offsets for (topic, number), offsets in erased.items() if topic == plan.origin_topic}
+    return np.concatenate([_NO_OFFSETS, *(offsets * _ORIGIN_PARTITIONS + number for number, offsets in own.items())])
+
+
+def _filter_erased(batch: StageBatch, erased: I64) -> StageBatch:
+    if (unpacked := batch.unpacked) is None:
+        return _filter_events(batch, np.isin(batch.offset, erased))
+    entries = unpacked.packed.entries
+    is_erased = np.isin(entries["offset"] * _ORIGIN_PARTITIONS + entries["partition"], erased)
+    events = _filter_erased(unpacked.batch, unpacked.packed.records.offset[is_erased])
+    return replace(batch, unpacked=replace(unpacked, batch=events))
 
 
 def _filter_events(batch: StageBatch, is_chosen: Mask) -> StageBatch:

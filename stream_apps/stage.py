@@ -3,13 +3,13 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 
 from fluvial.diagnostics.metrics import LEFT_OUT, MetricSpec
 from fluvial.errors import CheckpointError
-from fluvial.formats.columnar.records import EventColumns, RecordColumns, RowError, before_offset
+from fluvial.formats.columnar.records import I64, RecordColumns, RowError, before_offset
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings
@@ -18,7 +18,7 @@ from fluvial.stream_apps.checkpoints.keys import DIVISION, SHARES_BLOCKS
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer
 from fluvial.stream_apps.isolation.stopwatch import StepInterruptedError, Stopwatch
 from fluvial.stream_apps.isolation.suspended import Pause, can_pause
-from fluvial.stream_apps.operators.batch import EVENT, StageBatch, take_batch
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch, Unpacked, take_batch
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import (
     Flow,
@@ -33,8 +33,8 @@ from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, co
 from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.stage_state import BranchCodec
 from fluvial.stream_apps.usage import USAGE
-from fluvial.stream_apps.validation import Rejection, validate_records
-from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
+from fluvial.stream_apps.validation import EventDecoder, Rejection, decode_and_validate
+from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines, packed_dead_letters
 from fluvial.transport.deployment import DeploymentRecord
 
 if TYPE_CHECKING:
@@ -44,12 +44,6 @@ if TYPE_CHECKING:
 __all__ = ["Branch", "EventDecoder", "PartitionStage"]
 
 _Operator = TypeVar("_Operator", bound=Operator)
-
-
-class EventDecoder(Protocol):
-    """A decoder of a topic's events."""
-
-    def decode(self, records: RecordColumns) -> EventColumns: ...
 
 
 class PartitionStage:
@@ -216,10 +210,9 @@ class PartitionStage:
 
     def validate(self, records: RecordColumns) -> tuple[StageBatch, list[RowError]]:
         """Return the valid ticks and events, and an error for each other record. Safe to call while records are processed."""
-        events = self._decoder.decode(records)
-        return validate_records(
+        return decode_and_validate(
             records,
-            events,
+            self._decoder,
             self.plan,
             max_ahead_ms=self.max_ahead_ms,
             upstream_partitions=self._context.upstream_partitions,
@@ -245,8 +238,11 @@ class PartitionStage:
         early = self._validated_ahead.pop(records.next_offset, None)
         batch, errors = early[1] if early and early[0] is records else self.validate(records)
         errors = [error for error in errors if records.offset[error.row] >= live_offset]
-        self._limit.note(records.topic, records.partition, len(records), np.array([e.row for e in errors], np.int64))
-        self.records += int((records.offset >= live_offset).sum())
+        self._count_records(records, errors, batch.unpacked)
+        if batch.unpacked is not None and (
+            unrouted := batch.unpacked.packed.unrouted
+        ):  # the backlog is before the router
+            log_end = max(log_end, records.next_offset) + unrouted
         self.ticks += int(((batch.kind != EVENT) & (batch.offset >= live_offset)).sum())
         if self._partitioning is not None:
             self.placement = count_placement(
@@ -256,9 +252,14 @@ class PartitionStage:
                 partition=self.partition,
                 event_time=self.plan.event_time,
             )
-        output = StageOutput(dead=dead_letters(records, errors), records=len(records))
+        output = StageOutput(
+            dead=dead_letters(records, errors),
+            records=len(batch.unpacked.packed.records if batch.unpacked else records),
+        )
         live = [branch for branch in self.branches if branch.next_offset == live_offset]
-        self._run(live, Flow(records, batch, log_end, output))
+        slots = self._run(live, Flow(records, batch, log_end, output))
+        if batch.unpacked is not None:
+            output.dead.extend(packed_dead_letters(batch.unpacked.packed, batch.unpacked.list_errors(slots)))
         if self.stopwatch is not None or self._read_offset:
             self._read_offset = max(live_offset, records.next_offset)
         output.dead.sort(key=lambda letter: letter.fields["offset"])
@@ -267,6 +268,19 @@ class PartitionStage:
         if len(records):
             self.newest_record_ms = int(records.timestamp[-1])
         return output
+
+    def _count_records(self, records: RecordColumns, errors: list[RowError], unpacked: Unpacked | None) -> None:
+        """Count a live batch, also for the limit of dead letters. The contents of packs count in their place."""
+        live_offset = self.live_offset
+        new_count = int((records.offset >= live_offset).sum())
+        if unpacked is not None:
+            new_count += sum(
+                len(pack.entries) - 1 for offset, pack in unpacked.packed.packs.items() if offset >= live_offset
+            )
+            records = unpacked.packed.records
+            errors = unpacked.errors
+        self._limit.note(self.plan.topic, self.partition, len(records), np.array([e.row for e in errors], np.int64))
+        self.records += new_count
 
     def catch_up(self, records: RecordColumns, log_end: int = 0) -> StageOutput:
         """Process the records from `catch_up_offset` on with the branches that are behind; see `process`.
@@ -285,8 +299,8 @@ class PartitionStage:
         self._run(self.branches, Flow(records, self.validate(records)[0], log_end, output))
         return output
 
-    def _run(self, branches: Sequence[Branch], whole: Flow) -> None:
-        """Pass each running branch the records that it has not processed yet."""
+    def _run(self, branches: Sequence[Branch], whole: Flow) -> list[I64]:
+        """Pass each running branch the records that it has not processed yet. Return the `Flow.slots` of all."""
         records = whole.records
         branches = [one for one in branches if one.next_offset < records.next_offset and not one.is_suspended]
         self.join_views()
@@ -301,8 +315,13 @@ class PartitionStage:
             if self._graph is not None:
                 self._graph.process(group, flows, self.stopwatch)
         rejections = [one for branch in branches for one in self._run_branch(branch, flows[branch.head.name])]
-        whole.output.dead.extend(dead_letters(records, list(self._errors_of(records, rejections))))
+        if whole.batch.unpacked is None:
+            whole.output.dead.extend(dead_letters(records, list(self._errors_of(records, rejections))))
+        elif rejections:
+            packed = whole.batch.unpacked.packed
+            whole.output.dead.extend(packed_dead_letters(packed, list(self._errors_of(packed.records, rejections))))
         self.join_views()
+        return [slots for flow in flows.values() for slots in flow.slots]
 
     def _run_branch(self, branch: Branch, flow: Flow) -> list[Rejection]:
         """Return the events that it rejects. With a stopwatch, a view that fails or is interrupted is suspended."""

@@ -1,13 +1,16 @@
 """Which records are valid for every reader of a topic (rules R1 to R3 and R20)."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Protocol
 
 import numpy as np
 
-from fluvial.formats.columnar.records import EARLIEST_MS, I64, EventColumns, Mask, RecordColumns, RowError
-from fluvial.formats.versions import MARK
+from fluvial.formats.columnar.records import EARLIEST_MS, I64, EventColumns, Longs, Mask, RecordColumns, RowError
+from fluvial.formats.packs import TOO_LARGE, VALUE, open_packs
+from fluvial.formats.versions import MARK, PACK
 from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, PARTITION_TICK, StageBatch, take_batch
+from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, PARTITION_TICK, StageBatch, Unpacked, take_batch
 from fluvial.transport.format_header import require_known_records
 from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs
 
@@ -22,6 +25,33 @@ class Rejection:
     offsets: I64
     error_type: str
     message: str
+
+
+class EventDecoder(Protocol):
+    """A decoder of a topic's events."""
+
+    def decode(self, records: RecordColumns) -> EventColumns: ...
+
+
+def decode_and_validate(
+    records: RecordColumns, decoder: EventDecoder, plan: TopicPlan, *, max_ahead_ms: int, upstream_partitions: int
+) -> tuple[StageBatch, list[RowError]]:
+    """Decode a batch, and return what `validate_records` does. For a task topic, the decoder is that of the table."""
+    validate = partial(validate_records, plan=plan, max_ahead_ms=max_ahead_ms, upstream_partitions=upstream_partitions)
+    if not plan.is_routed:
+        return validate(records, decoder.decode(records))
+    require_known_records(records, PACK, records.value.length >= 0)
+    packed, pack_errors = open_packs(records, plan.origin_topic)
+    events = decoder.decode(packed.records)
+    if oversized_rows := np.flatnonzero(packed.entries["lengths"][:, VALUE] == TOO_LARGE).tolist():
+        message = "it is too large for a task topic, or for kafka.max_request_bytes"
+        oversized = [RowError(row, "decode", "RecordTooLarge", message) for row in oversized_rows]
+        events = replace(events, errors=(*oversized, *events.errors))
+    is_pack = records.value.length >= 0
+    is_pack[[error.row for error in pack_errors]] = False
+    packs = EventColumns({plan.event_time: Longs(records.timestamp, is_pack)}, is_pack, tuple(pack_errors))
+    batch, errors = validate(records, packs)
+    return replace(batch, unpacked=Unpacked(packed, *validate(packed.records, events))), errors
 
 
 def validate_records(

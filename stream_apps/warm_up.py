@@ -166,6 +166,8 @@ def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: W
     if any(plan.tables for plan in plans.values()):
         compile_views(settings)
     for topic, plan in plans.items():
+        if catalog.division.is_routed and plan.erasing_steps:  # packs and bundles cannot be made up
+            continue
         schema = schemas[topic]
         try:
             records = _records(plan, schema)

@@ -31,10 +31,10 @@ from fluvial.producers.external.erased_ids import NO_ERASED_IDS, ErasedIdFilter,
 from fluvial.producers.external.fields import VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.tombstones import find_tombstones
-from fluvial.producers.external.truncations import mark_truncations, spread_truncations
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
 from fluvial.settings import Settings
 from fluvial.transport.dead_letters import DeadLetter, dead_letters
+from fluvial.transport.truncations import mark_truncations, spread_truncations
 
 NOT_KEPT = " (the record is not kept here, because its topic has private fields)"
 

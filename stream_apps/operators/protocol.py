@@ -157,6 +157,7 @@ class Flow:
         report_progress: call it between the parts of a long batch, or the worker counts as stalled. It raises an exception if
             the worker has dropped the partition meanwhile.
         computed: what the `Step.graph` has made of the batch for this branch.
+        slots: those of the records that its table has taken from packs. Rejections then have slots too.
     """
 
     records: RecordColumns
@@ -167,6 +168,7 @@ class Flow:
     rejections: list[Rejection] = field(default_factory=list)
     report_progress: Callable[[], None] = ignore_progress
     computed: Any = None
+    slots: list[I64] = field(default_factory=list)
 
     @property
     def is_backlog(self) -> bool:

@@ -129,12 +129,17 @@ class ViewDeployment:
 
 @contextmanager
 def deployed_views(
-    cluster: Settings, folder: Path, sql: str, *declarations: str, partitions: int | None = 2
+    cluster: Settings,
+    folder: Path,
+    sql: str,
+    *declarations: str,
+    partitions: int | None = 2,
+    parallelism: int | None = None,
 ) -> Iterator[ViewDeployment]:
     """Provide a deployment of just ``folder / "views.sql"``, and perhaps further declarations."""
     path = folder / "views.sql"
     path.write_text(sql)
-    worker = {"declarations": ",".join([*declarations, str(path)]), "shipped": False}
+    worker = {"declarations": ",".join([*declarations, str(path)]), "shipped": False, "parallelism": parallelism}
     kafka = {} if partitions is DEFAULT_PARTITIONS else {"partitions": partitions}
     with separate_deployment(configured(cluster, kafka=kafka, worker=worker), "views") as settings:
         commands = Commands(environment(settings), folder)

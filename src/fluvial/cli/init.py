@@ -71,6 +71,7 @@ def init(
     Example: fluvial init
     """
     from fluvial.operations.provision.deployment import provision
+    from fluvial.operations.provision.divisions import settle_division
     from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
     from fluvial.operations.snapshots.records import record_first_declarations
     from fluvial.settings import merge_settings
@@ -87,7 +88,9 @@ def init(
         _print_rights(settings, needed, output)
         return
     try_user_code(catalog)
-    kafka = with_kept_partitions(settings, catalog).kafka
+    kept_settings = with_kept_partitions(settings, catalog)
+    catalog = settle_division(kept_settings, catalog)
+    kafka = kept_settings.kafka
     report = provision(kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
     created = _create_rights(settings, needed) if needed else ""
     if output == "json":

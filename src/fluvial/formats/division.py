@@ -1,6 +1,27 @@
 """How the keys of tables and views are divided among tasks."""
 
+import zlib
 from dataclasses import dataclass
+from typing import Any
+
+# The *slot* of a routed record is the offset of its pack, followed by so many bits for its index in that.
+SLOT_BITS = 12
+MAX_PACK_BYTES = 8 << 20
+# The records of task topics.
+PACK_SCHEMA: dict[str, Any] = {
+    "type": "record",
+    "name": "Pack",
+    "namespace": "fluvial",
+    "fields": [
+        {"name": "generation", "type": "long", "doc": "A table ignores the packs of other generations of routers."},
+        {"name": "origin_id", "type": "string", "doc": "Kafka's id of the table's topic, or empty."},
+        {"name": "unrouted", "type": "long", "doc": "How many offsets the router was behind."},
+        {"name": "first_offsets", "type": "bytes", "doc": "Where it begins in each partition; little-endian int64."},
+        {"name": "next_offsets", "type": "bytes", "doc": "Where it ends in each partition."},
+        {"name": "entries", "type": "bytes", "doc": "The origin, time and lengths of each record."},
+        {"name": "contents", "type": "bytes", "doc": "The key, value and headers of each record."},
+    ],
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +42,15 @@ class Division:
     def is_routed(self) -> bool:
         """Whether routers copy the records of tables into task topics."""
         return self.number > 0
+
+    @property
+    def slot_bits(self) -> int:
+        """By how much an offset is shifted to give its first slot. In division 0, slots are offsets."""
+        return SLOT_BITS if self.is_routed else 0
+
+    def choose_router_task(self, task_topic: str) -> int:
+        """Return the task whose worker runs the router. It must not depend on the other tables that a worker declares."""
+        return zlib.crc32(task_topic.encode()) % self.tasks
 
     def name_task_topic(self, table_topic: str) -> str:
         """Return the topic in whose partitions a table is stored."""

@@ -22,6 +22,7 @@ from fluvial.library.services import catch_up, run_services
 from fluvial.library.threads import run_in_own_loop
 from fluvial.operations.provision import ProvisioningReport
 from fluvial.operations.provision.deployment import provision
+from fluvial.operations.provision.divisions import settle_division
 from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
 from fluvial.serving.freshness import wait_for_views
 from fluvial.serving.query import TimeRange, describe_table, plan, read
@@ -277,13 +278,12 @@ class Fluvial:
         try_user_code(self.catalog)
         settings = with_kept_partitions(self.settings, self.catalog)
         with _provisioning:
-            report = provision(
-                settings.kafka, settings.registry, settings.cassandra, settings.worker.group, self.catalog
-            )
+            catalog = settle_division(settings, self.catalog)
+            report = provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
         with self._connecting:
             if self._session is not None:  # it would learn of the new tables only seconds later
                 self._session.cluster.refresh_schema_metadata()
-        check_new_views(settings, self.catalog)
+        check_new_views(settings, catalog)
         return report
 
     def _ensure_session(self) -> Any:

@@ -11,7 +11,7 @@ from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.division import Division
+from fluvial.formats.division import PACK_SCHEMA, Division
 from fluvial.plan.drafts import GraphDraft
 from fluvial.plan.planner import GRAPH_PASSES
 from fluvial.plan.plans import TopicPlan, plan_topics
@@ -126,6 +126,7 @@ class Catalog:
         catalog._newest = self._newest and self._newest.with_division(division)
         versions = (version for view in catalog.newest.views for version in view.versions)
         catalog._schemas = self._schemas | {view.shuffle_topic: view.shuffle_schema for view in versions}
+        catalog._schemas |= {table.task_topic: self._schemas[table.topic] for table in catalog.tables.values()}
         return catalog
 
     @property
@@ -201,8 +202,8 @@ class Catalog:
 
     def external_topics(self, names: str = "") -> tuple[Topic, ...]:
         """Return the event topics with a ``source`` that these pipelines (see `select`) read."""
-        plans = self.plans(names)
-        return tuple(topic for name, topic in self.event_topics.items() if topic.source and name in plans)
+        origins = {plan.origin_topic for plan in self.plans(names).values()}
+        return tuple(topic for name, topic in self.event_topics.items() if topic.source and name in origins)
 
     @cached_property
     def changing_topics(self) -> frozenset[str]:
@@ -220,7 +221,12 @@ class Catalog:
         """The Avro schema of every topic that a worker reads, by topic."""
         of_views = [topic for view in self.views for topic in view.topics.values()]
         topics = dict.fromkeys([*self._windowed_topics, *self.event_topics, *of_views])
-        return {topic: self._schemas[topic] for topic in topics}
+        return {topic: self._schemas[topic] for topic in topics} | dict.fromkeys(self.routed_tables, PACK_SCHEMA)
+
+    @property
+    def routed_tables(self) -> Mapping[str, SqlTable]:
+        """The tables by their task topics; none in division 0."""
+        return {table.task_topic: table for table in self.tables.values() if self.division.is_routed}
 
     @cached_property
     def result_schemas(self) -> Mapping[str, dict[str, Any]]:
@@ -239,7 +245,7 @@ class Catalog:
             [KafkaTopic(self.kafka.topic(ALERTS_TOPIC), "alerts", load_schema(ALERT))] if self.alert_sources else []
         )
         late = [KafkaTopic(name + LATE_SUFFIX, "late", load_schema(LATE_EVENT)) for name in self._windowed_topics]
-        names = [topic.name for topic in topics]
+        names = [topic.name for topic in topics if topic.name not in self.routed_tables]
         names += [name + SOURCE_SUFFIX for name, topic in self.event_topics.items() if topic.source]
         dead = [KafkaTopic(name + DEAD_LETTER_SUFFIX, "dead-letter", load_schema(DEAD_LETTER)) for name in names]
         lookups = [KafkaTopic(self.kafka.topic(t.topic), "lookup", version_schema(t)) for t in self.lookups.values()]
@@ -256,7 +262,7 @@ class Catalog:
         return list(dict.fromkeys(topic for p in self.pipelines for topic in p.copy_topics or (p.source,)))
 
     def schema_of(self, topic: str) -> dict[str, Any]:
-        """Return the Avro schema of an event, rekeyed, result or lookup topic.
+        """Return the Avro schema of an event, rekeyed, result or lookup topic. For a task topic, that of the packed records.
 
         Raises:
             SchemaError: the graph has no such topic.

@@ -48,6 +48,17 @@ class TopicPlan:
         """The steps that store its rows."""
         return tuple(step for step in self.steps if isinstance(step, TableStep))
 
+    @cached_property
+    def origin_topic(self) -> str:
+        """The topic from which a router copies its records, or else its own."""
+        tables = [step.table for step in self.tables] + [table for view in self.views for table in view.tables.values()]
+        return next((table.topic for table in tables if table.task_topic == self.topic), self.topic)
+
+    @property
+    def is_routed(self) -> bool:
+        """Whether it is a task topic, whose records are packs."""
+        return self.origin_topic != self.topic
+
     @property
     def erasing_steps(self) -> list[str]:
         """The names of the steps that remove erased rows at a mark in the log."""
@@ -62,7 +73,7 @@ class TopicPlan:
     def keyed_views(self) -> list[PlannedView]:
         """The views that rely on its producers to keep the records of a key in one partition."""
         steps = [step for step in self.steps if isinstance(step, ViewStep) and step.place in step.view.tables]
-        return [step.view for step in steps if step.view.needs_keys_together(step.place)]
+        return [step.view for step in steps if not self.is_routed and step.view.needs_keys_together(step.place)]
 
     @cached_property
     def forwards(self) -> Mapping[str, tuple[PlannedRekey, ...]]:
@@ -108,7 +119,7 @@ class TopicPlan:
     @property
     def dead_letter_topic(self) -> str:
         """The topic of dead letters."""
-        return self.topic + DEAD_LETTER_SUFFIX
+        return self.origin_topic + DEAD_LETTER_SUFFIX
 
     @property
     def rekeyed_topics(self) -> tuple[str, ...]:

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
+from dataclasses import replace
 from functools import partial
 
 from faust.types import TP
@@ -28,6 +29,8 @@ from fluvial.sinks.app import Sink
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
+from fluvial.stream_apps.views.routing.extension import Routers
+from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.views.saved.task import RowSaver
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker
@@ -203,8 +206,8 @@ async def _caught_up(
     # The worker's own position counts, not the committed offsets: with a new generation or pipeline it is behind them.
     wait_for_worker = partial(
         _wait_for_no_lag,
-        partial(progress.positions, settings.worker.group, topics),
-        lambda: {tp: stage.next_offset for tp, stage in worker.stages.items()},
+        partial(_read_worker_positions, settings, progress, worker, topics),
+        partial(_list_worker_offsets, worker),
         "worker",
         report,
         worker.finish,
@@ -241,6 +244,21 @@ async def _caught_up(
         )
     await pipelines.split_watch.check_now()
     log.info("caught up: everything that was in the topics is in Cassandra")
+
+
+def _read_worker_positions(
+    settings: Settings, progress: GroupProgress, worker: Worker, topics: set[str]
+) -> list[GroupPosition]:
+    """Those of a router have its group in the place of the topic, which pipelines may read too."""
+    positions = []
+    for table in (plan.tables[0].table for plan in worker.context.factory.plans.values() if plan.is_routed):
+        group = router_group(settings, table)
+        positions += [replace(at, topic=group) for at in progress.positions(group, [table.topic])]
+    return positions + progress.positions(settings.worker.group, topics)
+
+
+def _list_worker_offsets(worker: Worker) -> dict[TP, int]:
+    return {tp: stage.next_offset for tp, stage in worker.stages.items()} | worker.extension(Routers).list_positions()
 
 
 def _is_correcting_alerts(worker: Worker) -> bool:

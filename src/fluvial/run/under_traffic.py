@@ -15,6 +15,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.tasks.flusher import FLUSH_SECONDS
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
@@ -31,9 +32,8 @@ POLLS_WITH_EVENTS = 3
 async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: Worker, sink: Sink) -> None:
     """Return when the tables have all that follows from the current records, but only if further events arrive."""
     names = settings.worker.pipelines
-    await _wait_for_traffic(
-        settings, worker, [topic for topic, plan in catalog.plans(names).items() if not plan.upstream]
-    )
+    plans = worker.context.factory.plans
+    await _wait_for_traffic(settings, worker, [topic for topic, plan in plans.items() if not plan.upstream])
     log.info("events keep arriving: the run ends when the current ones are in Cassandra")
     sink.expects_more = lambda topic: False
     catalog = await asyncio.to_thread(read_deployed_catalog, settings, catalog, worker.context.factory.deployment)
@@ -56,15 +56,24 @@ async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: W
     await GroupProgress(settings.kafka).wait_for_sink(settings.sink.group, sink.topics, Patience())
 
 
+def _find_origin_offsets(stage: PartitionStage) -> tuple[int, ...]:
+    from fluvial.stream_apps.views.runtime.table_operator import TableOperator  # loads DuckDB and Arrow
+
+    return stage.operators_of(TableOperator)[0].table.history.origin_offsets
+
+
 async def _wait_for_traffic(settings: Settings, worker: Worker, topics: Collection[str]) -> None:
     await worker.assigned.wait()
     await asyncio.sleep(POLL_SECONDS)
-    logs = await asyncio.to_thread(read_logs, settings, topics)
+    origins = {topic: worker.context.plans[topic].origin_topic for topic in topics}
+    logs = await asyncio.to_thread(read_logs, settings, {*topics, *origins.values()})
     ends = {TP(topic, partition): end for topic in logs for partition, end in enumerate(logs[topic].end_offsets)}
     event_counts = set[int]()
     while len(event_counts) <= POLLS_WITH_EVENTS:
         stages = {tp: stage for tp, stage in worker.stages.items() if tp in ends}
-        if all(stage.live_offset >= ends[tp] for tp, stage in stages.items()):
+        origin_offsets = {tp: _find_origin_offsets(stage) for tp, stage in stages.items() if stage.plan.is_routed}
+        has_routed = all(sum(origin_offsets[tp]) >= sum(logs[origins[tp.topic]].end_offsets) for tp in origin_offsets)
+        if has_routed and all(stage.live_offset >= ends[tp] for tp, stage in stages.items()):
             # The ticks include the marks that the run itself writes.
             event_counts.add(sum(stage.records - stage.ticks for stage in stages.values()))
         await asyncio.sleep(POLL_SECONDS)

@@ -49,6 +49,7 @@ from fluvial.stream_apps.views.deployment.shuffle_starts import settle_shuffle_s
 from fluvial.stream_apps.views.rebuild.edits.required_columns import add_required_columns
 from fluvial.stream_apps.views.rebuild.edits.unapplied import UnappliedEdits
 from fluvial.stream_apps.views.rebuild.plan_versions import settle_versions
+from fluvial.stream_apps.views.routing.extension import Routers
 from fluvial.stream_apps.views.saved.task import RowSaver
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.views.scheduling.trimming import TopicTrimmer
@@ -165,6 +166,7 @@ def building_worker(
         services = WorkerServices(
             extensions=(
                 ViewTasks,
+                partial(Routers, settings=settings, registry=registry, gaps=from_available),
                 pipeline_tasks,
                 partial(TopicTrimmer, settings=settings),
                 partial(RowSaver, settings=settings),
@@ -217,6 +219,7 @@ def _new_factory(
     partitions: dict[str, int],
     deployment: DeploymentRecord,
 ) -> StageFactory:
+    origins = {plan.origin_topic for plan in plans.values()}
     return StageFactory(
         settings.worker,
         plans,
@@ -225,7 +228,7 @@ def _new_factory(
         deployment,
         key_fields=key_fields(catalog, plans),
         erased_for_rebuilds=read_erased(settings.kafka, plans) if deployment.rebuilds else NOTHING_ERASED,
-        skipped_by_views=read_skipped_by_views(settings.kafka, plans, view_generations(plans.values(), deployment)),
+        skipped_by_views=read_skipped_by_views(settings.kafka, origins, view_generations(plans.values(), deployment)),
         first_offsets={
             **settle_shuffle_starts(settings, plans, deployment),
             **settle_table_offsets(settings, plans, deployment),

@@ -87,7 +87,8 @@ class Deployment:
 
     def decoder(self, topic: str) -> Decoder:
         """Return a decoder of a topic's records."""
-        return Decoder(self.schemas[topic], self._registered)
+        table = self.catalog.routed_tables.get(topic)
+        return Decoder(self.schemas[table.topic if table else topic], self._registered)
 
     def source(self, topic: str | None) -> str:
         """Return the topic of the events: ``topic``, or the only one.

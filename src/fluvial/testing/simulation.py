@@ -302,7 +302,8 @@ class Simulation:
     def ledgers(self) -> Iterator[tuple[StateId, int, Mapping[str, Mapping[str, int]]]]:
         """Yield the covered offset and the ledger of the newest checkpoint of each partition and generation."""
         generations = range(self.generation + 1)
-        ids = [StateId(t, p, g) for t in self.deployment.plans for p in range(PARTITIONS) for g in generations]
+        counts = {topic: len(self.kafka.topics.get(topic, ())) for topic in self.deployment.plans}
+        ids = [StateId(t, p, g) for t, count in counts.items() for p in range(count) for g in generations]
         read = partial(self.kafka.read, CHECKPOINTS)
         for state_id, (covers, ledger) in CheckpointStore(KAFKA, CHECKPOINTS, PARTITIONS, read).ledgers(ids).items():
             yield state_id, covers, ledger

@@ -3,14 +3,17 @@
 import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fluvial.errors import DeadLetterLimitError
 from fluvial.formats.columnar.records import I64, RecordColumns, RowError
 from fluvial.transport.record_batches import all_headers
+
+if TYPE_CHECKING:
+    from fluvial.formats.packs import PackedRecords
 
 RECENT_RECORDS = 10_000
 # The errors of `report_left_out_row`.
@@ -82,6 +85,13 @@ def dead_letters(records: RecordColumns, errors: list[RowError]) -> list[DeadLet
         }
         out.append(DeadLetter(key, fields))
     return out
+
+
+def packed_dead_letters(packed: "PackedRecords", errors: Sequence[RowError]) -> list[DeadLetter]:
+    """Like `dead_letters`, for records in packs. They name the partitions and offsets in the table's own topic."""
+    records = replace(packed.records, offset=packed.entries["offset"])
+    partitions = packed.entries["partition"]
+    return [dead_letters(replace(records, partition=int(partitions[one.row])), [one])[0] for one in errors]
 
 
 def report_left_out_row(

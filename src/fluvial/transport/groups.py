@@ -9,7 +9,7 @@ import asyncio
 import math
 import re
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
@@ -178,9 +178,9 @@ class CommittedOffsets:
 
     def __init__(self, kafka: KafkaSettings, group: str) -> None:
         self._group = group
-        self._consumer = Consumer(
-            librdkafka_config(kafka) | {"group.id": group, "enable.auto.commit": False, "log_level": 2}
-        )
+        # A commit waits for its coordinator as long as a session would last.
+        options = {"group.id": group, "enable.auto.commit": False, "session.timeout.ms": 6_000, "log_level": 2}
+        self._consumer = Consumer(librdkafka_config(kafka) | options)
 
     def read(self, places: Iterable[PartitionId], timeout_seconds: float) -> dict[PartitionId, int]:
         """Return the committed offset of each (topic, partition) that has one; see `read_commits`."""
@@ -194,6 +194,14 @@ class CommittedOffsets:
         """
         commits = self._fetch(places, timeout_seconds)
         return {(commit.topic, commit.partition): (commit.offset, _read_metadata(commit)) for commit in commits}
+
+    def write(self, topic: str, offsets: Sequence[int], revision: int) -> None:
+        """Commit an offset for each partition of a topic. The group must have no members. Raises like `read_commits`."""
+        commits = [TopicPartition(topic, number, int(offset), f"r{revision};") for number, offset in enumerate(offsets)]
+        with kafka_errors(f"commit the offsets of group {self._group}"):
+            for answer in self._consumer.commit(offsets=commits, asynchronous=False):
+                if answer.error is not None:
+                    raise KafkaException(answer.error)
 
     def _fetch(self, places: Iterable[PartitionId], timeout_seconds: float) -> list[TopicPartition]:
         partitions = [TopicPartition(*place) for place in places]

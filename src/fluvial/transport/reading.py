@@ -111,6 +111,12 @@ class LogReader:
         """Stop reading a partition."""
         self._open.pause(TopicPartition(*place))
 
+    def select(self, places: Iterable[PartitionId]) -> None:
+        """Fetch only some of the started partitions for now. The others keep their positions."""
+        selected = {TopicPartition(*place) for place in places}
+        self._open.pause(*(self._open.assignment() - selected))
+        self._open.resume(*selected)
+
     async def fetch(self, seconds: float, places: Iterable[PartitionId] = ()) -> list[FetchedBatch]:
         """Return the fetched batches, at most one per partition; wait at most ``seconds`` for the first one.
 

@@ -83,6 +83,7 @@ class EpochInput:
         self._dataflow = dataflow
         self.is_local = not view.has_barriers
         self._workspace = workspace
+        self._slot_bits = view.division.slot_bits
         self._is_shuffled = place == SHUFFLE
         senders = {TABLE: 1}
         self._table_channels = frozenset(senders)
@@ -290,7 +291,7 @@ class EpochInput:
 
     def _end_table_epoch(self, epoch: int, batches: Sequence[pa.Table], offset: int) -> None:
         self._pass_rows(batches)
-        next_offset = self._recent.first_offset if self._recent else offset + 1
+        next_offset = self._recent.first_offset >> self._slot_bits if self._recent else offset + 1
         self._aligner.add_barrier(_TABLE_SENDER, EpochEnd(epoch, next_offset))
         self.horizons.end_table_epoch(epoch, next_offset)
 

@@ -11,6 +11,8 @@ from fluvial.transport.record_batches import null_value_longs
 
 # Its value is the retention in ms.
 RETENTION_HEADER = "fluvial-retention"
+# On a mark that a router has forwarded: its broker time in the table's own topic.
+TIME_HEADER = "fluvial-time"
 # Each step rewrites the files that it divides. The horizon takes so many in one retention, but at least one a day.
 STEPS_PER_RETENTION = 24
 
@@ -25,10 +27,11 @@ def read_horizons(records: RecordColumns) -> dict[int, int]:
     """Return the horizons of the expiry marks among some records, by their offsets."""
     retentions = null_value_longs(records, RETENTION_HEADER)
     [rows] = (retentions.valid & (retentions.values > 0)).nonzero()
-    return {
-        int(records.offset[row]): compute_horizon(int(records.timestamp[row]), int(retentions.values[row]))
-        for row in rows
-    }
+    if not len(rows):
+        return {}
+    origin_times = null_value_longs(records, TIME_HEADER)
+    times = np.where(origin_times.valid, origin_times.values, records.timestamp)
+    return {int(records.offset[row]): compute_horizon(int(times[row]), int(retentions.values[row])) for row in rows}
 
 
 def trace_horizon(records: RecordColumns, horizon_ms: int) -> I64:

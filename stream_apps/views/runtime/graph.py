@@ -83,8 +83,9 @@ class ViewGraph(Graph):
         self, table: TableOperator, views: Sequence[ViewOperator], offset: int, report_progress: Callable[[], None]
     ) -> None:
         joining = []
+        origin_offsets = table.table.history.origin_offsets
         for view in views:
-            if not view.shares and self._rebuilds.skip_same_events(table.name, view.name, offset):
+            if not view.shares and self._rebuilds.skip_same_events(table.name, view.name, offset, origin_offsets):
                 if view.has_rows_of(table):
                     joining.append(view)
                 report_progress()  # the comparison may have read all rows

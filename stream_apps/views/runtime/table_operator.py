@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.runtime.table_updates import (
     apply_slices,
     open_table,
     read_as_declared,
-    reject_expired,
+    report_outcomes,
 )
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.lost_files import naming_lost_files
@@ -28,7 +28,7 @@ from fluvial.stream_apps.views.storage.workspace import open_workspace
 
 log = logging.getLogger(__name__)
 
-# An earlier release would bring deleted events back in a rebuild.
+# An earlier release would bring deleted events back in a rebuild, or give new events the ids of stored ones.
 DELETIONS_CHECKPOINT_FORMAT = 6
 
 # Takes an update, and the offset of its last record.
@@ -62,17 +62,17 @@ class TableOperator(Operator):
             ViewResourceError: the disk cannot be used.
         """
         try:
-            with naming_lost_files(self.name, self.table.declared.topic, self.table.partition):
+            with naming_lost_files(self.name, self.table.declared.task_topic, self.table.partition):
                 return [self._note(flow, one) for one in apply_slices(self.table, flow, slices, self.read_events)]
         except ViewResourceError as error:
             table = self.table.declared
-            place = f"{table.topic}[{self.table.partition}]"
+            place = f"{table.task_topic}[{self.table.partition}]"
             raise ViewResourceError(
                 f"cannot store table {table.name} in {place}: {error.message}", hint=error.hint
             ) from None
 
     def _note(self, flow: Flow, update: TableUpdate) -> TableUpdate:
-        reject_expired(flow, update, self.name)
+        report_outcomes(flow, update, self.name)
         if self.observe is not None:
             self.observe(update, int(flow.records.offset[update.records.last_record]))
         if update.before_expiry is not None:
@@ -95,7 +95,7 @@ class TableOperator(Operator):
 
     def summarize(self) -> dict[str, Any]:
         summary: dict[str, Any] = {"history": self.table.history.to_json(), "rows": self.table.count_rows()}
-        if self.table.history.deletions:
+        if self.table.history.deletions or self.table.history.event_base:
             summary[FORMAT_FIELD] = DELETIONS_CHECKPOINT_FORMAT
         if self.table.doubts:
             summary["doubts"] = self.table.doubts

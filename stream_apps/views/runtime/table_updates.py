@@ -5,11 +5,13 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache, partial
 
+import numpy as np
 import pyarrow as pa
 from numpy.lib.stride_tricks import sliding_window_view
 
 from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.protocol import Flow
 from fluvial.stream_apps.validation import Rejection
 from fluvial.stream_apps.views.declare.definitions import SqlTable
@@ -18,7 +20,7 @@ from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.table_schemas import find_event_time
-from fluvial.stream_apps.views.runtime.schedule import BatchSlice, RefreshSchedule
+from fluvial.stream_apps.views.runtime.schedule import BatchSlice, RefreshSchedule, sum_offsets
 from fluvial.stream_apps.views.storage.changes import numbers_of, with_columns
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.segments import Segment
@@ -28,6 +30,7 @@ from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.stream_apps.views.tables.events import EventTable
 from fluvial.stream_apps.views.tables.history import BEFORE_LOG, Period
 from fluvial.stream_apps.views.tables.stored import RECORD_OFFSET, RECORD_TIME, StoredTable
+from fluvial.stream_apps.views.tables.unpacking import accept_packs
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +56,7 @@ class TableUpdate:
         before_expiry: a fork without the expiry, if it ends with a mark that moves the horizon.
         refused_rows: the rows in `Flow.batch` of its events behind the horizon.
         store_changes: returns one segment with the changes for all views; None if each view should store its own columns.
+        slots: if it has packs, those of their new records. All rows of events are then those of `Unpacked.batch`.
     """
 
     records: BatchSlice
@@ -62,6 +66,7 @@ class TableUpdate:
     before_expiry: EventTable | None
     refused_rows: I64
     store_changes: Callable[[], Segment] | None = None
+    slots: I64 | None = None
 
     def open_erased(self) -> pa.Table:
         """Return ``erased``, which must not be None."""
@@ -87,9 +92,11 @@ def apply_slices(
 ) -> Iterator[TableUpdate]:
     """Apply the slices of ``flow.batch``, and yield the outcome of each."""
     fork = None
-    for batch_slice in (_rename_erased_column(table, one) for one in slices):
-        rows, refused_rows = _divide_at_horizon(table, flow, batch_slice.event_rows)
-        changes = _apply_events(table, flow, rows, read_events) if len(rows) else None
+    events = _unpack_flow(flow)
+    for fetched_slice in slices:
+        batch_slice, slots = _unpack_slice(table, flow, _rename_erased_column(table, fetched_slice))
+        rows, refused_rows = _divide_at_horizon(table, events, batch_slice.event_rows)
+        changes = _apply_events(table, events, rows, read_events) if len(rows) else None
         erased = _remove_rows(table, flow, batch_slice)
         before_expiry = None
         if isinstance(table, EventTable) and batch_slice.horizon_ms > table.history.horizon_ms:
@@ -97,8 +104,28 @@ def apply_slices(
             table.expire(batch_slice.horizon_ms)
         if fork is None or changes is not None or batch_slice.erasure is not None or before_expiry is not None:
             fork = table.fork()
-        yield TableUpdate(batch_slice, changes, erased, fork, before_expiry, refused_rows)
+        yield TableUpdate(batch_slice, changes, erased, fork, before_expiry, refused_rows, slots=slots)
         flow.report_progress()
+
+
+def _unpack_flow(flow: Flow) -> Flow:
+    """Return the flow of the table's own records. It shares the rejections."""
+    unpacked = flow.batch.unpacked
+    return flow if unpacked is None else replace(flow, records=unpacked.packed.records, batch=unpacked.batch)
+
+
+def _unpack_slice(table: StoredTable, flow: Flow, batch_slice: BatchSlice) -> tuple[BatchSlice, I64 | None]:
+    """Return a slice with the new events in the place of its packs, and `TableUpdate.slots`."""
+    if (unpacked := flow.batch.unpacked) is None or not len(batch_slice.event_rows):
+        return batch_slice, None
+    slots = accept_packs(table, unpacked.packed, flow.batch.offset[batch_slice.event_rows])
+    batch = unpacked.batch
+    rows = np.arange(*batch.offset.searchsorted([slots[0], slots[-1] + 1])) if len(slots) else slots
+    if not np.array_equal(batch.offset[rows], slots):
+        rows = rows[np.isin(batch.offset[rows], slots)]
+    event_rows = rows[batch.kind[rows] == EVENT]
+    checksum = sum_offsets(batch.offset[event_rows])
+    return replace(batch_slice, event_rows=event_rows, checksum=checksum, filtered=len(rows) - len(event_rows)), slots
 
 
 def share_changes(update: TableUpdate, views: Iterable[PlannedView], workspace: Workspace) -> TableUpdate:
@@ -115,12 +142,15 @@ def share_changes(update: TableUpdate, views: Iterable[PlannedView], workspace: 
     return replace(update, store_changes=store_changes)
 
 
-def reject_expired(flow: Flow, update: TableUpdate, operator_name: str) -> None:
-    """Make the events that a table has refused dead letters, for the table or one of its views."""
+def report_outcomes(flow: Flow, update: TableUpdate, operator_name: str) -> None:
+    """Tell the branch of a table or of one of its views which records it has unpacked, and which events it has refused."""
+    if update.slots is not None:
+        flow.slots.append(update.slots)
     if len(update.refused_rows):
         horizon = iso_from_ms((update.before_expiry or update.table).history.horizon_ms)
         message = f"{update.table.declared.time} is before {horizon}, up to which the table's events have expired"
-        flow.rejections.append(Rejection(operator_name, flow.batch.offset[update.refused_rows], EXPIRED, message))
+        offsets = _unpack_flow(flow).batch.offset[update.refused_rows]
+        flow.rejections.append(Rejection(operator_name, offsets, EXPIRED, message))
 
 
 def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:
@@ -138,11 +168,12 @@ def _remove_rows(table: StoredTable, flow: Flow, batch_slice: BatchSlice) -> pa.
     declared = table.declared
     offset = int(flow.records.offset[batch_slice.last_record])
     if not mark.fits(declared):
-        place = f"{declared.topic}[{table.partition}]@{offset}"
+        place = f"{declared.task_topic}[{table.partition}]@{offset}"
         log.warning("the DELETE at %s is for another declaration of %s, and may miss events", place, declared.name)
     if not isinstance(table, EventTable):
         return None
-    table.history = table.history.with_deletion(BEFORE_LOG if mark.hashed_columns else int(mark.events[0]), offset)
+    first_offset = BEFORE_LOG if mark.hashed_columns else max(table.offset_of(int(mark.events[0])), BEFORE_LOG)
+    table.history = table.history.with_deletion(first_offset, offset)
     return table.delete(partial(mark.matches, declared), mark.find_positions(declared))
 
 
@@ -183,7 +214,10 @@ def _apply_events(table: StoredTable, flow: Flow, rows: I64, read_events: ReadEv
     if declared.retention_ms and not table.history.horizon_ms:
         imported_ms = timestamps[timestamps - times > declared.retention_ms].max(initial=table.history.imported_ms)
         table.history = replace(table.history, imported_ms=int(imported_ms))
-    changes = table.apply(records, accepted_offsets)
+    base = table.history.event_base
+    changes = table.apply(records, accepted_offsets + base if base else accepted_offsets)
+    if base:
+        changes = with_columns(changes, {RECORD_OFFSET: numbers_of(changes, RECORD_OFFSET) - base})
     if declared.primary_key or len(changes) < len(rows):
         timestamps = timestamps[offsets.searchsorted(numbers_of(changes, RECORD_OFFSET))]
     return with_columns(changes, {RECORD_TIME: timestamps})

@@ -34,7 +34,7 @@ from fluvial.stream_apps.views.runtime.outputs import ViewOutputs
 from fluvial.stream_apps.views.runtime.progress import ViewProgress
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
-from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, apply_slices, open_table, reject_expired
+from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, apply_slices, open_table, report_outcomes
 from fluvial.stream_apps.views.runtime.view_runner import Outcome, ViewRunner
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.lost_files import naming_lost_files
@@ -218,7 +218,7 @@ class ViewOperator(Operator):
             self._count_shuffled(flow.batch, outcomes)
         for update in updates:
             self._count_update(update)
-            reject_expired(flow, update, self.name)
+            report_outcomes(flow, update, self.name)
         if any(outcome.has_new_progress for outcome in outcomes.values()):
             with self.measuring(), self._locating_errors():
                 self._publish(flow.output, outcomes)

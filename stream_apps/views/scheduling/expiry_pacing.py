@@ -39,6 +39,7 @@ class ExpiryPacer:
 
     def _mark_table(self, stages: Sequence[PartitionStage], partitions: int, now_ms: int) -> EncodedRecords | None:
         # These load DuckDB and Arrow.
+        from fluvial.stream_apps.views.messages.forwarded_marks import via_router
         from fluvial.stream_apps.views.messages.marks import mark_record
         from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 
@@ -62,7 +63,7 @@ class ExpiryPacer:
         due = [number for number in numbers if self._written_horizons.get((plan.topic, number), 0) < horizon_ms]
         self._written_horizons |= {(plan.topic, number): horizon_ms for number in due}
         marks = [mark_record(plan, number, RETENTION_HEADER, b"%d" % retention_ms) for number in due]
-        return EncodedRecords(plan.topic, marks) if marks else None
+        return via_router(plan, marks) if marks else None
 
     def _must_wait(self, stage: PartitionStage, horizon_ms: int) -> bool:
         """A view that misses a mark can only get the expired events from the log, which Kafka may delete."""

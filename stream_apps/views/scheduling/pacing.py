@@ -187,8 +187,9 @@ class EpochPacer:
         return now >= max(pace.started_at + rest_seconds, pace.finished_at) + (0 if is_leader else FOLLOWER_SECONDS)
 
     def _encode(self, topic: str, generations: Mapping[str, int], epoch: int) -> EncodedRecords:
+        from fluvial.stream_apps.views.messages.forwarded_marks import via_router
         from fluvial.stream_apps.views.messages.marks import refresh_mark  # loads Arrow
 
         plan = self._plans[topic]
         marks = [refresh_mark(plan, partition, generations, epoch) for partition in range(self._partitions[topic])]
-        return EncodedRecords(topic, marks)
+        return via_router(plan, marks)

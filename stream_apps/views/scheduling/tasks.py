@@ -52,7 +52,7 @@ class ViewTasks(WorkerExtension):
     def __init__(self, worker: Worker) -> None:
         self._context = context = worker.context
         self._flusher = worker.flusher
-        self._publish = worker.publishers.publish_and_wait
+        self._publish_and_wait = worker.publishers.publish_and_wait
         self._has_views = any(plan.views for plan in context.factory.plans.values())
         self._cpu_budget = CpuBudget(context.clients.clock, context.clients.process_clock)
         self._early_flush = Trigger(self._flush_early, FLUSH_SECONDS)
@@ -201,6 +201,11 @@ class ViewTasks(WorkerExtension):
         """Begin to publish the barriers that are due. An error stops the worker."""
         if barriers := self._list_barriers(FlushReason.TIMER):
             self._context.start_visit(self._context.list_states()[0], lambda _: self._publish(barriers))
+
+    async def _publish(self, barriers: list[EncodedRecords]) -> None:
+        await self._publish_and_wait(barriers)
+        for extension in self._context.extensions:
+            extension.on_barriers()
 
     def _list_barriers(self, reason: FlushReason) -> list[EncodedRecords]:
         clients = self._context.clients

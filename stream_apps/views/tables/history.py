@@ -12,6 +12,7 @@ from fluvial.transport.deployment import DeploymentRecord
 
 # They are only stored unless they are 0.
 _EXPIRY_FIELDS = ("horizon_ms", "retention_ms", "imported_ms")
+_LOG_FIELDS = ("event_base", "origin_id", "repeated_before", "router_generation")
 # The first offset of a `DeletionSpan` whose mark cannot be repeated, even with the whole log.
 BEFORE_LOG = -1
 # Beyond so many, the oldest spans are united.
@@ -54,6 +55,12 @@ class TableHistory:
         retention_ms: the one with which it was first declared.
         imported_ms: before the first horizon, Kafka's timestamp of the last event that was older than the retention.
         deletions: ascending, disjoint spans that cover all of its deletions. They are only stored if there are any.
+        event_base: is added to the slot of an event to give its number. It exceeds the numbers from earlier logs.
+        origin_offsets: if it is routed, it has all its records before these offsets of the table's topic, by partition.
+            Without any, it begins wherever the next pack does.
+        origin_id: Kafka's id of that topic, once it is known.
+        repeated_before: no pack from this offset on has had repetitions. Like 0, it needs no ``origin_offsets`` to begin at.
+        router_generation: it ignores the packs of other routers.
     """
 
     types: Mapping[str, str] = field(default_factory=dict)
@@ -63,6 +70,23 @@ class TableHistory:
     retention_ms: int = 0
     imported_ms: int = 0
     deletions: tuple[DeletionSpan, ...] = ()
+    event_base: int = 0
+    origin_offsets: tuple[int, ...] = ()
+    origin_id: str = ""
+    repeated_before: int = 0
+    router_generation: int = 0
+
+    def on_new_log(self, event_base: int, origin_offsets: Iterable[int] = ()) -> Self:
+        """Return the history of a table that continues at offset 0 of another log, which lacks its deletion marks."""
+        return replace(
+            self,
+            deletions=(DeletionSpan(BEFORE_LOG, BEFORE_LOG),) if self.deletions else (),
+            event_base=int(event_base),
+            origin_offsets=tuple(map(int, origin_offsets)),
+            origin_id="",
+            repeated_before=0,
+            router_generation=0,
+        )
 
     def with_records(self, period: Period) -> Self:
         """Return the history after further records of the log."""
@@ -98,7 +122,7 @@ class TableHistory:
 
     def to_json(self) -> dict[str, Any]:
         """Return the stored form."""
-        optional = (*_EXPIRY_FIELDS, "deletions")
+        optional = (*_EXPIRY_FIELDS, *_LOG_FIELDS, "deletions", "origin_offsets")
         return {name: value for name, value in asdict(self).items() if value or name not in optional}
 
     @classmethod
@@ -106,7 +130,12 @@ class TableHistory:
         """Return the history whose stored form this is."""
         expiry = (stored.get(name, 0) for name in _EXPIRY_FIELDS)
         history = cls(stored["types"], tuple(map(_read_period, stored["periods"])), stored["missing_records"], *expiry)
-        return replace(history, deletions=tuple(DeletionSpan(**span) for span in stored.get("deletions", ())))
+        return replace(
+            history,
+            deletions=tuple(DeletionSpan(**span) for span in stored.get("deletions", ())),
+            origin_offsets=tuple(stored.get("origin_offsets", ())),
+            **{name: stored[name] for name in _LOG_FIELDS if name in stored},
+        )
 
 
 def find_accepted_retention(table: str, histories: Iterable[TableHistory], deployment: DeploymentRecord) -> int:

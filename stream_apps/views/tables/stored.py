@@ -27,7 +27,7 @@ from fluvial.stream_apps.views.tables.widening import find_type_conflicts
 from fluvial.transport.deployment import APPLY_HINT
 
 KEY_TYPES = {SCOPE: "BIGINT", POSITION: "BIGINT", ID: "BIGINT", SIGN: "TINYINT"}
-# Columns of changes: the offset of the record that has caused one, and its broker time in epoch ms.
+# Columns of changes: the slot of the record that has caused one, and its broker time in epoch ms.
 RECORD_OFFSET = "__record_offset"
 RECORD_TIME = "__record_time"
 # The names of the store with the rows, and of the array with the history.
@@ -95,6 +95,14 @@ class StoredTable(ABC):
         """Like `read_part`, but the files may also decide the order."""
         return self.read_part(number, fields)
 
+    def number_at(self, offset: int) -> int:
+        """Return the least number that an event at an offset of its log can have."""
+        return self.history.event_base + (offset << self.declared.division.slot_bits)
+
+    def offset_of(self, number: int) -> int:
+        """Return the offset of the event with a number. It is negative if that is from an earlier log."""
+        return (number - self.history.event_base) >> self.declared.division.slot_bits
+
     def note_keys(self, rows: pa.Table) -> None:
         """Include the keys of rows in `key_divisor`, before these are stored."""
         if self.declared.key in rows.schema.names:
@@ -118,6 +126,9 @@ class StoredTable(ABC):
     def has_same_rows(self, other: "StoredTable", columns: Sequence[str]) -> bool:
         """Return whether both agree in some columns. It reads only the files that they do not share."""
         if self.history.horizon_ms != other.history.horizon_ms:
+            return False
+        # With other origin offsets, they would take different records from the next packs.
+        if len({(table.history.origin_offsets, table.history.router_generation) for table in (self, other)}) > 1:
             return False
         hidden = [name for name in self._hidden_record_types if name not in CHANGE_TYPES]
         return self.store.has_same_rows(other.store, [*columns, *hidden])

@@ -22,11 +22,14 @@ from cassandra import ConsistencyLevel
 from cassandra.concurrent import execute_concurrent_with_args
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient
+from faust.types import TP
 
 import fluvial
 from fluvial.errors import CheckpointError, FluvialError
 from fluvial.formats.avro.registry import Registry
+from fluvial.formats.division import Division
 from fluvial.operations.provision.deployment import provision
+from fluvial.operations.provision.divisions import settle_division
 from fluvial.operations.rebuild import ChangeError
 from fluvial.plan.graph import Catalog
 from fluvial.run.lifecycle import owns_process, run_apps
@@ -42,11 +45,12 @@ from fluvial.storage.cassandra import connect
 from fluvial.stream_apps.checkpoints.leases import hold_lease
 from fluvial.stream_apps.loading import reload_sql_files
 from fluvial.stream_apps.views.deployment.table_reader import _run_to_end
+from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker
 from fluvial.testing.app import SimulatedApp
 from fluvial.testing.cassandra import ReplicaConditions
-from fluvial.testing.kafka import SimulatedPublisher
+from fluvial.testing.kafka import NetworkConditions, SimulatedPublisher
 from fluvial.testing.loop import NO_PROCESS, Process, Trace, current_process
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import (
@@ -60,6 +64,7 @@ from fluvial.testing.simulation import (
     Simulation,
 )
 from fluvial.transport.clients import Clients
+from fluvial.transport.deployment import deployment_topic, unpack_deployment
 from fluvial.transport.gaps import MissingOffsetsError
 from fluvial.transport.group_members import request_description
 from fluvial.transport.publisher import Publisher
@@ -98,6 +103,9 @@ class DeployedApp(SimulatedApp):
 class SimulatedDeployment(Simulation):
     """Subclasses implement `operate`. A process that starts reads the declarations that are then in ``catalog``."""
 
+    #: The setting with which it is provisioned. Other than `PARTITIONS`, it gives a routed division.
+    parallelism: int | None = None
+
     def __init__(self, plan: Plan, catalog: Catalog, topic: str, trace: Trace, **options: Any) -> None:
         super().__init__(plan, Deployment(catalog), topic, (), trace=trace, **options)
         self.loop._max_steps = MAX_STEPS
@@ -112,8 +120,42 @@ class SimulatedDeployment(Simulation):
         self.registry = kafka_clients.SimulatedRegistry()
         self.cassandra = CqlCassandra(self.loop, self.rng, ReplicaConditions(), (), ConsistencyLevel.LOCAL_QUORUM)
         with self._simulated_clients():
+            if self.parallelism:
+                self.settings = configured(self.settings, worker={"parallelism": self.parallelism})
+                self.kafka.conditions = NetworkConditions()
+                catalog = settle_division(self.settings, catalog)
+                self.kafka.conditions = plan.network_conditions
             provision(self.settings.kafka, self.settings.registry, self.settings.cassandra, WORKERS_GROUP, catalog)
         self.cassandra.conditions = plan.replica_conditions
+
+    @property
+    def division(self) -> Division:
+        """The recorded one."""
+        logs = self.kafka.topics.get(deployment_topic(WORKERS_GROUP), ())
+        values = [record.value for log in logs for record in log.records if record.key == b"deployment"]
+        return unpack_deployment(values[-1], 0).division if values else Division()
+
+    @property
+    def deployment(self) -> Deployment:
+        """The declarations with the topics of the recorded division. Those of ``catalog`` are as they were loaded."""
+        return _divide(self._deployment, self.division) if self.division.is_routed else self._deployment
+
+    @deployment.setter
+    def deployment(self, deployment: Deployment) -> None:
+        self._deployment = deployment
+
+    def list_unrouted(self, ends: dict[TP, int] | None = None) -> list[str]:
+        """Describe the partitions in which a router has not committed some ends, or the present ones."""
+        return [
+            f"the router has not passed {table.topic}[{partition}]"
+            for table in self.deployment.catalog.routed_tables.values()
+            for partition, log in enumerate(self.kafka.topics[table.topic])
+            if self.group(router_group(self.settings, table)).committed.get(TP(table.topic, partition), 0)
+            < (log.end if ends is None else ends.get(TP(table.topic, partition), 0))
+        ]
+
+    def _lagging_partitions(self) -> list[str]:
+        return self.list_unrouted() or super()._lagging_partitions()
 
     def run(self) -> None:
         with self._simulated_clients():
@@ -246,6 +288,11 @@ class SimulatedDeployment(Simulation):
             patch.setattr("fluvial.transport.admin.MANY_TOPICS", 0)
             patch.setattr(asyncio, "run", blocking.wait_for)
             yield
+
+
+@functools.cache
+def _divide(deployment: Deployment, division: Division) -> Deployment:
+    return Deployment(deployment.catalog.with_division(division))
 
 
 @functools.cache

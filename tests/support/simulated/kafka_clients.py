@@ -35,6 +35,7 @@ class Brokers:
         self.topic_ids: dict[str, str] = {}
         self.configs: dict[str, dict[str, str]] = {}
         self._group_names = group_names
+        self.memberless_groups: set[str] = set()
         self._numbers = itertools.count(1)
 
     def create(self, topic: str, partitions: int, config: dict[str, str]) -> None:
@@ -47,7 +48,7 @@ class Brokers:
     def delete(self, topic: str) -> None:
         """Requests in transit still find logs, but their records are gone when the topic is created again."""
         del self.topic_ids[topic]
-        for group in map(self.group, self._group_names):
+        for group in map(self.group, (*self._group_names, *self.memberless_groups)):
             group.committed = {tp: offset for tp, offset in group.committed.items() if tp.topic != topic}
 
     def log(self, topic: str, partition: int) -> Log:
@@ -192,6 +193,15 @@ class SimulatedConsumer:
         metadata = {tp: add_revision("", revisions.get(tp, 0)).rstrip("\0") for tp in partitions}
         return [TopicPartition(*tp, offsets.get(tp, OFFSET_INVALID), metadata[tp]) for tp in partitions]
 
+    def commit(self, offsets, asynchronous):
+        self._brokers.wait_for_answer()
+        group = self._brokers.group(self._group)
+        for commit in offsets:
+            group.committed[TP(commit.topic, commit.partition)] = commit.offset
+            group.revisions[TP(commit.topic, commit.partition)] = int(commit.metadata.strip("r;"))
+        self._brokers.memberless_groups.add(self._group)
+        return offsets
+
     def unassign(self):
         self._messages = iter(())
 
@@ -261,6 +271,7 @@ class SimulatedLogReader:
     def __init__(self, brokers: Brokers, fetching: FetchConditions, settings, topics, **options) -> None:
         self._brokers = brokers
         self._fetching = fetching
+        self._selected = ()
         self._positions = {}
 
     async def __aenter__(self):
@@ -279,7 +290,11 @@ class SimulatedLogReader:
     def stop(self, place):
         self._positions.pop(place, None)
 
+    def select(self, places):
+        self._selected = places
+
     async def fetch(self, seconds, places=()):
+        places = places or self._selected
         await self._request()
         readable = sorted(place for place in self._positions if not places or place in places)
         batches = [self._fetch(*place) for place in readable if self._positions[place] < self._brokers.log(*place).end]

@@ -93,7 +93,7 @@ class SqlDeployment(SimulatedDeployment):
 
     def _install(self, deployment: Deployment) -> None:
         self.deployment = deployment
-        self.catalog = self.deployment.catalog
+        self.catalog = deployment.catalog
         self.written = {result.result_topic: declared_target(result) for result in self.catalog.select_results()}
         self._result_topics.update(self.written)
 
@@ -142,18 +142,24 @@ class SqlDeployment(SimulatedDeployment):
     async def _wait_for_checkpoints(self, absent_views: Collection[str]) -> dict[TP, int]:
         """Return the present end offsets of all topics, once the checkpoints of the other views cover them."""
         self._tick(self.kafka.now_ms)  # so that no older checkpoint does
-        ends = {
+        ends = self._list_ends()
+        await self._wait_until_none(partial(self.list_unrouted, ends))
+        ends |= {tp: end for tp, end in self._list_ends().items() if tp.topic in self.deployment.catalog.routed_tables}
+        await self._wait_until_none(lambda: self._find_unprocessed(ends, absent_views))
+        return ends
+
+    def _list_ends(self) -> dict[TP, int]:
+        return {
             TP(topic, partition): log.end
             for topic in self.brokers.topic_ids
             for partition, log in enumerate(self.kafka.topics[topic])
         }
-        await self._wait_until_none(lambda: self._find_unprocessed(ends, absent_views))
-        return ends
 
     def _find_unprocessed(self, ends: dict[TP, int], absent_views: Collection[str]) -> Iterator[str]:
         checkpoints = list(self.ledgers())
         offsets = {TP(state.topic, state.partition): offset for state, offset, _ in checkpoints}
-        expiring_topics = self.catalog.event_topics.keys() - self.catalog.changing_topics
+        origins = self.catalog.event_topics.keys() - self.catalog.changing_topics
+        expiring_topics = set(map(self.division.name_task_topic, origins))
         for tp, end in ends.items():
             if tp.topic in expiring_topics and offsets.get(tp, 0) < end:
                 yield f"no checkpoint covers {tp.topic}[{tp.partition}]"
@@ -166,7 +172,10 @@ class SqlDeployment(SimulatedDeployment):
 
     def _load_last_two_checkpoints(self, storage: FileStorage) -> Iterator[dict[str, Any]]:
         """Workers keep the older one in case the newer one is damaged."""
-        places = {StateId(topic, number, 0): number for topic in self.deployment.plans for number in range(PARTITIONS)}
+        numbers = range(self.division.tasks or PARTITIONS)
+        places = {
+            StateId(topic, number, 0): number % PARTITIONS for topic in self.deployment.plans for number in numbers
+        }
         hidden_keys = set[bytes]()
 
         def read(spans: Any) -> Iterator[StoredRecord]:

@@ -93,6 +93,11 @@ class Decoder:
         """The column of each field of the reader schema."""
         return self._layout
 
+    @property
+    def reader_schema(self) -> Any:
+        """The schema with which it was created."""
+        return self._reader_schema
+
     def knows_schemas(self, records: RecordColumns) -> bool:
         """Return whether `decode` is sure to need no request to the registry."""
         return self._schemas.are_known(records)

@@ -25,8 +25,8 @@ from fluvial.formats.columnar.hashing import hash_spans
 from fluvial.formats.columnar.records import I64, Mask, RecordColumns, Spans
 from fluvial.producers.external.conversion import EncodedEvents
 from fluvial.producers.external.copier import TRANSACTION_SECONDS
-from fluvial.producers.external.truncations import find_truncations
 from fluvial.storage.duckdb_connections import connect_duckdb
+from fluvial.transport.truncations import find_truncations
 
 MEMORY_LIMIT = "1GB"
 TRANSACTION_MS = int(1_000 * TRANSACTION_SECONDS)

@@ -12,6 +12,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from fluvial.declare.durations import HOUR_MS
 from fluvial.errors import ProvisioningError, SettingsError
+from fluvial.formats.division import MAX_PACK_BYTES, Division
 from fluvial.operations.provision import Finding, SettingDifference, compared_finding
 from fluvial.plan.copy_names import position_topic
 from fluvial.plan.graph import Catalog, Role
@@ -97,6 +98,7 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
         replace(spec, partitions=1, accepts_any_partitions=True) if spec.name in narrow_topics else spec
         for spec in specs
     ]
+    specs = [_fit_division(spec, catalog) for spec in specs]
     checkpoints = {
         "cleanup.policy": "compact",
         "max.message.bytes": str(CHECKPOINT_BYTES),
@@ -111,7 +113,8 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
     specs.append(topic_spec(kafka.topic(f"{worker_group}.checkpoints"), kafka, checkpoints))
     checkpoint_spec = specs[-1]
     # A misspelled name must not create a topic with the default, because the number is hard to change later.
-    names = [topic.name for topic in catalog.topics_of_all_versions if topic.role != "lookup"]
+    known_topics = (*catalog.topics, *catalog.with_division(Division()).topics_of_all_versions)
+    names = [topic.name for topic in known_topics if topic.role != "lookup"]
     if unused := kafka.unused_overrides([*names, checkpoint_spec.name, kafka.topic(DELETIONS)]):
         raise SettingsError(
             f"kafka.topic_partitions: {unused[0]} applies to no topic",
@@ -132,6 +135,19 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
     return (*specs, *(replace(spec, partitions=1) for spec in (*compacted, *lookups, *positions)))
 
 
+def _fit_division(spec: TopicSpec, catalog: Catalog) -> TopicSpec:
+    """The task topics and shuffle topics of a routed division have a partition for each task."""
+    if not catalog.division.is_routed:
+        return spec
+    if spec.name in catalog.routed_tables:
+        config = {**spec.config, "max.message.bytes": str(MAX_PACK_BYTES), "message.timestamp.type": "LogAppendTime"}
+        return replace(spec, partitions=catalog.division.tasks, config=config)
+    if any(spec.name == view.shuffle_topic for view in catalog.views):
+        return replace(spec, partitions=catalog.division.tasks, accepts_any_partitions=False)
+    is_only_routed = spec.name in catalog.event_topics and spec.name not in catalog.plans()
+    return replace(spec, accepts_any_partitions=True) if is_only_routed else spec
+
+
 def _list_sql_topics(catalog: Catalog) -> set[str]:
     """Return the topics that declared tables and views bring along, apart from dead letters."""
     declared_names = {table.name for declaration in catalog.declarations for table in declaration.tables}
@@ -142,6 +158,7 @@ def _list_sql_topics(catalog: Catalog) -> set[str]:
 def required_retentions(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> dict[str, RequiredRetention]:
     """Return what some topics must keep whatever the settings say, by topic."""
     retentions = dict.fromkeys(sorted(catalog.changing_topics), KEEP_ROWS)
+    retentions |= {topic: KEEP_ROWS for topic, table in catalog.routed_tables.items() if table.primary_key}
     if catalog.tables:
         retentions[kafka.topic(f"{worker_group}.checkpoints.segments")] = KEEP_TOMBSTONES
     return retentions

@@ -1,0 +1,61 @@
+"""Marks that must not overtake the records in a table's topic. The router forwards them from its first partition.
+
+There, a mark is wrapped into one header. So all other readers of that topic take it for a tick without effect.
+"""
+
+import json
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from fluvial.formats.columnar.records import RecordColumns
+from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.operators.protocol import EncodedRecords
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.messages.expiry_marks import TIME_HEADER
+from fluvial.stream_apps.views.messages.marks import MARK_KEY, mark_record
+from fluvial.transport.publisher import ProducerRecord
+from fluvial.transport.record_batches import header_value
+
+log = logging.getLogger(__name__)
+
+# Followed by the name of a task topic. The value is a JSON object with ``tasks`` and ``headers``.
+FORWARD_HEADER = "fluvial-forward."
+
+
+@dataclass(frozen=True, slots=True)
+class ForwardedMark:
+    """A mark at an offset of the first partition, as the records for its tasks."""
+
+    offset: int
+    records: list[ProducerRecord]
+
+
+def via_router(plan: TopicPlan, marks: Sequence[ProducerRecord]) -> EncodedRecords:
+    """Return what to publish so that one mark reaches some partitions behind all earlier records of their table."""
+    if not plan.is_routed:
+        return EncodedRecords(plan.topic, list(marks))
+    headers = {name: (value or b"").decode() for name, value in marks[0].headers}
+    wrapped = json.dumps({"tasks": [mark.partition for mark in marks], "headers": headers}, separators=(",", ":"))
+    return EncodedRecords(plan.origin_topic, [mark_record(plan, 0, FORWARD_HEADER + plan.topic, wrapped.encode())])
+
+
+def read_forwarded_marks(records: RecordColumns, table: SqlTable) -> list[ForwardedMark]:
+    """Return the marks for a table's tasks in a batch of its topic."""
+    marks = []
+    for row in np.flatnonzero(records.value.length < 0).tolist() if records.partition == 0 else ():
+        if (wrapped := header_value(records, row, FORWARD_HEADER + table.task_topic)) is None:
+            continue
+        offset = int(records.offset[row])
+        try:
+            fields = json.loads(wrapped)
+            texts = {**fields["headers"], TIME_HEADER: records.timestamp[row]}
+            headers = tuple((name, str(text).encode()) for name, text in texts.items())
+            tasks = sorted(set(map(int, fields["tasks"])).intersection(range(table.division.tasks)))
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+            log.warning("ignoring %s[0]@%d: it is no valid mark", records.topic, offset)
+            continue
+        marks.append(ForwardedMark(offset, [ProducerRecord(MARK_KEY, None, headers, task) for task in tasks]))
+    return marks

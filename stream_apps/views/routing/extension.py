@@ -1,0 +1,193 @@
+"""Runs the router of each table in the worker that has one particular task of it, and commits its position."""
+
+import asyncio
+import copy
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from faust.types import TP
+
+from fluvial.errors import CorruptRecordBatchError, PublishError, TransportError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import RegistryUnavailableError
+from fluvial.plan.plans import TopicPlan
+from fluvial.settings import Settings
+from fluvial.stream_apps.extensions import WorkerExtension
+from fluvial.stream_apps.operators.protocol import EncodedRecords
+from fluvial.stream_apps.partition_state import PartitionState, start_task
+from fluvial.stream_apps.views.routing.positions import router_group
+from fluvial.stream_apps.worker import Worker
+from fluvial.transport.admin import KafkaRequestError
+from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, MissingOffsetsError
+from fluvial.transport.groups import CommittedOffsets
+from fluvial.transport.publisher import ProducerRecord
+from fluvial.transport.reading import is_topic_denied
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.views.routing.router import Router
+
+log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 1.0
+# An unchanged position is committed again: a zombie may have set it back, and Kafka expires old commits.
+RECOMMIT_SECONDS = 5.0
+
+
+class _PartitionLostError(Exception):
+    """Ends a router whose worker no longer has its task."""
+
+
+@dataclass(slots=True)
+class _Running:
+    """A router, the task that it belongs to, and the plan from which it was made."""
+
+    router: "Router"
+    state: PartitionState
+    plan: TopicPlan
+    group: CommittedOffsets
+    tasks: list[asyncio.Task[None]]
+    committed: Sequence[int] = ()
+
+
+class Routers(WorkerExtension):
+    """The routers of one worker. It has none in division 0."""
+
+    def __init__(self, worker: Worker, settings: Settings, registry: Registry, gaps: AcceptedGaps | None) -> None:
+        self._context = worker.context
+        self._publishers = worker.publishers
+        self._settings = settings
+        self._registry = registry
+        # Pipelines on the same topic use up the choices of their own copy.
+        self._accepted_gaps = copy.deepcopy(gaps) or AcceptedGaps()
+        self._running: dict[PartitionState, _Running] = {}
+        self._deliveries: set[asyncio.Task[None]] = set()
+        self._is_registered = False
+
+    async def on_assigned(self) -> None:
+        context = self._context
+        states = [state for state in context.list_states() if self._runs_router(state)]
+        for state, running in list(self._running.items()):
+            is_outdated = state not in states or running.plan is not state.stage.plan
+            if is_outdated or any(task.done() for task in running.tasks):
+                await self._stop(running)
+        if states and not self._is_registered:
+            self._is_registered = True
+            await context.app.add_async_context(self._stopping())
+        for state in states:
+            if state not in self._running:
+                self._start(state)
+
+    def _runs_router(self, state: PartitionState) -> bool:
+        plan = state.stage.plan
+        is_current = plan.is_routed and self._context.factory.plans.get(plan.topic) is not None
+        return is_current and state.stage.partition == plan.tables[0].table.division.choose_router_task(plan.topic)
+
+    def on_barriers(self) -> None:
+        for running in self._running.values():
+            running.router.is_urgent.set()
+
+    def list_positions(self) -> dict[TP, int]:
+        """Return the positions of its routers, by their groups and the partitions."""
+        return {
+            TP(router_group(self._settings, running.router.route.table), partition): offset
+            for running in self._running.values()
+            for partition, offset in enumerate(running.router.position)
+        }
+
+    def _start(self, state: PartitionState) -> None:
+        # These load DuckDB and Arrow.
+        from fluvial.stream_apps.views.routing.router import Route, Router
+        from fluvial.stream_apps.views.runtime.table_operator import TableOperator
+
+        plan = state.stage.plan
+        [operator] = state.stage.operators_of(TableOperator)
+        table = plan.tables[0].table
+        schema = self._context.factory.decoders[plan.topic].reader_schema
+        hint = partial(_describe_choices, table.name)
+        gaps = GapPolicy(self._accepted_gaps, hint=hint, readers=lambda _: [step.owner for step in plan.steps])
+        route = Route(self._settings, self._registry, table, schema, operator.table.history, gaps)
+        router = Router(route, partial(self._publish, state))
+        group = CommittedOffsets(self._settings.kafka, router_group(self._settings, table))
+        running = self._running[state] = _Running(router, state, plan, group, [])
+        for work in (router.run, partial(self._commit_regularly, running)):
+            running.tasks.append(asyncio.create_task(self._context.stop_on_error(partial(self._retry, running, work))))
+
+    async def _retry(self, running: _Running, work: Callable[[], Awaitable[None]]) -> None:
+        """Repeat work while servers are unavailable. Like a partition, it stops the worker if Kafka stalls for too long."""
+        clock = self._context.clients.clock
+        stall_seconds = self._context.factory.settings.stall_seconds
+        failing_since = clock()
+        while True:
+            committed = running.committed
+            started_at = clock()
+            try:
+                with suppress(_PartitionLostError):
+                    await work()
+                return
+            except (TransportError, RegistryUnavailableError) as error:
+                has_worked = running.committed != committed or clock() - started_at > stall_seconds
+                if has_worked or isinstance(error, RegistryUnavailableError):
+                    failing_since = clock()
+                if _is_permanent(error) or clock() - failing_since > stall_seconds:
+                    raise
+                log.warning("the router of %s tries again: %s", running.plan.origin_topic, error)
+            await asyncio.sleep(RETRY_SECONDS)
+
+    def _require_task(self, state: PartitionState) -> None:
+        if self._context.states.get(state.tp) is not state or state.is_revoked or self._context.app.failure is not None:
+            raise _PartitionLostError
+
+    async def _publish(self, state: PartitionState, records: list[ProducerRecord]) -> None:
+        self._require_task(state)
+        publishing = self._publishers.publish_and_wait([EncodedRecords(state.tp.topic, records)])
+        # A cancelled delivery would count as a failure of the worker's publisher.
+        await asyncio.shield(start_task(publishing, self._deliveries))
+
+    async def _commit_regularly(self, running: _Running) -> None:
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(running.router.has_advanced.wait(), RECOMMIT_SECONDS)
+            running.router.has_advanced.clear()
+            await self._commit(running)
+            self._require_task(running.state)
+
+    async def _commit(self, running: _Running) -> None:
+        route = running.router.route
+        if position := running.router.position:
+            await asyncio.to_thread(running.group.write, route.table.topic, position, route.history.router_generation)
+            running.committed = position
+
+    async def _stop(self, running: _Running) -> None:
+        del self._running[running.state]
+        for task in running.tasks:
+            task.cancel()
+        await asyncio.wait(running.tasks)
+        if running.router.position != running.committed and self._context.app.failure is None:
+            with suppress(TransportError):  # the next router repeats more
+                await self._commit(running)
+
+    @asynccontextmanager
+    async def _stopping(self) -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            for running in list(self._running.values()):
+                await self._stop(running)
+
+
+def _is_permanent(error: Exception) -> bool:
+    is_denied = is_topic_denied(error) or (isinstance(error, KafkaRequestError) and error.is_denied)
+    return is_denied or isinstance(error, MissingOffsetsError | PublishError | CorruptRecordBatchError)
+
+
+def _describe_choices(table: str, gaps: Iterable[Gap]) -> str:
+    options = " ".join(f"--from-available {gap.choice}" for gap in gaps)
+    return (
+        f"1. Continue without them, once; the table counts them as missing: fluvial worker {options}. "
+        f"2. Or, if `fluvial archive` has them: `fluvial apply --rebuild {table} --archive DIR`. "
+        "3. Keep records longer than the workers may be down: increase the topic's retention.ms"
+    )

@@ -1,0 +1,184 @@
+"""Merges the partitions of a topic by broker time, and keeps the order within each. Nothing here performs I/O.
+
+A record may leave once no partition can still have an earlier one. For an idle partition, only its end offset shows that:
+whatever is appended after the ends were read is later than all that was fetched before. So no clock is needed.
+
+A copier writes each truncation into all partitions. These copies leave together, after all that precedes any of them.
+"""
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from fluvial.formats.columnar.records import I64, RecordColumns, Spans
+from fluvial.transport.messages import columns_of
+from fluvial.transport.truncations import find_truncations
+
+# About so many records leave at once.
+ROUND_RECORDS = 100_000
+BUFFER_BYTES = 8 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Merged:
+    """Records of several partitions in their common order, and the offsets before which all records have now left."""
+
+    records: RecordColumns
+    partitions: I64
+    next_offsets: I64
+
+
+@dataclass(slots=True)
+class _Piece:
+    """The rows ``begin`` to ``end`` of a batch. ``times`` ascend, and are for the whole batch."""
+
+    records: RecordColumns
+    times: I64
+    begin: int
+    end: int
+    is_truncation: bool = False
+    #: Whether the ends were read after it was fetched.
+    is_confirmed: bool = False
+
+    @property
+    def size_bytes(self) -> float:
+        return self.records.value.buffer.nbytes * (self.end - self.begin) / len(self.records)
+
+
+@dataclass(slots=True)
+class _Queue:
+    fetched_offset: int
+    end_offset: int = 0
+    pieces: deque[_Piece] = field(default_factory=deque)
+
+    @property
+    def next_offset(self) -> int:
+        return int(self.pieces[0].records.offset[self.pieces[0].begin]) if self.pieces else self.fetched_offset
+
+    def list_before_truncation(self) -> list[_Piece]:
+        count = next((number for number, piece in enumerate(self.pieces) if piece.is_truncation), len(self.pieces))
+        return list(self.pieces)[:count]
+
+
+class Merge:
+    """Holds the fetched records of a topic until their turn has come."""
+
+    def __init__(self, topic: str, first_offsets: Sequence[int]) -> None:
+        self._topic = topic
+        self._queues = list(map(_Queue, first_offsets))
+
+    def __bool__(self) -> bool:
+        return any(queue.pieces for queue in self._queues)
+
+    @property
+    def fetched_offsets(self) -> list[int]:
+        """Where the next batch of each partition begins."""
+        return [queue.fetched_offset for queue in self._queues]
+
+    @property
+    def next_offsets(self) -> I64:
+        """The offsets before which all records have left."""
+        return np.array([queue.next_offset for queue in self._queues], np.int64)
+
+    @property
+    def has_confirmed_records(self) -> bool:
+        """Whether it has records that need no newer ends."""
+        return any(queue.pieces[0].is_confirmed for queue in self._queues if queue.pieces)
+
+    def count_unfetched(self) -> int:
+        """Return how many offsets it lacks before the ends."""
+        return sum(max(queue.end_offset - queue.fetched_offset, 0) for queue in self._queues)
+
+    def list_needed_partitions(self) -> list[int]:
+        """Return those to fetch before the next `take`. That keeps at most `BUFFER_BYTES`, and one batch for each partition."""
+        share = BUFFER_BYTES / max(len(self._queues), 1)
+        return [
+            partition
+            for partition, queue in enumerate(self._queues)
+            if queue.fetched_offset < queue.end_offset and sum(piece.size_bytes for piece in queue.pieces) < share
+        ]
+
+    def set_ends(self, end_offsets: Sequence[int]) -> None:
+        """Take ends that were read after all batches so far. There may be new partitions."""
+        self._add_partitions(len(end_offsets))
+        for queue, end_offset in zip(self._queues, end_offsets, strict=False):
+            queue.end_offset = end_offset
+            for piece in queue.pieces:
+                piece.is_confirmed = True
+
+    def add(self, records: RecordColumns) -> None:
+        """Take the next batch of a partition."""
+        self._add_partitions(records.partition + 1)
+        queue = self._queues[records.partition]
+        begin = int(records.offset.searchsorted(queue.fetched_offset))
+        queue.fetched_offset = max(queue.fetched_offset, records.next_offset)
+        # No record has arrived after its successor. One that says so would hold back its partition.
+        times = np.minimum.accumulate(records.timestamp[::-1])[::-1]
+        pieces = []
+        for row in (begin + np.flatnonzero(find_truncations(records.key[begin:]))).tolist():
+            pieces += [_Piece(records, times, begin, row), _Piece(records, times, row, row + 1, is_truncation=True)]
+            begin = row + 1
+        pieces.append(_Piece(records, times, begin, len(records)))
+        for earlier in queue.pieces if len(times) else ():
+            earlier.times = np.minimum(earlier.times, times[0])
+        queue.pieces.extend(piece for piece in pieces if piece.begin < piece.end)
+
+    def _add_partitions(self, count: int) -> None:
+        self._queues += [_Queue(0) for _ in range(len(self._queues), count)]
+
+    def take(self) -> Merged:
+        """Remove and return the records whose turn has come."""
+        ready = [piece for queue in self._queues for piece in queue.list_before_truncation()]
+        limit_ms = self._find_limit(ready)
+        if not ready and limit_ms > -math.inf:
+            return self._merge([queue.pieces.popleft() for queue in self._queues if queue.pieces])
+        leaving = []
+        for piece in ready:
+            end = piece.begin + int(np.count_nonzero(piece.times[piece.begin : piece.end] <= limit_ms))
+            if end > piece.begin:
+                leaving.append(replace(piece, end=end))
+                piece.begin = end
+            if end == piece.end:
+                self._queues[piece.records.partition].pieces.popleft()
+        return self._merge(leaving)
+
+    def _find_limit(self, ready: Sequence[_Piece]) -> float:
+        """Return the time through which no further record can turn up."""
+        pieces = (piece for queue in self._queues for piece in queue.pieces)
+        limits = [max((piece.times[piece.end - 1] for piece in pieces if piece.is_confirmed), default=-math.inf)]
+        limits += [
+            queue.pieces[-1].times[-1] if queue.pieces else -math.inf
+            for queue in self._queues
+            if queue.fetched_offset < queue.end_offset and not any(piece.is_truncation for piece in queue.pieces)
+        ]
+        if sum(piece.end - piece.begin for piece in ready) > ROUND_RECORDS:
+            times = np.concatenate([piece.times[piece.begin : piece.end] for piece in ready])
+            limits.append(np.partition(times, ROUND_RECORDS)[ROUND_RECORDS])
+        return min(limits)
+
+    def _merge(self, pieces: Sequence[_Piece]) -> Merged:
+        if not pieces:
+            return Merged(columns_of(self._topic, 0, (), 0), np.zeros(0, np.int64), self.next_offsets)
+        order = np.argsort(np.concatenate([piece.times[piece.begin : piece.end] for piece in pieces]), kind="stable")
+        counts = [piece.end - piece.begin for piece in pieces]
+        buffers = [piece.records.value.buffer for piece in pieces]
+        buffer = np.concatenate(buffers)
+        shifts = np.repeat(np.cumsum([0, *map(len, buffers[:-1])]), counts)[order]
+        columns = (np.concatenate(parts)[order] for parts in zip(*map(_list_columns, pieces), strict=True))
+        offsets, timestamps, key_starts, key_lengths, value_starts, value_lengths, header_starts = columns
+        keys = Spans(buffer, key_starts + shifts, key_lengths)
+        values = Spans(buffer, value_starts + shifts, value_lengths)
+        header_starts = np.where(header_starts < 0, -1, header_starts + shifts)
+        records = RecordColumns(self._topic, 0, offsets, timestamps, keys, values, header_starts, 0)
+        partitions = np.repeat([piece.records.partition for piece in pieces], counts)[order]
+        return Merged(records, partitions, self.next_offsets)
+
+
+def _list_columns(piece: _Piece) -> list[I64]:
+    records = piece.records
+    spans = (records.key.start, records.key.length, records.value.start, records.value.length)
+    columns = (records.offset, records.timestamp, *spans, records.header_start)
+    return [column[piece.begin : piece.end] for column in columns]

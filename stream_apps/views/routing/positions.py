@@ -1,0 +1,55 @@
+"""The position of a router: the offsets of a table's topic up to which Kafka has acknowledged packs for all tasks.
+
+They are the committed offsets of a consumer group without members, so all tools show its lag. An earlier position only causes
+repetitions. All functions block, and raise `TransportError` if Kafka does not answer.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from itertools import zip_longest
+
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.transport.groups import CommittedOffsets, GroupProgress
+
+ROUTER_INFIX = ".router."
+
+
+def router_group(settings: Settings, table: SqlTable) -> str:
+    """Return the group of a table's router in its division."""
+    return settings.worker.group + ROUTER_INFIX + table.task_topic
+
+
+def set_router_start(settings: Settings, table: SqlTable, offsets: Sequence[int], generation: int = 0) -> None:
+    """Let the routers of a `TableHistory.router_generation` begin at some offsets, by partition."""
+    with closing(CommittedOffsets(settings.kafka, router_group(settings, table))) as group:
+        group.write(table.topic, offsets, generation)
+
+
+def count_unrouted(progress: GroupProgress, settings: Settings, table: SqlTable, ends: Mapping[int, int]) -> int:
+    """Return how many offsets before some ends of a table's topic, by partition, are not yet in its task topic."""
+    if not table.division.is_routed:
+        return 0
+    positions = progress.positions(router_group(settings, table), [table.topic])
+    offsets = {at.partition: at.next_offset for at in positions}
+    return sum(max(end - offsets.get(partition, 0), 0) for partition, end in ends.items())
+
+
+def has_routed(progress: GroupProgress, settings: Settings, table: SqlTable, ends: Mapping[int, int]) -> bool:
+    """Return whether `count_unrouted` is 0."""
+    return not count_unrouted(progress, settings, table, ends)
+
+
+def read_stored_offsets(settings: Settings, table: SqlTable, generation: int) -> list[int]:
+    """Return the origin offsets that the checkpoints of all tasks have passed; none if a task has no checkpoint."""
+    by_task = []
+    for place, manifest in read_newest_manifests(settings).items():
+        component = manifest.values["components"].get(TABLE_PREFIX + table.name)
+        if place.topic == table.task_topic and component is not None:
+            history = TableHistory.from_json(component["history"])
+            if history.origin_offsets and history.router_generation == generation:
+                by_task.append(history.origin_offsets)
+    return list(map(min, zip_longest(*by_task, fillvalue=0))) if len(by_task) == table.division.tasks else []

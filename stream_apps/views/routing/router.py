@@ -1,0 +1,203 @@
+"""The router of one table. In each *round*, it reads the topic's ends, fetches, merges, and publishes a pack for every task."""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from fluvial.diagnostics import failpoints
+from fluvial.errors import CheckpointError, TransportError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.records import I64, RecordColumns
+from fluvial.formats.division import MAX_PACK_BYTES, PACK_SCHEMA
+from fluvial.settings import Settings
+from fluvial.stream_apps.tasks.topic_guard import require_same_shape
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.messages.forwarded_marks import ForwardedMark, read_forwarded_marks
+from fluvial.stream_apps.views.routing.packing import Packer
+from fluvial.stream_apps.views.routing.positions import read_stored_offsets, router_group
+from fluvial.stream_apps.views.routing.reading import MergeReader
+from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.unpacking import pad_offsets
+from fluvial.transport.admin import KafkaAdmin, TopicShape, partitions_of
+from fluvial.transport.deployment import APPLY_HINT
+from fluvial.transport.gaps import Gap, GapPolicy
+from fluvial.transport.groups import GroupProgress
+from fluvial.transport.publisher import ProducerRecord
+
+log = logging.getLogger(__name__)
+
+# Under traffic, records collect for so long, because each round costs every task a batch.
+ROUND_SECONDS = 0.1
+# Without records, it looks for added partitions at this interval.
+IDLE_SECONDS = 2.0
+REQUEST_SECONDS = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """What a router works with. ``schema`` is that of the table, and ``history`` that of one task before the router's start."""
+
+    settings: Settings
+    registry: Registry
+    table: SqlTable
+    schema: Mapping[str, Any]
+    history: TableHistory
+    gaps: GapPolicy
+
+
+class Router:
+    """Copies a table's records to its tasks. ``publish`` must keep their order, and return when Kafka has acknowledged them.
+
+    Attributes:
+        position: see `positions`. Empty until it is known.
+        has_advanced: is set with each new position.
+        is_urgent: set it to end the pause between two rounds.
+        unrouted: how many offsets it was behind in its last round.
+    """
+
+    def __init__(self, route: Route, publish: Callable[[list[ProducerRecord]], Awaitable[None]]) -> None:
+        self.route = route
+        self._publish = publish
+        self._topic = route.table.topic
+        self._admin = KafkaAdmin.connect(route.settings.kafka, REQUEST_SECONDS)
+        self._packer = Packer(route.table, route.schema, route.registry, (), route.history.router_generation)
+        self._packer.origin_id = route.history.origin_id
+        self._packer.max_pack_bytes = min(route.settings.kafka.max_request_bytes, MAX_PACK_BYTES)
+        self._new_marks: list[ForwardedMark] = []
+        # Each with the ends that were read after it was fetched.
+        self._waiting_marks = deque[tuple[ForwardedMark, I64]]()
+        self.position: list[int] = []
+        self.has_advanced = asyncio.Event()
+        self.is_urgent = asyncio.Event()
+        self.unrouted = 0
+
+    async def run(self) -> None:
+        """Route until it is cancelled. It can run again after an error.
+
+        Raises:
+            MissingOffsetsError: Kafka has deleted records that were not routed.
+            CheckpointError: the topic was created again, or has lost its newest records.
+            FluvialError: a server fails.
+        """
+        self._new_marks.clear()
+        self._waiting_marks.clear()
+        needed_offsets, first_offsets = await asyncio.to_thread(self._find_start)
+        # The tasks count what lies between two packs as missing.
+        for offsets in (needed_offsets, first_offsets):
+            self._packer.next_offsets = offsets
+            if not np.array_equal(needed_offsets, first_offsets):
+                await self._publish(self._packer.pack([]))
+        self._note_position()
+        reader = MergeReader(self.route.settings.kafka, self._topic, first_offsets.tolist(), self._collect_marks)
+        async with reader.log:
+            while True:
+                await self._run_round(reader)
+
+    async def _run_round(self, reader: MergeReader) -> None:
+        merge = reader.merge
+        self.is_urgent.clear()
+        await self._read_to_ends(reader)
+        is_idle = not self._waiting_marks and np.array_equal(merge.fetched_offsets, self._packer.next_offsets)
+        if is_idle and not await reader.fetch(range(len(merge.fetched_offsets)), IDLE_SECONDS):
+            return
+        # Only a second look at the ends shows that nothing earlier than the new records is missing.
+        await self._read_to_ends(reader)
+        self.unrouted = merge.count_unfetched()
+        packs = await asyncio.to_thread(lambda: self._packer.pack_merged(merge.take(), self.unrouted))
+        await self._publish([*packs, *self._take_due_marks()])
+        failpoints.hit("router.between-publish-and-commit")
+        self._note_position()
+        if not (self.unrouted or merge.has_confirmed_records or self._new_marks or self._waiting_marks):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.is_urgent.wait(), ROUND_SECONDS)
+
+    async def _read_to_ends(self, reader: MergeReader) -> None:
+        ends = await asyncio.to_thread(self._read_ends)
+        reader.merge.set_ends(ends)
+        self._waiting_marks.extend((mark, np.array(ends)) for mark in self._new_marks)
+        self._new_marks.clear()
+        await reader.fill()
+
+    def _read_ends(self) -> list[int]:
+        """They include open transactions, whose records may be earlier than those that can be read."""
+        if (shape := self._admin.topic_shapes([self._topic]).get(self._topic)) is None:
+            raise TransportError(f"topic {self._topic} does not exist", hint=APPLY_HINT)
+        before = TopicShape(self._packer.origin_id, shape.partitions)
+        require_same_shape(self._topic, before, shape, since=f"table {self.route.table.name} has first read it")
+        self._packer.origin_id = shape.id
+        ends = self._admin.end_offsets(partitions_of({self._topic: shape.partitions}))
+        return [ends[place] for place in sorted(ends)]
+
+    def _collect_marks(self, records: RecordColumns) -> RecordColumns:
+        self._new_marks += read_forwarded_marks(records, self.route.table)
+        return records
+
+    def _take_due_marks(self) -> list[ProducerRecord]:
+        records = []
+        while self._waiting_marks:
+            mark, ends = self._waiting_marks[0]
+            if (self._packer.next_offsets[: len(ends)] < ends).any():
+                break
+            records += mark.records
+            self._waiting_marks.popleft()
+        return records
+
+    def _note_position(self) -> None:
+        position = self._packer.next_offsets.tolist()
+        unsent_marks = [*(mark for mark, _ in self._waiting_marks), *self._new_marks]
+        position[0] = min([position[0], *(mark.offset for mark in unsent_marks)])
+        self.position = position
+        self.has_advanced.set()
+
+    # --- the start
+
+    def _find_start(self) -> tuple[I64, I64]:
+        """Return the offsets from which the tasks may need records, and those from which Kafka has them."""
+        route = self.route
+        generation = route.history.router_generation
+        self._packer.schema_id = route.registry.schema_id(f"{route.table.task_topic}-value", PACK_SCHEMA)
+        self._read_ends()
+        progress = GroupProgress(route.settings.kafka, REQUEST_SECONDS)
+        positions = progress.positions(router_group(route.settings, route.table), [self._topic])
+        log_starts = np.array([at.begin for at in positions], np.int64)
+        commits = [at.committed if at.revision == generation else -1 for at in positions]
+        known: list[Sequence[int]] = [self.position, commits if max(commits, default=-1) >= 0 else []]
+        task_places = partitions_of({route.table.task_topic: route.table.division.tasks})
+        if not any(self._admin.end_offsets(task_places).values()) and not route.history.origin_offsets:
+            known = []  # the commits may be those for a former topic of that name
+        elif (_unite(known, len(positions))[: len(positions)] < log_starts).any() or not any(known):
+            known.append(read_stored_offsets(route.settings, route.table, generation))
+        offsets = _unite(known, len(positions))
+        if any(known):
+            # After the offsets were read: another router may be running.
+            bounds = zip(offsets.tolist(), log_starts.tolist(), self._read_ends(), strict=False)
+            self._require_records([Gap(self._topic, number, *own) for number, own in enumerate(bounds)])
+        return offsets, np.maximum(offsets, pad_offsets(log_starts, len(offsets)))
+
+    def _require_records(self, starts: Sequence[Gap]) -> None:
+        policy = self.route.gaps
+        refused_gaps = []
+        for start in starts:
+            if start.wanted > start.end:
+                raise CheckpointError(str(start), hint=APPLY_HINT)
+            if not start.lost:
+                policy.accepted.settle(start.topic, start.partition)
+            elif policy.accepts(start):
+                log.error("Continuing at offset %d, as requested: %s", start.first, start)
+            else:
+                refused_gaps.append(start)
+        if refused_gaps:
+            raise policy.error(refused_gaps)
+
+
+def _unite(positions: Sequence[Sequence[int]], partitions: int) -> I64:
+    """Return the greatest offset of each partition, and at least 0."""
+    partitions = max([partitions, *map(len, positions)])
+    united: I64 = np.max([pad_offsets(position, partitions) for position in ((), *positions)], axis=0)
+    return united

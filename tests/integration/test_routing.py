@@ -1,0 +1,47 @@
+"""A deployment that begins with ``worker.parallelism``, on real servers."""
+
+import random
+from pathlib import Path
+
+import pytest
+
+from fluvial.formats.division import Division
+from fluvial.settings import Settings
+from fluvial.transport.deployment import read_deployment
+from support.view_deployments import ViewDeployment, deployed_views
+from support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+SQL = """
+CREATE TABLE customers (customer VARCHAR PRIMARY KEY, city VARCHAR NOT NULL);
+CREATE TABLE orders (customer VARCHAR NOT NULL, amount INTEGER NOT NULL, note VARCHAR) WITH (key = 'customer');
+CREATE MATERIALIZED VIEW spent AS SELECT customer, sum(amount)::BIGINT AS total FROM orders GROUP BY customer;
+CREATE MATERIALIZED VIEW sales AS
+SELECT city, sum(amount)::BIGINT AS total FROM orders JOIN customers USING (customer) GROUP BY city;
+"""
+
+
+def publish(views: ViewDeployment, rng: random.Random) -> None:
+    names = [f"c{number}" for number in range(30)]
+    views.publish("customers", [{"customer": name, "city": rng.choice("ABCD")} for name in names])
+    views.publish("orders", [{"customer": rng.choice(names), "amount": amount, "note": ""} for amount in range(200)])
+
+
+@pytest.mark.extended
+def test_tasks_do_not_depend_on_partitions(cluster_settings: Settings, tmp_path: Path) -> None:
+    rng = random.Random(1)
+    with deployed_views(cluster_settings, tmp_path, SQL, parallelism=4) as views:
+        assert read_deployment(views.settings).division == Division(1, 4)
+        publish(views, rng)
+        views.publish("orders", [{"customer": "c1", "amount": 7, "note": rng.randbytes(440_000).hex()}])
+        views.catch_up()
+        assert views.differences() == {}
+
+        with views.commands.started("run"):
+            publish(views, rng)
+            until(lambda: not views.differences(), 120)
+            views.add_partition([table.topic for table in views.catalog.tables.values()])
+            publish(views, rng)
+            until(lambda: not views.differences(), 120)
+        views.commands.run("init")
