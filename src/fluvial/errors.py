@@ -108,6 +108,10 @@ class LostStateError(LostFileError):
         self.owner = owner
 
 
+class MoveError(FluvialError):
+    """The state of a table or view cannot be divided among other tasks."""
+
+
 class StaleViewError(FluvialError):
     """A view has not got the acknowledged events within a reader's time limit."""
 

@@ -95,6 +95,7 @@ class Dataflow:
         status: that of all runners together.
         reads_table: whether a node needs the table's rows. Otherwise, the view only reads them through other views.
         memory_mb: the limit that decides which groups are too large. Only marks change it, so it follows from the log.
+        untracked_oversized: see `RunnerTraits.tracks_oversized`.
     """
 
     def __init__(
@@ -126,7 +127,7 @@ class Dataflow:
         self.reads_table = bool(self._scans)
         self._pending_purges: set[int] = set()  # the nodes that purges have reached
         self.memory_mb = INITIAL_MEMORY_MB
-        self._untracked_oversized = 0
+        self.untracked_oversized = 0
         self._usage = defaultdict[int, Usage](Usage)
         self.status = Status()
         self._statuses = dict.fromkeys(self.runners, self.status)
@@ -231,12 +232,12 @@ class Dataflow:
             self._usage[number].cpu_seconds += read_cpu_seconds() - started
             self.update_statuses([number])
             if not runner.traits.tracks_oversized:
-                self._untracked_oversized += sum(failure.is_oversized for failure in failures[earlier_failures:])
+                self.untracked_oversized += sum(failure.is_oversized for failure in failures[earlier_failures:])
             if output is not None and len(output):
                 self._usage[number].changed_rows += len(output)
                 changes[number] = output
                 for exchange in edges.exchanges:
-                    refreshed.exchanged[exchange] = _identify_sent(self._view.exchanges[exchange], output)
+                    refreshed.exchanged[exchange] = identify_sent(self._view.exchanges[exchange], output)
         refreshed.last_changes = changes.get(len(self._view.nodes) - 1)
         return refreshed
 
@@ -366,7 +367,7 @@ class Dataflow:
 
     def count_oversized(self) -> int:
         """Return how many rows and groups are left out because they exceed a limit."""
-        return self.status.oversized + self._untracked_oversized
+        return self.status.oversized + self.untracked_oversized
 
     def list_stores(self) -> dict[int, Sequence[Store]]:
         """Return the stores of the nodes that have any, with those of their frozen states."""
@@ -387,7 +388,7 @@ class Dataflow:
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        state: State = {"limits": np.array(StoredLimits(self.memory_mb, self._untracked_oversized), np.int64)}
+        state: State = {"limits": np.array(StoredLimits(self.memory_mb, self.untracked_oversized), np.int64)}
         for number, runner in self.runners.items():
             state |= encode_node(number, runner.state())
         return self.inbox.state() | state | {"purges": np.array(sorted(self._pending_purges), np.int64)}
@@ -397,14 +398,15 @@ class Dataflow:
         self.inbox.restore(arrays)
         self._pending_purges = set(arrays["purges"].tolist())
         limits = StoredLimits(*arrays["limits"].tolist())
-        self._untracked_oversized = limits.untracked_oversized
+        self.untracked_oversized = limits.untracked_oversized
         self.set_memory(limits.memory_mb)
         for number, runner in self.runners.items():
             runner.restore(decode_node(number, arrays))
         self.update_statuses(self.runners)
 
 
-def _identify_sent(exchange: Exchange, changes: pa.Table) -> pa.Table:
+def identify_sent(exchange: Exchange, changes: pa.Table) -> pa.Table:
+    """Return the input of an exchange with the ids that its receivers get."""
     return with_columns(changes, {ID: hash_rows(changes, [ID, *exchange.key])}) if exchange.adds_key_to_ids else changes
 
 

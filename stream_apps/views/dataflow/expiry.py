@@ -37,8 +37,8 @@ class NodeExpiry:
         self._place = place
         self._dataflow = dataflow
         self._workspace = workspace
-        self._horizons: dict[str, int] = {}  # those that the nodes have applied, by table
-        self._frozen: dict[int, FrozenState] = {}  # by the numbers of their nodes
+        self.horizons: dict[str, int] = {}  # those that the nodes have applied, by table
+        self.frozen: dict[int, FrozenState] = {}  # by the numbers of their nodes
         # What a node that has begun with a frozen state has yet to pass on: those rows, and then their changes.
         self._inherited: dict[int, ChangeQueue] = {}
 
@@ -47,21 +47,22 @@ class NodeExpiry:
         steps = list_first_steps(self._view)
         return {self._view.nodes.index(step.node): step for step in steps if step.scan.table == self._place}
 
-    def _open_frozen(self, number: int) -> FrozenState:
-        if number not in self._frozen:
+    def open_frozen(self, number: int) -> FrozenState:
+        """Return the frozen state of a first step. It begins empty."""
+        if number not in self.frozen:
             step = self._first_steps[number]
-            frozen = self._frozen[number] = FrozenState(
+            frozen = self.frozen[number] = FrozenState(
                 step, self._workspace, self._dataflow.partition, self._dataflow.homes
             )
             queue = self._inherited[number] = ChangeQueue(self._workspace, [ID, SIGN, *step.node.columns])
             runners = self._dataflow.runners
-            runners[number] = FirstStepRunner(runners[number], frozen, queue, self._horizons)
-        return self._frozen[number]
+            runners[number] = FirstStepRunner(runners[number], frozen, queue, self.horizons)
+        return self.frozen[number]
 
     def inherit(self, horizon_ms: int, states: Mapping[str, Arrays]) -> None:
         """Let new nodes begin with the frozen states that there are at the table's horizon, by the digests of their steps."""
         for number, step in self._first_steps.items():
-            frozen = self._open_frozen(number)
+            frozen = self.open_frozen(number)
             if step.digest not in states:
                 bounds = Completeness(step.plan, {self._place: horizon_ms}, {}, horizon_ms).bounds[step.node]
                 frozen.complete_from = next(iter((bounds or {}).values()), None)
@@ -73,7 +74,7 @@ class NodeExpiry:
             for rows in frozen.runner.stores[-1].scan():
                 queue.append(rows)
                 queue.spill()
-        self._dataflow.update_statuses(self._frozen)
+        self._dataflow.update_statuses(self.frozen)
 
     def freeze(self, table: EventTable, horizon_ms: int, report_progress: Callable[[], None]) -> None:
         """Add the events that a table is about to drop to the frozen states."""
@@ -85,52 +86,52 @@ class NodeExpiry:
 
         for number in self._first_steps:
             # A step whose checkpoint had no frozen state has missed events. A rebuild must not take it for complete.
-            if number in self._frozen or not table.history.horizon_ms:
-                self._open_frozen(number).add_events(read_events(), self._dataflow.memory_mb)
+            if number in self.frozen or not table.history.horizon_ms:
+                self.open_frozen(number).add_events(read_events(), self._dataflow.memory_mb)
 
     def erase_frozen(self, mark: ErasureMark | DeletionMark, removals: pa.Table) -> None:
         """Apply a mark, which has removed these rows from the table, to the frozen states."""
-        for frozen in self._frozen.values():
+        for frozen in self.frozen.values():
             frozen.erase(mark, removals)
-        self._dataflow.update_statuses(self._frozen)
+        self._dataflow.update_statuses(self.frozen)
 
     def expire(self, horizons: Mapping[str, int], clock_ms: int, declared_views: Sequence[PlannedView]) -> None:
         """Drop what no later change can reach, at the end of an epoch. The declared views only matter to rebuilds."""
-        if horizons == self._horizons:
+        if horizons == self.horizons:
             return
-        self._horizons.clear()  # the runners of first steps share it
-        self._horizons.update(horizons)
+        self.horizons.clear()  # the runners of first steps share it
+        self.horizons.update(horizons)
         frontiers = Frontiers(self._view, horizons, clock_ms)
         for runner in self._dataflow.runners.values():
             runner.unwrap().expire(frontiers)
-        for frozen in self._frozen.values():
+        for frozen in self.frozen.values():
             if (cutoffs := frontiers.cutoffs.get(frozen.step.node)) is not None:
                 is_lasting = frozen.step.digest in list_lasting_totals(declared_views)
                 frozen.expire(replace(cutoffs, output=None) if is_lasting else cutoffs)
 
     def describe_frozen(self) -> dict[str, State]:
         """Return what each frozen state lacks, by the digest of its step, in the order of the nodes."""
-        return {one.step.digest: one.describe_completeness() for _, one in sorted(self._frozen.items())}
+        return {one.step.digest: one.describe_completeness() for _, one in sorted(self.frozen.items())}
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
-        state: State = {f"horizon.{table}": np.array([time], np.int64) for table, time in self._horizons.items()}
-        for number, frozen in self._frozen.items():
+        state: State = {f"horizon.{table}": np.array([time], np.int64) for table, time in self.horizons.items()}
+        for number, frozen in self.frozen.items():
             state |= with_prefix(f"{FROZEN}.{number}.{frozen.step.digest}", frozen.state())
             state |= with_prefix(f"inherited.{number}", self._inherited[number].state())
         return state
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self._horizons |= {table: int(times[0]) for table, times in part_of("horizon", arrays).items()}
+        self.horizons |= {table: int(times[0]) for table, times in part_of("horizon", arrays).items()}
         for number, step in self._first_steps.items() if part_of(FROZEN, arrays) else ():
             stored_states = (
                 part_of(f"{FROZEN}.{number}.{digest}", arrays) for digest in list_stored_forms(step.digest)
             )
             if frozen_arrays := next(filter(None, stored_states), None):
-                self._open_frozen(number).restore(frozen_arrays)
+                self.open_frozen(number).restore(frozen_arrays)
                 self._inherited[number].restore(part_of(f"inherited.{number}", arrays))
-        self._dataflow.update_statuses(self._frozen)
+        self._dataflow.update_statuses(self.frozen)
 
 
 class FirstStepRunner(RunnerWrapper):

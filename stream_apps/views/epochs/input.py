@@ -252,6 +252,14 @@ class EpochInput:
         else:
             self._admit(sender.channel, entry)
 
+    def queue_changes(self, sender: Sender, stream: pa.Buffer) -> None:
+        """Take changes that no log has. They are admitted in portions, and ahead of the next messages of their sender."""
+        self._aligner.append(sender, Segment(self._workspace, stream, is_brief=True))
+
+    def request_epoch(self) -> None:
+        """Be dirty until the next epoch ends, even without changes."""
+        self._is_epoch_open = True
+
     def _admit(self, channel: int, entry: Segment | Purge) -> None:
         if isinstance(entry, Purge):
             self._dataflow.purge(channel)

@@ -4,7 +4,7 @@ A *sweep* visits these rows, a portion at each refresh. Changes wait meanwhile, 
 """
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import numpy as np
 import pyarrow as pa
@@ -73,6 +73,14 @@ class ClockFilterRunner(NodeRunner):
     def status(self) -> Status:
         is_dirty = bool(self._waiting) or self._clock.time_ms != self._clock.target_ms
         return Status(is_dirty=is_dirty, is_behind=is_dirty, clock_due_ms=self._due_ms)
+
+    @property
+    def time_ms(self) -> int:
+        """The time at which its last sweep has ended."""
+        return self._clock.time_ms
+
+    def adopt_times(self, other: Self) -> None:
+        self._clock = _Clock(target_ms=other.time_ms, time_ms=other.time_ms, sweep_ms=other.time_ms)
 
     def set_clock(self, time_ms: int) -> None:
         self._clock = self._clock._replace(target_ms=time_ms)

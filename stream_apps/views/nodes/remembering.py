@@ -6,6 +6,7 @@ amount in a total for ever.
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Self
 
 import numpy as np
 import pyarrow as pa
@@ -97,6 +98,9 @@ class FunctionMapRunner(MapRunner):
             if cutoff > -LAST:
                 has_expired |= positions_of(rows, Access(position=column)) < cutoff
         return has_expired
+
+    def adopt_times(self, other: Self) -> None:
+        self._cutoffs = other._cutoffs
 
     def expire(self, frontiers: Frontiers) -> None:
         """Drop the answers for the rows outside of the bounds that all future changes of the input meet."""

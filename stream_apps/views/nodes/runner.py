@@ -123,6 +123,9 @@ class NodeRunner:
     def adopt_failures(self, other: Self, scopes: I64) -> None:
         """Note what the same node of another partition has left out of some scopes, whose rows have moved here."""
 
+    def adopt_times(self, other: Self) -> None:
+        """Take over how far the clock or the expiry has brought the same node of another partition."""
+
     def expire(self, frontiers: Frontiers) -> None:
         """Drop the stored rows that no later change can reach. It must not be dirty."""
         if self.stores and (cutoffs := frontiers.cutoffs.get(self._node)) is not None:

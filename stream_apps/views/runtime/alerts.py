@@ -7,7 +7,7 @@ slow worker reads that mark. Their rows are *deferred*: they fire afterwards, an
 
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -16,7 +16,7 @@ import pyarrow as pa
 from fluvial.declare.alerts import SUPPRESSED
 from fluvial.declare.durations import HOUR_MS
 from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import Column
+from fluvial.formats.columnar.records import I64, Column
 from fluvial.stream_apps.checkpoints.chunked_dict import ChunkedDict, join_blocks
 from fluvial.stream_apps.checkpoints.snapshots import State, blocks_of
 from fluvial.stream_apps.operators.protocol import Arrays
@@ -94,6 +94,25 @@ class ViewAlerts:
         for identity in changed:
             self._update_pending(identity)
         self._observed_before = offset + 1
+
+    def hand_over(self, heirs: Sequence["ViewAlerts"], choose_heirs: Callable[[Sequence[str]], I64]) -> None:
+        """Add all that it knows of each key to the alerts of another partition."""
+        identities = [
+            identity for entries in (self._rows, self._active, self._deferred) for identity, _ in entries.items()
+        ]
+        numbers = choose_heirs([key for key, _ in identities]).tolist()
+        for identity, number in zip(identities, numbers, strict=True):
+            heir = heirs[number]
+            if identity in self._rows:
+                heir._rows[identity] = self._rows[identity]
+            if identity in self._active:
+                heir._active[identity] = self._active[identity]
+            if identity in self._deferred:
+                heir._deferred[identity] = self._deferred[identity]
+            heir._update_pending(identity)
+        for heir in heirs:
+            heir.has_begun |= self.has_begun
+            heir._has_replaced_predecessor |= self._has_replaced_predecessor
 
     def forget_offsets(self) -> None:
         """Continue at the start of another log."""

@@ -71,6 +71,7 @@ class ViewOperator(Operator):
         table: that of the `TableOperator` if it `shares` that, or else a copy. None in a shuffle topic.
         runners: those of the views that it reads, each after its inputs, and then its own. Other views may have them too.
         paid_runners: those that count in its metrics. Each counts for one view.
+        counts: its records by their outcomes.
     """
 
     runner_class = ViewRunner
@@ -105,7 +106,7 @@ class ViewOperator(Operator):
         self._meter = context.usage.meters.setdefault(view.name, ViewMeter(view.digest, context.generation, steps))
         self.outputs = ViewOutputs(step, context, self._meter.total)
         self._marks = MarkRequests(step, context)
-        self._counts = Counter[str]()
+        self.counts = Counter[str]()
         self._newest_event_ms = 0
         self._update_progress()
 
@@ -265,13 +266,13 @@ class ViewOperator(Operator):
 
     def _count_update(self, update: TableUpdate) -> None:
         records = update.records
-        self._counts["ticks"] += records.ticks
-        self._counts["filtered"] += records.filtered
+        self.counts["ticks"] += records.ticks
+        self.counts["filtered"] += records.filtered
         if update.changes is not None:
             self._newest_event_ms = records.newest_ms
             events = len(records.event_rows) - len(update.refused_rows)
             aggregated = events if update.table.declared.primary_key else len(update.changes)
-            self._counts.update(aggregated=aggregated, duplicates=events - aggregated)
+            self.counts.update(aggregated=aggregated, duplicates=events - aggregated)
         if update.erased is not None:
             self._differs_from = -1  # the erased rows may have been the difference
 
@@ -280,7 +281,7 @@ class ViewOperator(Operator):
         new = len({row for outcome in outcomes.values() for row in outcome.new_rows})
         ticks = int(np.count_nonzero((batch.kind != EVENT) & (batch.kind != FILTERED)))
         filtered = len(batch) - ticks - own
-        self._counts.update(ticks=ticks, aggregated=new, duplicates=own - new, filtered=filtered)
+        self.counts.update(ticks=ticks, aggregated=new, duplicates=own - new, filtered=filtered)
 
     def _update_progress(self) -> None:
         dirty = [runner for runner in self.runners if runner.is_dirty]
@@ -292,7 +293,7 @@ class ViewOperator(Operator):
         """Return the outcomes. No event is late for a view; ``holds_rows`` is 1 while it has dirty rows or pending alerts."""
         if self._step.is_former:
             return None
-        counts = {outcome: self._counts[outcome] for outcome in (*_OUTCOMES, "late")}
+        counts = {outcome: self.counts[outcome] for outcome in (*_OUTCOMES, "late")}
         if oversized := sum(runner.dataflow.count_oversized() for runner in self.runners):
             counts["oversized"] = oversized
         offsets = self._marks.list_unpublished_offsets(self.runners)
@@ -326,7 +327,7 @@ class ViewOperator(Operator):
         self._meter.total.state_bytes = self._measure_stores()
         for number, stores in own.dataflow.list_stores().items():
             self._meter.steps[number].state_bytes = sum(store.size_bytes for store in stores)
-        counts = StoredCounts(own.schedule.unrefreshed_bytes, **{name: self._counts[name] for name in _OUTCOMES})
+        counts = StoredCounts(own.schedule.unrefreshed_bytes, **{name: self.counts[name] for name in _OUTCOMES})
         state: State = {"counts": np.array(counts, np.int64), **own.state()}
         if self.table is not None and not self.shares:
             state |= with_prefix(SOURCE, self.table.state())
@@ -353,7 +354,7 @@ class ViewOperator(Operator):
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
         counts = StoredCounts(*arrays["counts"].tolist())
-        self._counts = Counter({name: getattr(counts, name) for name in _OUTCOMES})
+        self.counts = Counter({name: getattr(counts, name) for name in _OUTCOMES})
         [self._differs_from] = map(int, arrays.get("differs_from", [-1]))
         with self._locating_errors():
             states = split_runners(self.view, self.view.topics[self._step.place], self._context.generation, arrays)

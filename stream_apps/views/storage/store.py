@@ -149,6 +149,16 @@ class Store:
         return self._list.runs
 
     @property
+    def workspace(self) -> Workspace:
+        """The one that has its segments."""
+        return self._workspace
+
+    @property
+    def is_by_time(self) -> bool:
+        """Whether most reads skip its older runs by their positions."""
+        return self._is_by_time
+
+    @property
     def segments(self) -> list[Segment]:
         """All segments. Safe to read during a write."""
         return [page.segment for page in list_pages(self._list.runs[:])]
@@ -294,6 +304,21 @@ class Store:
         fork._list = self._list.fork()
         fork._long_merge = None
         return fork
+
+    def take_runs(self, other: "Store") -> None:
+        """Become a `fork` of a store with the same schema."""
+        self._list = other._list.fork()
+        self._long_merge = None
+
+    def replace_runs(self, first: int, end: int, runs: Iterable[pa.Table]) -> None:
+        """Replace the runs ``first`` to ``end`` − 1 by some consolidated changes, and merge nothing."""
+        self._list.replace_runs(first, end, [Run(self._cut(changes)) for changes in runs])
+        self._long_merge = None
+
+    def count_sealed_runs(self, rows: pa.Table) -> int:
+        """Return how many runs of the size to be sealed some rows can fill."""
+        by_rows = len(rows) // (self._policy.sealed_scale * SEALED_ROWS)
+        return max(by_rows, int(self._format.measure(rows) / self._policy.sealed_bytes))
 
     def has_same_rows(self, other: "Store", columns: Sequence[str]) -> bool:
         """Return whether the rows of both have the same checksum in some columns. Shared segments are not read."""

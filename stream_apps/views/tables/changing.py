@@ -41,7 +41,7 @@ HIDDEN_COUNT = "hidden_rows"
 class ChangingTable(StoredTable):
     """Its files have removals and replaced versions until they are merged."""
 
-    # How many rows of the store are hidden. None while unknown: rows of 0.3 get there without `_write`.
+    # How many rows of the store are hidden. None while unknown: rows of 0.3 get there without `write_versions`.
     _hidden_count: int | None = None
 
     @property
@@ -56,15 +56,15 @@ class ChangingTable(StoredTable):
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
         self.note_keys(records)
-        return self._without_deleted(self._replace_versions(with_sign(records, ADDED), offsets)).drop_columns(
+        return self.select_visible(self._replace_versions(with_sign(records, ADDED), offsets)).drop_columns(
             [SCOPE, POSITION]
         )
 
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
         erased = [take_rows(rows, find_erased(rows)) for rows in self.store.scan()]
-        changes = self._write(with_sign(pa.concat_tables([self.store.empty, *erased]), REMOVED))
+        changes = self.write_versions(with_sign(pa.concat_tables([self.store.empty, *erased]), REMOVED))
         self.store.purge()
-        return self._without_deleted(changes).drop_columns([SCOPE, POSITION])
+        return self.select_visible(changes).drop_columns([SCOPE, POSITION])
 
     def count_rows(self) -> int:
         if not self.store.runs:
@@ -94,13 +94,13 @@ class ChangingTable(StoredTable):
     def read_part(self, number: int, fields: Sequence[str] | None = None) -> pa.Table:
         begin, end = self._list_bounds()[number : number + 2]
         rows = pa.concat_tables([self.store.empty, *self.store.scan((begin, end))])
-        rows = self._without_deleted(rows)
+        rows = self.select_visible(rows)
         return rows.drop_columns([SCOPE, POSITION]) if fields is None else rows.select([ID, SIGN, *fields])
 
     def look_up(self, scopes: I64) -> pa.Table:
         """Return the rows whose primary keys have some ascending hashes."""
         positions = np.zeros_like(scopes)
-        return self._without_deleted(self.store.read(Regions(scopes, positions, positions)))
+        return self.select_visible(self.store.read(Regions(scopes, positions, positions)))
 
     def _list_bounds(self) -> list[Key | None]:
         """Return where the files of the largest run begin. Keys are hashes, so the other runs are spread alike."""
@@ -117,7 +117,7 @@ class ChangingTable(StoredTable):
         if table.has_change_data:
             if table.division.is_routed:
                 records = self._keep_stored_ids(records, self.store.read(regions))
-            return pa.concat_tables(ChangeApplier(self.store, self._write).apply(records, offsets))
+            return pa.concat_tables(ChangeApplier(self.store, self.write_versions).apply(records, offsets))
         stored = self.store.read(regions)
         if table.division.is_routed:
             records = self._keep_stored_ids(records, stored)
@@ -131,9 +131,9 @@ class ChangingTable(StoredTable):
         if may_have_doubts(versions):
             is_last_of_key = np.roll(previous < 0, -1)
             final_rows = with_doubts(take_rows(states, is_last_of_key), versions, causes)
-            self._write(pa.concat_tables([with_sign(stored, REMOVED), final_rows]))
+            self.write_versions(pa.concat_tables([with_sign(stored, REMOVED), final_rows]))
         else:
-            self._write(changes)
+            self.write_versions(changes)
         return changes
 
     def _keep_stored_ids(self, records: pa.Table, stored: pa.Table) -> pa.Table:
@@ -153,7 +153,8 @@ class ChangingTable(StoredTable):
             matches = np.where(matches == ABSENT, index.find(scopes, np.zeros_like(ids)), matches)
         return with_columns(records, {ID: np.where(matches == ABSENT, ids, former_ids[matches])})
 
-    def _write(self, changes: pa.Table) -> pa.Table:
+    def write_versions(self, changes: pa.Table) -> pa.Table:
+        """Apply changes that have the columns of the store, and return them consolidated."""
         if not self.store.runs:
             self._hidden_count = 0
         net_changes = self.store.write(changes)
@@ -184,7 +185,8 @@ class ChangingTable(StoredTable):
         """Return how many hidden rows some changes add."""
         return int(pc.sum(changes[SIGN].filter(self._find_hidden(changes)), min_count=0).as_py())
 
-    def _without_deleted(self, changes: pa.Table) -> pa.Table:
+    def select_visible(self, changes: pa.Table) -> pa.Table:
+        """Return the changes of the store that views see."""
         hidden = [*self._hidden_record_types, *(STATE_TYPES if self.declared.has_change_data else ())]
         return changes.drop_columns(hidden).filter(pc.invert(self._find_hidden(changes)))
 

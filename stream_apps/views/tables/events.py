@@ -19,6 +19,7 @@ from fluvial.stream_apps.views.storage.changes import (
     ADDED,
     REMOVED,
     is_among_sorted,
+    keys_of,
     numbers_of,
     take_rows,
     with_columns,
@@ -146,8 +147,8 @@ class EventTable(StoredTable):
     def _find_times(self, events: pa.Table) -> I64:
         return positions_of(events, Access(position=self.declared.time))
 
-    def _index_new_events(self, events: pa.Table, index: Store, searched_index: Store | None) -> pa.Table:
-        """Add the events that are no repetitions to an index, and return them."""
+    def derive_index_entries(self, events: pa.Table, index: Store) -> pa.Table:
+        """Return the rows that its index has for some events."""
         table = self.declared
         ids = numbers_of(events, ID)
         identities, has_identity = self._choose_identities(events)
@@ -155,8 +156,14 @@ class EventTable(StoredTable):
         scopes = np.where(has_identity, hash_rows(identities, names), ids)
         # Without the time, 64 bits alone could collide among billions of events.
         positions = self._find_times(events) if index is self.store else hash_rows(identities, names, seed=1) >> 3
+        return match_names(with_columns(events, {SCOPE: scopes, POSITION: positions}), index.schema)
+
+    def _index_new_events(self, events: pa.Table, index: Store, searched_index: Store | None) -> pa.Table:
+        """Add the events that are no repetitions to an index, and return them."""
+        table = self.declared
+        entries = self.derive_index_entries(events, index)
+        scopes, positions, ids = keys_of(entries)
         order = sort_keys((scopes, positions, ids))
-        entries = match_names(with_columns(events, {SCOPE: scopes, POSITION: positions}), index.schema)
         regions = Regions.of_sorted((scopes[order], positions[order], ids))
         compared = table.identity_columns if index is self.store else ()
         columns = [*KEY_COLUMNS, *compared]

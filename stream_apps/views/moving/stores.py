@@ -1,0 +1,122 @@
+"""Divides the rows of a node's stores among tasks, without computing anything."""
+
+import heapq
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.views.moving.differences import divide_rows, read_difference
+from fluvial.stream_apps.views.nodes.reach import BACKWARD
+from fluvial.stream_apps.views.plan.nodes import HOME, ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage.changes import has_removals, is_among, numbers_of, with_columns
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.sections import list_pages
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
+from fluvial.stream_apps.views.storage.workspace import Workspace
+from fluvial.stream_apps.views.tables.stored import KEY_TYPES
+
+# In the place of a task: the rows that would tell have expired, or are removed.
+UNKNOWN = -1
+# Takes stored rows and their former partition, and returns their tasks.
+ChooseTasks = Callable[[pa.Table, int], I64]
+
+
+def find_heir(partition: int, tasks: int) -> int:
+    """Return the task that gets what a former partition has of no particular key."""
+    return partition % tasks
+
+
+@dataclass(frozen=True, slots=True)
+class StoreCopy:
+    """The same rows by former partition and by task. Neither changes any more."""
+
+    sources: Sequence[Store]
+    targets: Sequence[Store]
+
+
+def copy_stores(
+    sources: Sequence[Store], targets: Sequence[Store], choose: ChooseTasks, previous: StoreCopy | None
+) -> StoreCopy | None:
+    """Fill empty targets, and return what the next version can begin with."""
+    copies = [store.fork() for store in (targets if previous is None else previous.targets)]
+    for copy in copies:
+        if not copy.is_by_time:
+            copy.expect_sorted_writes()
+    unplaced_rows = 0
+    for partition, changes in _read_all(sources) if previous is None else _read_changes(previous.sources, sources):
+        tasks = choose(changes, partition)
+        if previous is not None and has_removals(changes) and UNKNOWN in tasks:
+            tasks = _find_holders(copies, changes)
+        is_unknown = tasks == UNKNOWN
+        unplaced_rows += int(numbers_of(changes, SIGN)[is_unknown].sum())
+        for task, rows in divide_rows(changes, np.where(is_unknown, find_heir(partition, len(targets)), tasks)):
+            lacks_home = HOME in copies[task].schema.names and HOME not in rows.schema.names
+            copies[task].write(with_columns(rows, {HOME: np.full(len(rows), partition)}) if lacks_home else rows)
+    for target, copy in zip(targets, copies, strict=True):
+        target.take_runs(copy)
+    # A later version may know the tasks of such rows, and would not see them among its changes.
+    return previous if unplaced_rows else StoreCopy([store.fork() for store in sources], copies)
+
+
+def _read_all(sources: Sequence[Store]) -> Iterator[tuple[int, pa.Table]]:
+    if not sources[0].is_by_time:
+        return ((partition, rows) for partition, store in enumerate(sources) for rows in store.scan())
+    # In the order in which they were written, each new file covers a short time too.
+    pages = ([(partition, page) for page in list_pages(store.runs)] for partition, store in enumerate(sources))
+    by_time = heapq.merge(*pages, key=lambda pair: pair[1].greatest_position)
+    return ((partition, page.open(page.format.names)) for partition, page in by_time)
+
+
+def _read_changes(before: Sequence[Store], after: Sequence[Store]) -> Iterator[tuple[int, pa.Table]]:
+    for partition, versions in enumerate(zip(before, after, strict=True)):
+        yield from ((partition, changes) for changes in read_difference(*versions))
+
+
+def _find_holders(stores: Sequence[Store], rows: pa.Table) -> I64:
+    """Return the number of the store that has each row."""
+    holders = np.full(len(rows), UNKNOWN)
+    regions = Regions.of_rows(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))
+    for number, store in enumerate(stores):
+        holders[is_among(numbers_of(rows, ID), numbers_of(store.read(regions, KEY_COLUMNS), ID))] = number
+    return holders
+
+
+def choose_by_scope(rows: pa.Table, partition: int, inputs: Sequence[tuple[Store, ChooseTasks]]) -> I64:
+    """Return the tasks of rows that lack their key: those of any input rows with the same scopes."""
+    scopes, first_rows, scope_numbers = np.unique(numbers_of(rows, SCOPE), return_index=True, return_inverse=True)
+    positions = numbers_of(rows, POSITION)[first_rows]
+    tasks = np.full(len(scopes), UNKNOWN)
+    # Few files have the same positions.
+    for regions in (Regions(scopes, positions, positions), Regions.of_scopes(scopes)):
+        for store, choose in inputs:
+            if not len(unknown := regions[tasks == UNKNOWN]):
+                break
+            for examples in filter(len, store.read_changes(store.shorten(unknown, 1, BACKWARD), store.schema.names)):
+                tasks[scopes.searchsorted(numbers_of(examples, SCOPE))] = choose(examples, partition)
+    return tasks[scope_numbers]
+
+
+class TaskIndex:
+    """The tasks of rows by their ids, on disk. An entry has the id as its scope, and the task as its position."""
+
+    def __init__(self, workspace: Workspace, previous: "TaskIndex | None") -> None:
+        self._store: Store = Store(workspace, workspace.schema_of(KEY_COLUMNS, KEY_TYPES), is_by_time=False)
+        if previous is not None:
+            self._store.take_runs(previous._store)
+
+    def add_changes(self, portions: Iterable[tuple[int, pa.Table]]) -> None:
+        """Note the changes of rows in their tasks."""
+        for task, rows in portions:
+            keys = {SCOPE: rows[ID], POSITION: np.full(len(rows), task)}
+            self._store.write(with_columns(rows.select([ID, SIGN]), keys))
+
+    def find_tasks(self, ids: I64) -> I64:
+        """Return the task of each id, or `UNKNOWN`."""
+        distinct_ids, numbers = np.unique(ids, return_inverse=True)
+        entries = self._store.read(Regions.of_scopes(distinct_ids))
+        tasks = np.full(len(distinct_ids), UNKNOWN)
+        tasks[distinct_ids.searchsorted(numbers_of(entries, SCOPE))] = numbers_of(entries, POSITION)
+        return tasks[numbers]
