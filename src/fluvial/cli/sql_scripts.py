@@ -55,9 +55,13 @@ class ScriptRunner:
         return self._connections.enter_context(writer)
 
     def _confirm_deletion(self, table: str, count: int) -> None:
+        from fluvial.operations.rebuild.protection import protect_deletion  # slow to import
+
+        # Before the question, whose answer may depend on whether there is a way back.
+        typer.echo(protect_deletion(self._session.settings, table), err=True)
         if not self._session.may_ask:
             return
-        question = f"Delete {count_of(count, 'event')} from {table}? No snapshot or restore can undo this."
+        question = f"Delete {count_of(count, 'event')} from {table}?"
         with suppress(typer.Abort):  # Ctrl-C ends the statement, not the prompt
             if typer.confirm(question, err=True):
                 return

@@ -146,7 +146,7 @@ def _format_time(time_ms: int | None) -> str:
 def restore(
     source: SourceArgument = None,
     snapshot: Annotated[
-        str | None, typer.Option(metavar="ID", help="Undo the changes of declarations since this snapshot.")
+        str | None, typer.Option(metavar="ID", help="Undo the edits and the deletions of events since this snapshot.")
     ] = None,
     incomplete: Annotated[
         bool, typer.Option("--incomplete", help="Go on although records or expired events are lost.")

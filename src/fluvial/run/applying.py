@@ -342,13 +342,16 @@ class Application:
             for topic in (*rekeyed, *(result.result_topic for result in results)):
                 replace_schema(registry, f"{topic}-value", catalog.schema_of(topic))
         self._provision([result.name for result in results])  # first, because CQL files may alter the tables
+        for view in views:
+            self._restore_frozen_rows(view)
         held_views = self._list_held_views()
         self._alter_tables([one.name for one in results if one.name not in held_views], self._plan.dropped_tables)
         self._report(ProgressStep("tables", "ready: as declared"))
 
     def _alter_tables(self, names: Sequence[str], dropped_names: Sequence[str] = ()) -> None:
         for view in self._catalog.views:
-            if view.name in names and self._deployment.rebuilds[view.name].frozen_rows:
+            rebuild = self._deployment.rebuilds[view.name] if view.name in names else None
+            if rebuild and rebuild.frozen_rows and not rebuild.has_restored_rows:
                 self._convert_frozen_rows(view)
         cassandra = self._settings.cassandra
         with cassandra_errors(), connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
@@ -368,6 +371,20 @@ class Application:
             rows = StoredRows(session, s.cassandra.keyspace)
             encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
             yield rows, encoder
+
+    def _restore_frozen_rows(self, view: PlannedView) -> None:
+        """Publish those of a snapshot. Only then may the end of the rebuild delete those of the table."""
+        rebuilds = self._deployment.rebuilds
+        saved = self._plan.restored_rows.get(view.name)
+        if saved is None or rebuilds[view.name].frozen_rows is None:
+            return
+        from fluvial.stream_apps.views.rebuild.old_rows import publish_restored_rows  # loads DuckDB
+        from fluvial.stream_apps.views.saved.history import open_saved_rows
+
+        with self._open_results(view) as (_, encoder), open_saved_rows(self._settings, saved) as parts:
+            asyncio.run(publish_restored_rows(self._settings.kafka, view, self._deployment, parts, encoder))
+        rebuild = replace(rebuilds[view.name], has_restored_rows=True)
+        self._deployment = replace(self._deployment, rebuilds={**rebuilds, view.name: rebuild})
 
     def _convert_frozen_rows(self, view: PlannedView) -> None:
         from fluvial.stream_apps.views.rebuild.edits.view_columns import publish_converted_rows  # loads DuckDB

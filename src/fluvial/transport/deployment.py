@@ -22,6 +22,7 @@ SEEDED_FORMAT = 2
 # Of a record with edits of tables. Version 0.4 must refuse it: it would read their old records under the new declarations,
 # and would store nulls in required columns.
 EDITED_FORMAT = 3
+_EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows"})
 # Of a record with a division. Earlier releases would read the topics of the tables again, without their state.
 DIVIDED_FORMAT = 4
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
@@ -133,6 +134,8 @@ class Rebuild:
             table. 0: there are none.
         frozen_rows: of a view, those that it neither computes nor deletes, because their events have expired.
         edits: of a stored table, those without which its log would give other rows, the oldest first.
+        undone_deletions: of a stored table, the statements whose deletion marks no longer count.
+        has_restored_rows: of a view, whether its frozen rows are published from a snapshot. None of its table's stay then.
     """
 
     digest: str
@@ -156,6 +159,8 @@ class Rebuild:
     seed: int = 0
     frozen_rows: FrozenRows | None = None
     edits: tuple[RecordedEdit, ...] = ()
+    undone_deletions: tuple[str, ...] = ()
+    has_restored_rows: bool = False
 
     def by_topic(self) -> "list[Rebuild]":
         """Return itself for each topic that is read again, with the offsets of that topic."""
@@ -179,7 +184,7 @@ class Rebuild:
     @property
     def differs_from_log(self) -> bool:
         """Whether a stored table has rows that do not follow from the log of their partition, even if that is whole."""
-        return bool(self.keeps_below or self.combines_partitions or self.edits)
+        return bool(self.keeps_below or self.combines_partitions or self.edits or self.undone_deletions)
 
     @property
     def is_unfinished(self) -> bool:
@@ -291,15 +296,16 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
                 stored["format"] = SEEDED_FORMAT
             else:
                 del part["seed"]
-        if not rebuild["edits"]:
-            del rebuild["edits"]
+        for attribute in _EDITED_ATTRIBUTES:
+            if not rebuild[attribute]:
+                del rebuild[attribute]
         if not rebuild["frozen_rows"]:
             del rebuild["frozen_rows"]
         if not rebuild["tables"]:  # version 0.2 rejects attributes that it does not know
             del rebuild["tables"]
     if not deployment.required_columns:
         del stored["required_columns"]
-    if deployment.required_columns or any(rebuild.edits for rebuild in deployment.rebuilds.values()):
+    if deployment.required_columns or any(_EDITED_ATTRIBUTES & one.keys() for one in stored["rebuilds"].values()):
         stored["format"] = EDITED_FORMAT
     if deployment.division.is_routed or deployment.seal:
         stored["format"] = DIVIDED_FORMAT

@@ -73,6 +73,16 @@ class MarkedViews:
     generations: Mapping[str, int]
 
 
+@dataclass(frozen=True, slots=True)
+class AnnouncedDeletion:
+    """A ``DELETE`` of so many events. Its marks have the id ``statement``, and were written after ``time_ms``."""
+
+    statement: str
+    table: str
+    events: int
+    time_ms: int
+
+
 def erased_rows(rows: EventColumns, windows: Sequence[ErasedWindows]) -> Mask:
     """Return which rows of a result topic are erased. Only rows from before an erasure cost more than a comparison."""
     is_erased = np.zeros(len(rows), np.bool_)
@@ -275,15 +285,24 @@ def store_erased(
         _write_entries(kafka, entries)
 
 
-def announce_deletions(kafka: KafkaSettings, topic: str) -> None:
+def announce_deletions(kafka: KafkaSettings, topic: str, deletion: AnnouncedDeletion) -> None:
     """Note that a topic gets deletion marks. The entry has no offsets, which stops 0.4 before it reads that topic. Blocking.
 
     Raises:
         TransportError: Kafka does not accept it.
     """
-    _write_entries(
-        kafka, {f"{topic}|deletions": {FORMAT_FIELD: _DELETIONS_FORMAT, "topic": topic, "has_deletions": True}}
-    )
+    entry = {FORMAT_FIELD: _DELETIONS_FORMAT, "topic": topic, "has_deletions": True, "deletion": asdict(deletion)}
+    _write_entries(kafka, {f"{topic}|deletions|{deletion.statement}": entry})
+
+
+def read_deletions(kafka: KafkaSettings) -> list[AnnouncedDeletion]:
+    """Return those of all tables. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    entries = dict(erased_list(kafka).read_all()).values()
+    return [AnnouncedDeletion(**entry["deletion"]) for entry in entries if "deletion" in entry]
 
 
 def _entry(topic: str, partition: int, generation: int, offsets: I64) -> dict[str, Any]:

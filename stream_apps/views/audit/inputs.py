@@ -20,8 +20,9 @@ from fluvial.stream_apps.views.audit.reference import OFFSET, ViewReference
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_marks
 from fluvial.stream_apps.views.messages.expiry_marks import trace_horizon
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
-from fluvial.transport.deployment import APPLY_HINT
+from fluvial.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.transport.erased import read_erased, without_erased
 
 
@@ -49,6 +50,8 @@ class TableInput:
         )
         self._horizons: dict[int, int] = {}
         self._erased = read_erased(settings.kafka, [table.topic])
+        rebuild = read_deployment(settings).rebuilds.get(TABLE_PREFIX + table.name)
+        self._undone_deletions = rebuild.undone_deletions if rebuild else ()
 
     def find_doubt(self, manifests: Mapping[StateId, Manifest]) -> str | None:
         """Return why its log is not the one that workers have read, if so. ``manifests`` must be older than this object."""
@@ -118,7 +121,11 @@ class TableInput:
                     events = events_to_arrow(self._table, batch.events, rows, schema)
                     events = events.append_column(OFFSET, [batch.offset[rows]])
                     reference.add_records(self._table.name, events, fetched.partition)
-                deletions = {offset: mark for offset, mark in read_deletion_marks(records).items() if offset >= first}
+                deletions = {
+                    offset: mark
+                    for offset, mark in read_deletion_marks(records).items()
+                    if offset >= first and mark.statement not in self._undone_deletions
+                }
                 for offset, mark in deletions.items():
                     if not mark.hashed_columns:  # for these, the auditor turns to the stored rows
                         reference.delete_events(self._table, fetched.partition, mark.events, offset)

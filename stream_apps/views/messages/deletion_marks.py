@@ -6,7 +6,7 @@ to the next. They are named by hashes of their values instead, in every partitio
 
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -109,6 +109,12 @@ def read_deletion_marks(records: RecordColumns) -> dict[int, DeletionMark]:
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
             log.warning("ignoring %s[%d]@%d: it is no valid deletion mark", records.topic, records.partition, offset)
     return marks
+
+
+def list_undone_marks(records: RecordColumns, statements: Collection[str]) -> list[int]:
+    """Return the offsets of the marks of some statements; see `Rebuild.undone_deletions`."""
+    marks = read_deletion_marks(records) if statements else {}
+    return [offset for offset, mark in marks.items() if mark.statement in statements]
 
 
 def _parse_mark(description: bytes, events: bytes) -> DeletionMark:

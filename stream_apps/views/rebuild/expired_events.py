@@ -220,6 +220,10 @@ class ExpiredInput:
             effects.append(f"lack the expired events of {self._events}")
         return effects
 
+    def list_restored_rows(self) -> list[str]:
+        """Like `list_effects`, for an undo."""
+        return [f"take {_describe_rows(self.frozen_rows)} from the snapshot"] if self.frozen_rows else []
+
     def list_losses(self, table: TableChange, describe_count: Callable[[], str] | None = None) -> dict[str, str]:
         """Return each loss of a rebuilt view, and what it needs unless it is accepted. Without that, a confirmation suffices.
 

@@ -173,6 +173,11 @@ class FormerTable:
             return last
         return replace(self.restored.rebuild, earlier_digests=(*last.earlier_digests, last.digest))
 
+    @property
+    def undone_statements(self) -> list[str]:
+        """The deletions that this change takes back."""
+        return [deletion.statement for deletion in self.restored.undone_deletions] if self.restored else []
+
     @cached_property
     def _shapes(self) -> list[Snapshot]:
         """The values that say which topic its rows are of."""

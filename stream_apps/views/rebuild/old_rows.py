@@ -1,11 +1,12 @@
 """After the rebuild of a view, delete the rows that it has not written again."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.columnar.records import Mask
 from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.stored_rows import StoredRows, numbers
 from fluvial.settings import KafkaSettings
@@ -16,7 +17,7 @@ from fluvial.stream_apps.views.read.versions import VERSION
 from fluvial.stream_apps.views.results.layout import EXACT
 from fluvial.stream_apps.views.results.rows import find_expired, restore_rows
 from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
-from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.deployment import DeploymentRecord, FrozenRows
 from fluvial.transport.publisher import Publisher
 
 
@@ -34,15 +35,15 @@ async def delete_old_view_rows(
         QueryError, PublishError: a server does not answer.
     """
     generation = deployment.generation(view.name)
-    frozen = deployment.rebuilds[view.name].frozen_rows
+    rebuild = deployment.rebuilds[view.name]
+    frozen = None if rebuild.has_restored_rows else rebuild.frozen_rows
     layout = view.layout
     deleted = 0
     async with Publisher(kafka) as publisher:
         for rows in stored.scan_view(view.name, layout.cql_types if frozen else ()):
             is_old = numbers(rows, VERSION) <= last_version(generation - 1)
             if frozen is not None:
-                times = restore_rows(layout, rows.select([frozen.column, EXACT]))
-                is_kept = is_old & find_frozen(times, frozen) & ~find_expired(layout, rows, now_ms())
+                is_kept = is_old & _find_lasting(view, rows, frozen)
                 await publish_frozen_rows(
                     publisher, encoder, view, rows.filter(is_kept).drop_columns(VERSION), generation
                 )
@@ -54,6 +55,24 @@ async def delete_old_view_rows(
                 deleted += count
                 report(deleted)
     return deleted
+
+
+async def publish_restored_rows(
+    kafka: KafkaSettings, view: PlannedView, deployment: DeploymentRecord, parts: Iterable[pa.Table], encoder: Encoder
+) -> None:
+    """Publish the frozen rows among the saved ones of a snapshot, as the first rows of a rebuild."""
+    frozen = deployment.rebuilds[view.name].frozen_rows
+    assert frozen is not None
+    async with Publisher(kafka) as publisher:
+        for entries in parts:
+            cells = entries.filter(_find_lasting(view, entries, frozen)).select(list(view.layout.cql_types))
+            await publish_frozen_rows(publisher, encoder, view, cells, deployment.generation(view.name))
+
+
+def _find_lasting(view: PlannedView, cells: pa.Table, frozen: FrozenRows) -> Mask:
+    """Return which rows are frozen, and within the view's own retention."""
+    times = restore_rows(view.layout, cells.select([frozen.column, EXACT]))
+    return find_frozen(times, frozen) & ~find_expired(view.layout, cells, now_ms())
 
 
 async def publish_frozen_rows(

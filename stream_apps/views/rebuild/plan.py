@@ -85,12 +85,16 @@ class ViewPlanner:
             self._table = TableChange()
             self._edit = ViewEdit(view, view.layout)
         self._change_of_frozen_rows = self._edit.adjust_change(self._table) if self._edit else self._table
+        self._has_restored_rows = view.name in options.restored_rows
+        if self._has_restored_rows:  # they fit the declaration, whatever has become of the table
+            self._change_of_frozen_rows = TableChange()
+            self._edit = None
         self._has_state = has_state(view, sources.deployed)
         # Of rows that no checkpoint accounts for.
         self._generation_of_rows = None if self._has_state else sources.rows.highest_generation(view.name)
         if lost_table is not None and not self._has_state:
             self._generation_of_rows = max(self._generation_of_rows or 0, lost_table.refill.generation)
-        self._is_new = not self._has_state and self._generation_of_rows is None
+        self._is_new = not self._has_state and self._generation_of_rows is None and not self._has_restored_rows
 
     @property
     def is_added(self) -> bool:
@@ -187,15 +191,18 @@ class ViewPlanner:
         else:
             losses += [f"what follows from {gap}" for gap in gaps]
         expired = ExpiredInput(self.view, [table.find_expired_events() for table in tables])
-        effects += expired.list_effects(None if self._is_new else self._change_of_frozen_rows)
+        if self._has_restored_rows:
+            effects += expired.list_restored_rows()
+        else:
+            effects += expired.list_effects(None if self._is_new else self._change_of_frozen_rows)
         if self.view not in self._sources.catalog.newest.views:
             effects.append(self._explain_earlier_plan(tables))
         row_losses = {} if self._is_new else self._list_row_losses(expired)
-        if self._lost_table is not None:
+        if self._lost_table is not None and not self._has_restored_rows:
             row_losses |= self._lost_table.list_losses(expired.frozen_rows)
             frozen_losses += self._lost_table.list_lasting_losses(expired.frozen_rows)
         losses += row_losses
-        if expired.frozen_rows and self._has_stopped():
+        if expired.frozen_rows and self._has_stopped() and not self._has_restored_rows:
             losses.append("any changes of its frozen rows that it has missed while it did not run")
         needs |= dict.fromkeys(filter(None, row_losses.values()))
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
@@ -234,7 +241,11 @@ class ViewPlanner:
         from fluvial.stream_apps.views.rebuild.edits.view_losses import ViewLosses  # loads DuckDB
 
         table = self._change_of_frozen_rows
+        if self._has_restored_rows:
+            return expired.list_losses(table)
         losses = {}
+        if self._last.is_unfinished and self._last.has_restored_rows:
+            losses["any frozen rows that its unfinished restore has yet to write"] = _FINISHED_REBUILD
         if self._may_have_unwritten_frozen_rows():
             losses["any renamed values of frozen rows that its unfinished rebuild has yet to write"] = _FINISHED_REBUILD
         if self._edit is None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
@@ -21,6 +21,7 @@ from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
+from fluvial.stream_apps.views.messages.deletion_marks import list_undone_marks
 from fluvial.stream_apps.views.messages.expiry_marks import read_horizons
 from fluvial.stream_apps.views.plan.nodes import ID
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
@@ -77,7 +78,7 @@ class TableRows:
             first = max(former.next_offset, self._inputs.available_offsets[former.number])
             if first < end:
                 stage = self._open_stage(TablePartition(table, first), table.declared)
-                asyncio.run(self._process(stage, end, LogListener()))
+                asyncio.run(self._process(stage, end, LogListener(), self._former.undone_statements))
         return tables
 
     def count_conversion(self) -> EditCounts:
@@ -90,7 +91,8 @@ class TableRows:
     def may_displace_rows(self) -> bool:
         """Whether the result may be other than the converted rows, because of this edit or an earlier one."""
         rereads_edited_log = self._recipe.rereads and self._is_edited
-        return rereads_edited_log or (self._recipe.converts and self._former.edit.changes_keys)
+        undoes_deletions = bool(self._former.undone_statements)
+        return rereads_edited_log or undoes_deletions or (self._recipe.converts and self._former.edit.changes_keys)
 
     def add_differences(self, counts: EditCounts, tables: Sequence[StoredTable]) -> EditCounts:
         """Return the counts of the conversion with all other differences of the rebuilt partitions."""
@@ -133,7 +135,7 @@ class TableRows:
         log = self._former.log
         end = log.end_offsets[former.number]
         # Workers only know the present declaration and the present partitions.
-        is_read_otherwise = self._is_edited or self._former.is_undone
+        is_read_otherwise = self._is_edited or self._former.is_undone or self._inputs.last_rebuild.undone_deletions
         if not is_read_otherwise and not self._recipe.redistributes and self._recipe.log == "same":
             read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
             end = min(max(read_offset, log.first_offsets[former.number]), end)
@@ -257,13 +259,17 @@ class TableRows:
         if not self._former.is_undone or not (mark_offsets := list(read_horizons(records))):
             return records
         self.has_skipped_expiry = True
-        return select_records(records, np.flatnonzero(~np.isin(records.offset, mark_offsets)))
+        return _drop_records(records, mark_offsets)
 
-    async def _process(self, stage: PartitionStage, end: int, listener: LogListener) -> None:
+    async def _process(
+        self, stage: PartitionStage, end: int, listener: LogListener, applied_deletions: Collection[str] = ()
+    ) -> None:
+        undone_deletions = set(self._inputs.last_rebuild.undone_deletions).difference(applied_deletions)
         [operator] = stage.operators_of(TableOperator)
         operator.observe = listener.observe
         first = stage.next_offset
-        async for records in self._inputs.read(stage.partition, first, end):
+        async for fetched in self._inputs.read(stage.partition, first, end):
+            records = _drop_records(fetched, list_undone_marks(fetched, undone_deletions))
             if not self._recipe.accepts_losses:
                 require_fitting_deletions(operator.table.declared, records, first)
             output = await asyncio.to_thread(stage.process, self._skip_undone_expiry(records), end)
@@ -271,6 +277,10 @@ class TableRows:
                 await listener.publish_letters(output.dead)
             activity = f"records of partition {stage.partition}"
             self._report(ProgressStep(self._step.name, activity, records.next_offset - first, end - first))
+
+
+def _drop_records(records: RecordColumns, offsets: Sequence[int]) -> RecordColumns:
+    return select_records(records, np.flatnonzero(~np.isin(records.offset, offsets))) if offsets else records
 
 
 def continue_partition(factory: StageFactory, partition: TablePartition) -> PartitionStage:

@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 
+from fluvial.diagnostics.counts import count_of
 from fluvial.errors import LostFileError
 from fluvial.formats.avro.sql_types import SQL_TABLE
 from fluvial.formats.parsing.timestamps import iso_from_ms
@@ -398,6 +399,8 @@ class TablePlanner:
             yield f"convert {rows}" if self._counts.changes_rows else f"keep {rows}"
             if self._edit_reasons and self._edit.may_admit_records:
                 yield "still lack the records that its former declaration has dropped, where only stored rows are left"
+        for deletion in self._restored.undone_deletions if self._restored else ():
+            yield f"take back the DELETE of {count_of(deletion.events, 'event')} at {iso_from_ms(deletion.time_ms)}"
         if self._counts.new_rows:
             yield f"get rows or versions that it does not have now: {self._counts.new_rows:,}"
         if inputs.has_former_log:

@@ -28,7 +28,7 @@ from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.deployment import read_deployment
-from fluvial.transport.erased import announce_deletions
+from fluvial.transport.erased import AnnouncedDeletion, announce_deletions
 from fluvial.transport.publisher import Publisher
 
 # Takes all partitions of a table and what they lack. Returns the `ID` and `POSITION` of distinct events.
@@ -79,6 +79,7 @@ class EventDeletion:
                     hint="repeat the statement",
                 )
             self._exclude_old_releases()
+            self._announce(len(selected))
             try:
                 asyncio.run(self._publish(marks))
                 rows = self._count_removed(reader)
@@ -95,7 +96,7 @@ class EventDeletion:
         return read_deployment(self._settings).generation(TABLE_PREFIX + self._table.name)
 
     def _exclude_old_releases(self) -> None:
-        """0.4 would pass over the marks. So none of its workers may be running, and none may start from now on."""
+        """0.4 would pass over the marks. So none of its workers may be running."""
         admin = KafkaAdmin.connect(self._settings.kafka)
         deadline = time.monotonic() + REBALANCE_SECONDS
         group = admin.describe_group(self._settings.worker.group)
@@ -110,8 +111,12 @@ class EventDeletion:
                     f"the worker on {group.members[member]} is of a release that cannot delete events",
                     hint="upgrade all workers, and repeat the statement; nothing was deleted",
                 )
+
+    def _announce(self, events: int) -> None:
+        """Let an undo find the statement. From now on, 0.4 does not start."""
+        deletion = AnnouncedDeletion(self._statement, self._table.name, events, time.time_ns() // 1_000_000)
         try:
-            announce_deletions(self._settings.kafka, self._table.topic)
+            announce_deletions(self._settings.kafka, self._table.topic, deletion)
         except TransportError as error:
             error.hint = "nothing was deleted; like `fluvial erase`, DELETE of events needs an administrator of Kafka"
             raise

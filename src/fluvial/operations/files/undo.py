@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -9,14 +10,16 @@ from fluvial.errors import StorageError
 from fluvial.formats.avro.tables import TableRules
 from fluvial.operations.snapshots.model import RestoredTable, Snapshot, group_by_table
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_STEPS, LATE_STEPS
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.rebuilds import FORMER_PREFIX
 from fluvial.stream_apps.views.messages.expiry_marks import compute_horizon
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
+from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.transport.erased import AnnouncedDeletion
 
 
 def list_other_declarations(snapshot: Snapshot, catalog: Catalog) -> Iterator[str]:
@@ -93,27 +96,53 @@ class Undo:
         catalog: Catalog,
         deployment: DeploymentRecord,
         schemas: Mapping[str, Mapping[str, Any]],
+        deletions: Sequence[AnnouncedDeletion],
     ) -> None:
+        self._deletions = [one for one in deletions if one.time_ms >= snapshot.summary.taken_ms]
         self._snapshot = snapshot
         self._catalog = catalog
         self._deployment = deployment
         self._schemas = schemas
+        self._former_steps = {name for one in snapshot.checkpoints for name in one.state["components"]}
 
     def choose_tables(self, intact_partitions: Sequence[ListedTable]) -> dict[str, RestoredTable]:
         """Return the tables to restore, given the present ones."""
         snapshot = self._snapshot
         present = group_by_table(intact_partitions)
         return {
-            name: RestoredTable(
-                f"snapshot {snapshot.summary.id}",
-                partitions,
-                snapshot.schemas.get(name),
-                snapshot.deployment.rebuilds.get(TABLE_PREFIX + name, Rebuild("", 0, "done")),
-            )
+            name: self._describe_table(name, partitions)
             for name, partitions in group_by_table(snapshot.tables.values()).items()
             if name in self._catalog.tables
             if self._is_edited(name) or self._has_lost_anything(partitions, present.get(name, []))
         }
+
+    def choose_rows(self) -> dict[str, SavedView]:
+        """Return the saved rows of the views whose frozen rows may have been altered or deleted since."""
+        snapshot = self._snapshot
+        expiring_tables = {one.name for one in snapshot.tables.values() if one.component["history"].get("horizon_ms")}
+        return {
+            view.name: saved
+            for view in self._catalog.views
+            if expiring_tables & view.tables.keys() and self._may_have_other_rows(view)
+            if (saved := snapshot.saved_views.get(view.name)) and saved.rows.layout == view.layout
+            if view.name not in snapshot.summary.unsaved_views
+        }
+
+    def _may_have_other_rows(self, view: PlannedView) -> bool:
+        return self._is_rebuilt(view.name) or any(deletion.table in view.tables for deletion in self._deletions)
+
+    def _describe_table(self, name: str, partitions: Sequence[ListedTable]) -> RestoredTable:
+        snapshot = self._snapshot
+        deletions = [deletion for deletion in self._deletions if deletion.table == name]
+        rebuild = snapshot.deployment.rebuilds.get(TABLE_PREFIX + name, Rebuild("", 0, "done"))
+        statements = (*rebuild.undone_deletions, *(deletion.statement for deletion in deletions))
+        return RestoredTable(
+            f"snapshot {snapshot.summary.id}",
+            partitions,
+            snapshot.schemas.get(name),
+            replace(rebuild, undone_deletions=statements),
+            undone_deletions=deletions,
+        )
 
     def _is_rebuilt(self, step: str) -> bool:
         former = self._snapshot.deployment
@@ -123,6 +152,7 @@ class Undo:
         former_ms = self._snapshot.summary.tables[name].retention_ms
         return (
             self._is_rebuilt(TABLE_PREFIX + name)
+            or any(deletion.table == name for deletion in self._deletions)
             or is_shorter(self._deployment.retentions.get(name, former_ms), former_ms)
             or not _has_columns(self._schemas.get(name, {}), self._snapshot.schemas.get(name, {}))
         )
@@ -144,19 +174,11 @@ class Undo:
         usual_horizon_ms = compute_horizon(int(1_000 * time.time()), retention_ms) if retention_ms else 0
         if history.horizon_ms > max(former.horizon_ms, usual_horizon_ms):
             return False
-        views = [view.name for view in self._catalog.views if saved.name in view.tables]
-        if not history.horizon_ms or not any(map(self._is_rebuilt, views)):
-            return True
-        # A changed view needs its frozen states, and the events that have expired since.
-        return history.horizon_ms == former.horizon_ms and _list_frozen_states(saved) <= _list_frozen_states(present)
+        views = [view for view in self._catalog.views if saved.name in view.tables and view.name in self._former_steps]
+        # A changed view needs the frozen states and rows of the snapshot, which only fit its horizon.
+        return not history.horizon_ms or not any(map(self._may_have_other_rows, views))
 
 
 def is_shorter(retention_ms: int, other_ms: int) -> bool:
     """Compare two retentions, of which 0 is unlimited."""
     return bool(retention_ms) and (not other_ms or retention_ms < other_ms)
-
-
-def _list_frozen_states(table: ListedTable) -> set[tuple[str, int | None, bool]]:
-    late_digests = table.component.get(LATE_STEPS, ())
-    steps = table.component.get(FROZEN_STEPS, {})
-    return {(digest, complete_from, digest in late_digests) for digest, complete_from in steps.items()}

@@ -9,6 +9,7 @@ from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.copies import CopyChange
 from fluvial.operations.snapshots.model import RestoredTable
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
+from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.transport.deployment import DeploymentRecord
 
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
@@ -33,6 +34,7 @@ class PlanOptions:
         keep_copies: changes of external topics only apply to records that are not copied yet.
         fills_tables: rebuild the stored tables that lack something of the archive, even if no view needs it.
         restored: the tables that `fluvial storage restore` rebuilds from other rows, by name.
+        restored_rows: the views whose frozen rows return to those of a snapshot.
     """
 
     incomplete: bool = False
@@ -44,6 +46,7 @@ class PlanOptions:
     forgets_gaps: bool = False
     fills_tables: bool = False
     restored: Mapping[str, RestoredTable] = field(default_factory=dict)
+    restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +112,7 @@ class ChangePlan:
         continued_topics: those of the running views with whose states new readers begin.
         saved_views: those whose events expire, so that their rows belong in the storage.
         refills: for those of them whose tables have lost rows.
+        restored_rows: see `PlanOptions`.
     """
 
     changes: tuple[Change, ...] = ()
@@ -126,6 +130,7 @@ class ChangePlan:
     continued_topics: tuple[str, ...] = ()
     saved_views: tuple[str, ...] = ()
     refills: tuple[Refill, ...] = ()
+    restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
 
     @property
     def undone_tables(self) -> list[str]:

@@ -250,6 +250,7 @@ class _ChangePlanner:
             tuple(sorted(continued_topics)),
             saved_views=tuple(view.name for view in self._saved_views.views),
             refills=tuple(table.refill for table in self._lost_tables.values()),
+            restored_rows=self._options.restored_rows,
         )
 
     @cached_property

@@ -7,6 +7,7 @@ from fluvial.errors import FluvialError, OutdatedStorageError, UnknownFormatErro
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.rebuild.changes import ChangePlan
 from fluvial.operations.snapshots.keeper import open_keeper
+from fluvial.operations.snapshots.model import SnapshotSummary
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
@@ -35,20 +36,46 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
     restores = any(recipe.restored for recipe in plan.recipes)
     descriptions = [f"{change.action} {change.name}" for change in changes]
     named_changes = ", ".join(descriptions[:NAMED_CHANGES]) + (", …" if descriptions[NAMED_CHANGES:] else "")
-    days = settings.storage.snapshot_days
     try:
         if keeper := open_keeper(settings):
             if not restores:  # the snapshot that is being restored may expire just now
                 with Housekeeping(log, "expired snapshots stay for now").attempt():
                     keeper.remove_expired()
             if summary := keeper.take("before restore" if restores else f"before apply: {named_changes}"):
-                until = iso_from_ms(summary.compute_expiry_ms(days) // 1_000 * 1_000)
-                return f"To undo this, until {until}: fluvial storage restore --snapshot {summary.id}"
+                return _describe_way_back(settings, summary)
     except (OutdatedStorageError, UnknownFormatError):
         raise
     except FluvialError as error:  # the change may be the remedy, as when a table has filled the storage
         return f"No snapshot can undo this: {error.message}."
-    obstacle = "storage.url has no table of this deployment" if days else "storage.snapshot_days is 0"
+    obstacle = _explain_no_snapshot(settings, "storage.url has no table of this deployment")
+    if any(change.losses for change in changes):
+        return f"No snapshot can undo these losses: {obstacle}."
+    is_unprotected = not settings.storage.url and any(change.action != "add" for change in changes)
+    return f"No snapshot can undo this: {obstacle}." if is_unprotected else ""
+
+
+def protect_deletion(settings: Settings, table: str) -> str:
+    """Take a snapshot before a ``DELETE`` of events. Return the way back, or why there is none. Blocking."""
+    try:
+        keeper = open_keeper(settings)
+        summary = keeper.take(f"before DELETE FROM {table}") if keeper else None
+    except FluvialError as error:
+        return f"No snapshot can undo this: {error.message}."
+    if summary is not None and table in summary.tables:
+        return _describe_way_back(settings, summary)
+    obstacle = _explain_no_snapshot(settings, f"workers have not stored {table} yet")
+    return f"No snapshot can undo this: {obstacle}."
+
+
+def _describe_way_back(settings: Settings, summary: SnapshotSummary) -> str:
+    until = iso_from_ms(summary.compute_expiry_ms(settings.storage.snapshot_days) // 1_000 * 1_000)
+    way_back = f"To undo this, until {until}: fluvial storage restore --snapshot {summary.id}"
+    if summary.unsaved_views:
+        return f"No undo can bring back frozen rows of {summary.describe_unsaved_views()}.\n{way_back}"
+    return way_back
+
+
+def _explain_no_snapshot(settings: Settings, other_cause: str) -> str:
     if not settings.storage.url:
-        obstacle = "storage.url is not set"
-    return f"No snapshot can undo these losses: {obstacle}." if any(change.losses for change in changes) else ""
+        return "storage.url is not set"
+    return other_cause if settings.storage.snapshot_days else "storage.snapshot_days is 0"

@@ -27,7 +27,9 @@ from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.transport.admin import KafkaAdmin, existing_topics
+from fluvial.transport.erased import read_deletions
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +77,7 @@ class Restore:
         self._catalog = catalog
         self._snapshot = snapshot
         self._restored_views: list[str] = []
+        self._restored_rows: dict[str, SavedView] = {}
         self._survey = survey = Survey(settings, catalog, backup)
         if snapshot is not None and snapshot.summary.erasure_number < survey.erasure_number:
             raise StorageError(
@@ -142,13 +145,23 @@ class Restore:
         is_unfinished = any(rebuild.is_unfinished for rebuild in survey.deployment.rebuilds.values())
         has_lost_state = self._empty_servers or self._losses or self._restored_views or survey.has_lost_checkpoints
         if self._snapshot or self.tables or rebuilt_steps or is_unfinished or has_lost_state:
-            return replace(options, rebuild=rebuilt_steps, restored=self.tables, forgets_gaps=False)
+            return replace(
+                options,
+                rebuild=rebuilt_steps,
+                restored=self.tables,
+                restored_rows=self._restored_rows,
+                forgets_gaps=False,
+            )
         return None
 
     def _choose_undone_tables(self, snapshot: Snapshot) -> dict[str, RestoredTable]:
         present = self._survey.present.values()
         intact = [partition for partition in present if TABLE_PREFIX + partition.name not in self._damaged_steps]
-        return Undo(snapshot, self._catalog, self._survey.deployment, self._schemas).choose_tables(intact)
+        undo = Undo(
+            snapshot, self._catalog, self._survey.deployment, self._schemas, read_deletions(self._settings.kafka)
+        )
+        self._restored_rows = undo.choose_rows()
+        return undo.choose_tables(intact)
 
     def _count_partitions(self) -> Mapping[str, int]:
         """Return how many partitions the topic of each stored table has had."""

@@ -18,6 +18,7 @@ from fluvial.stream_apps.checkpoints.table_lists import (
 )
 from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.transport.deployment import DeploymentRecord, Rebuild
+from fluvial.transport.erased import AnnouncedDeletion
 
 
 class TablePartition(NamedTuple):
@@ -138,6 +139,7 @@ class RestoredTable:
         schema: the one that was registered then, if that is known.
         rebuild: for an undo, the table's last rebuild as of the snapshot. Later edits and expiry marks then have no effect.
         is_log_truncated: Kafka was set back since, even if the log has grown past these rows again.
+        undone_deletions: for an undo, those since the snapshot. ``rebuild`` has their statements.
     """
 
     origin: str
@@ -145,6 +147,7 @@ class RestoredTable:
     schema: Mapping[str, Any] | None = None
     rebuild: Rebuild | None = None
     is_log_truncated: bool = False
+    undone_deletions: Sequence[AnnouncedDeletion] = ()
 
 
 def list_stored_files(component: Mapping[str, Any]) -> list[StoredFile]:
