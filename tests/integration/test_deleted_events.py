@@ -11,6 +11,7 @@ from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.transport.admin import KafkaAdmin
 from support.commands import stop
 from support.deletions import select_events
+from support.deployment import configured
 from support.old_releases import RELEASE_0_4, build_command, extract_release, started_release
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
@@ -147,3 +148,16 @@ def test_no_worker_of_0_4_passes_over_a_deletion(cluster_settings, tmp_path, tmp
 
         with started_release(source) as old:
             assert "KeyError: 'offsets'" in old.run(commands, "run", "--until-caught-up", code=1)
+
+
+def test_deletion_is_undone_as_printed_and_the_audit_agrees(cluster_settings, tmp_path):
+    cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
+    with deployed_views(cluster, tmp_path, TABLE + VIEWS) as views:
+        run = views.commands.run
+        import_day(views, 1, power=5)
+        views.catch_up()
+        run("sql", "DELETE FROM readings WHERE meter = 'm1'")  # no checkpoint has it, but it stays
+        way_back = run("sql", "DELETE FROM readings").err.partition(": fluvial ")[2].split()[:4]
+        assert "take back the DELETE of 180 events" in run(*way_back, "--yes").out
+        assert "n=180" in run("sql", "SELECT 'n=' || count(*) FROM readings").out
+        assert "10 rows of views are equal" in run("audit", "--recompute").out

@@ -214,3 +214,18 @@ def test_backup_in_s3_is_restored_into_new_deployments(views, tmp_path):
                 run("storage", "restore", minio.url, "--yes")
                 assert f"n={MANY_ORDERS + has_early_workers}" in run("sql", "SELECT 'n=' || sum(n) FROM spent").out
                 assert "ada" in run("sql", "FROM notes_copy").out
+
+
+def test_script_accepts_the_losses_of_a_restore_in_the_next_apply(views, tmp_path):
+    run = views.commands.run
+    run("storage", "backup", "backup")
+    order(views, -MANY_ORDERS, 0)
+    store_and_expire(views)
+    shutil.rmtree(tmp_path / "storage")
+
+    assert "Next: fluvial apply --incomplete" in run("storage", "restore", "backup", "--yes").out
+    assert "NEEDS" in run("apply", "--yes", code=1).out
+    run("apply", "--yes", "--incomplete")
+    assert f"n={MANY_ORDERS}" in run("sql", "SELECT 'n=' || sum(n) FROM spent").out
+    shutil.rmtree(tmp_path / "backup")
+    assert "No changes" in run("plan").out

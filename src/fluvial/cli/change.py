@@ -140,15 +140,23 @@ def confirm_losses(changes: "ChangePlan") -> None:
         confirm("Apply this, and accept the losses?")
 
 
-def apply_changes(archive: str | None, options: "PlanOptions", ask: "Callable[[ChangePlan], None] | None") -> None:
-    """Print the plan, and carry it out unless ``ask`` ends the command."""
+def apply_changes(
+    archive: str | None,
+    options: "PlanOptions",
+    ask: "Callable[[ChangePlan], None] | None",
+    review: "Callable[[ChangePlan], None] | None" = None,
+) -> None:
+    """Print the plan, and carry it out unless ``ask`` ends the command. ``review`` also sees a plan that is refused."""
     from fluvial.operations.rebuild import UnfinishedError
     from fluvial.operations.rebuild.protection import protect_change
-    from fluvial.operations.snapshots.records import read_declaration_files, record_declarations
+    from fluvial.operations.snapshots.records import read_declaration_files, record_declarations, record_pending_restore
+    from fluvial.operations.snapshots.schema_ids import record_schemas
     from fluvial.run.applying import Application
 
     settings, catalog, changes = _plan(archive, options)
     _print_plan(changes)
+    if review is not None:
+        review(changes)
     changes.require_applicable()
     declarations = read_declaration_files(settings)
     # Before the question, whose answer may depend on whether there is a way back.
@@ -162,6 +170,8 @@ def apply_changes(archive: str | None, options: "PlanOptions", ask: "Callable[[C
             application.start()
             if catalog.tables:
                 record_declarations(settings, declarations)
+                record_schemas(settings, catalog)
+                record_pending_restore(settings, "")
             applied = application.finish() if options.waits else None
     except UnfinishedError as e:
         print_error(e.message, e.hint)
@@ -186,6 +196,12 @@ def _plan(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catal
         workers = KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members
         options = replace(options, workers_lack_archive=bool(workers) or not options.waits)
     catalog = load_catalog(settings)
+    if settings.storage.url and catalog.tables:
+        from fluvial.operations.rebuild.restoring import add_pending_restore
+        from fluvial.operations.snapshots.schema_ids import require_recorded_schemas
+
+        require_recorded_schemas(settings)
+        options = add_pending_restore(settings, catalog, options)
     return settings, catalog, plan_changes(settings, catalog, replace(options, fills_tables=bool(archive)))
 
 

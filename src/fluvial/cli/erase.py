@@ -92,6 +92,7 @@ def erase(
     typer.echo("\nErased, except in the places that are listed above.")
     if catalog.tables:
         typer.echo("Backups keep the id until you run `fluvial storage backup` for each of them again.")
+        typer.echo("Do that now: a restore refuses older backups once Kafka cannot repeat this erasure.")
     for rows in left:
         typer.echo(
             f"{rows.place} has {rows.count:,} rows with the id. Unless it is listed above, they are from other events."

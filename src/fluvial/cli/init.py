@@ -74,6 +74,7 @@ def init(
     from fluvial.operations.provision.divisions import settle_division
     from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
     from fluvial.operations.snapshots.records import record_first_declarations
+    from fluvial.operations.snapshots.schema_ids import record_schemas, require_recorded_schemas
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
@@ -88,6 +89,8 @@ def init(
         _print_rights(settings, needed, output)
         return
     try_user_code(catalog)
+    if catalog.tables:
+        require_recorded_schemas(settings)
     kept_settings = with_kept_partitions(settings, catalog)
     catalog = settle_division(kept_settings, catalog)
     kafka = kept_settings.kafka
@@ -107,6 +110,7 @@ def init(
         raise typer.Exit(1)
     if catalog.tables:
         record_first_declarations(settings)
+        record_schemas(settings, catalog)
 
 
 def _print_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]", output: str) -> None:

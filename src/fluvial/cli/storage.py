@@ -1,7 +1,7 @@
 """``fluvial storage``: find, verify, back up and restore the files of tables and views."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
@@ -14,6 +14,7 @@ from fluvial.errors import LostFileError, StorageError
 
 if TYPE_CHECKING:
     from fluvial.operations.files.backup import CopiedPartition
+    from fluvial.settings import Settings
 
 SourceArgument = Annotated[
     str | None, typer.Argument(parser=existing_archive, help="A backup, or the folder of a former deployment.")
@@ -143,6 +144,18 @@ def _format_time(time_ms: int | None) -> str:
     return "unknown" if time_ms is None else f"{datetime.fromtimestamp(time_ms // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
+def _restore_registry(settings: "Settings", ask: Callable[[str], None] | None) -> None:
+    """Do that first, because the search for other losses decodes records."""
+    from fluvial.operations.files.lost_registry import LostRegistry
+
+    registry = LostRegistry(settings)
+    if registry.topics:
+        typer.echo("\n".join(registry.describe()))
+        if ask is not None:
+            ask("Restore the registry?")
+        registry.restore()
+
+
 def restore(
     source: SourceArgument = None,
     snapshot: Annotated[
@@ -155,8 +168,9 @@ def restore(
 ) -> None:
     """Recover from a loss, or return to a snapshot.
 
-    Finds out what Kafka and the storage have lost, and takes the newest data that is left. Restored tables then read the
-    later records from Kafka. It shows its plan, asks, and does the work of `fluvial init` and `fluvial apply`.
+    Finds out what Kafka, the registry, Cassandra and the storage have lost, and takes the newest data that is left.
+    Restored tables then read the later records from Kafka. It shows its plan, asks, and does the work of
+    `fluvial init` and `fluvial apply`.
 
     If it is interrupted, run it again.
 
@@ -170,6 +184,7 @@ def restore(
     from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
     from fluvial.operations.rebuild.restoring import Restore, load_catalog_of
     from fluvial.operations.snapshots.folder import SnapshotFolder
+    from fluvial.operations.snapshots.records import record_pending_restore
     from fluvial.stream_apps.checkpoints.opening import lease_files
     from fluvial.stream_apps.loading import load_catalog
 
@@ -177,8 +192,19 @@ def restore(
         if plan.changes:
             _confirm("Restore, and accept the losses?" if plan.has_losses else "Restore?")
 
+    def leave_to_apply(plan: ChangePlan) -> None:
+        """The scripts of 0.4 give their consent to the `fluvial apply` that follows."""
+        is_script = source and snapshot is None and not incomplete and not sys.stdin.isatty()
+        has_needs = any(change.needs for change in plan.changes)
+        lacks_consent = has_needs if yes else bool(plan.changes) and not restoring.tables
+        if is_script and lacks_consent and restoring.replaces_only_lost_tables:
+            record_pending_restore(settings, str(folder))
+            typer.echo(f"The restore is not finished.\nNext: fluvial apply{' --incomplete' if has_needs else ''}")
+            raise typer.Exit
+
     settings = settings_for({})
     folder = open_backup(source) if source else None
+    _restore_registry(settings, None if yes else _confirm)
     with lease_files(settings):
         saved = None if snapshot is None else SnapshotFolder(folder or open_own_storage(settings)).read(snapshot)
         catalog = load_catalog_of(settings, saved) if saved else load_catalog(settings)
@@ -190,7 +216,7 @@ def restore(
         for repaired_folder in restoring.prepare():
             typer.echo(f"The list of {repaired_folder} is written again.")
         if options := restoring.extend_options(PlanOptions(incomplete=incomplete)):
-            apply_changes(None, options, None if yes else ask)
+            apply_changes(None, options, None if yes else ask, leave_to_apply)
         else:
             typer.echo("All tables and views are intact. Start any workers that have stopped, or reported lost files.")
             typer.echo("To undo an edit, add --snapshot with an id from `fluvial storage snapshots`.")

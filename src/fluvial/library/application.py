@@ -24,6 +24,7 @@ from fluvial.operations.provision import ProvisioningReport
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import settle_division
 from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
+from fluvial.operations.snapshots.schema_ids import record_schemas, require_recorded_schemas
 from fluvial.serving.freshness import wait_for_views
 from fluvial.serving.query import TimeRange, describe_table, plan, read
 from fluvial.serving.query.plan import Order
@@ -277,6 +278,8 @@ class Fluvial:
     def _provision(self) -> ProvisioningReport:
         try_user_code(self.catalog)
         settings = with_kept_partitions(self.settings, self.catalog)
+        if self.catalog.tables:
+            require_recorded_schemas(settings)
         with _provisioning:
             catalog = settle_division(settings, self.catalog)
             report = provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
@@ -284,6 +287,8 @@ class Fluvial:
             if self._session is not None:  # it would learn of the new tables only seconds later
                 self._session.cluster.refresh_schema_metadata()
         check_new_views(settings, catalog)
+        if catalog.tables:
+            record_schemas(settings, catalog)
         return report
 
     def _ensure_session(self) -> Any:

@@ -28,6 +28,7 @@ from fluvial.operations.rebuild.progress import RebuildProgress
 from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner
 from fluvial.operations.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
+from fluvial.operations.snapshots.erasures import spread_erasure_number
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
 from fluvial.run.recopying import Recopying, keep_copy
@@ -135,6 +136,8 @@ class Application:
                 self._announce()
             failpoints.hit("apply.after-start")
         self._confirm_refills([refill for refill in self._plan.refills if not refill.is_exact])
+        if self._settings.storage.url and (self._plan.recipes or self._plan.refills):  # a store may be new
+            spread_erasure_number(self._settings)
 
     def finish(self) -> Applied:
         """Wait for the rows, repeat replays, and delete the rows that were not written again.

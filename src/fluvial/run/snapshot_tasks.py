@@ -9,6 +9,7 @@ from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.operations.snapshots.keeper import open_keeper
 from fluvial.operations.snapshots.records import LastBackup, read_last_backup
+from fluvial.operations.snapshots.schema_ids import record_schemas
 from fluvial.settings import Settings
 from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.worker import Worker
@@ -53,6 +54,7 @@ class SnapshotTasks(WorkerExtension):
         now = self._context.clients.wall_clock()
         if now >= self._due_at and (keeper := open_keeper(self._settings)):
             self._due_at = min(keeper.tend() / 1_000, now + TEND_SECONDS)
+            record_schemas(self._settings)  # producers may have registered further ones
 
     def collect_metrics(self) -> Iterator[MetricFamily]:
         if (backup := self._last_backup) is not None:

@@ -20,12 +20,13 @@ from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import ChangePlan
 from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.running_views import RunningViews
+from fluvial.operations.snapshots.erasures import read_folder_erasure
 from fluvial.plan.graph import Catalog
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing
+from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing, open_storage
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.publishing import publish_output
@@ -46,7 +47,7 @@ from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.tables.stored import StoredTable
-from fluvial.transport.admin import TopicShape
+from fluvial.transport.admin import KafkaAdmin, TopicShape
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import (
     APPLY_HINT,
@@ -307,10 +308,23 @@ class TableSeeding:
         fate = self._recipe.log
         if fate == "copied":
             return 0
-        # A truncated log may have grown again. With an identity, it does no harm to read its old records too.
-        if fate == "recreated" or (fate == "truncated" and self._step.table.identity):
+        if fate == "recreated":
             return log.first_offsets[number]
-        return min(former[number].next_offset, log.end_offsets[number])
+        next_offset = min(former[number].next_offset, log.end_offsets[number])
+        # A truncated log may have grown again. With an identity, it does no harm to read its old records too.
+        if fate == "truncated" and self._step.table.identity:
+            return max(log.first_offsets[number], min(next_offset, self._skip_erased_records(number)))
+        return next_offset
+
+    def _skip_erased_records(self, number: int) -> int:
+        """Return the first offset after the last erasure. Kafka may have lost its mark, and the list of its records."""
+        admin = KafkaAdmin.connect(self._settings.kafka)
+        erased_ms = read_folder_erasure(open_storage(self._settings, admin))
+        if not erased_ms:
+            return 0
+        place = (self._topic, number)
+        later_record = admin.first_since({place: erased_ms}).get(place)
+        return later_record[0] if later_record else self._former.log.end_offsets[number]
 
     # --- the seeds
 

@@ -32,6 +32,7 @@ from fluvial.run.snapshot_tasks import SnapshotTasks
 from fluvial.settings import Settings, load_settings, secrets_of
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints, open_checkpoints_for_writing
+from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
 from fluvial.stream_apps.encoding import TopicEncoders
 from fluvial.stream_apps.first_offsets import TableLogs, settle_first_offsets, settle_table_offsets
 from fluvial.stream_apps.loading import load_catalog
@@ -132,6 +133,8 @@ def building_worker(
     )
     has_files = any(plan.erasing_steps for plan in plans.values())
     checkpoints = open_checkpoints_for_writing(settings) if has_files else open_checkpoints(settings)
+    if has_files:
+        refuse_set_back_kafka(settings, checkpoints.storage, deployment, plans)
     UnappliedEdits(settings, catalog, registry, deployment).check_start()
     with ThreadPoolExecutor(1, "fluvial-warm-up") as pool:
         warming_up = pool.submit(warm_up, catalog, plans, settings.worker)

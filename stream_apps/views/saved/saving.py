@@ -51,6 +51,16 @@ def save_rows(settings: Settings, storage: FileStorage, view: str, stop: threadi
     return retry_if_replaced(save)
 
 
+def compact_rows(settings: Settings, storage: FileStorage, view: str) -> None:
+    """Keep only the current rows of a view in its files, if its result topic continues these."""
+    history = read_history(settings, storage, view)
+    if history is None or history.folder is None or history.gap or not history.is_settled:
+        return
+    with open_merge(settings) as merge:
+        history.read_entries(merge.add)
+        replace_rows(history.folder, advance_to_end(history), merge.read_newest())
+
+
 def replace_rows(folder: ViewFolder, saved: SavedRows, parts: Iterable[pa.Table]) -> None:
     """Make some entries the only content of a folder. They have each row once, as of the offsets of ``saved``."""
     folder.storage.require_marker()

@@ -13,6 +13,7 @@ from faust.types import TP
 
 from fluvial.errors import SchemaError, TransportError
 from fluvial.formats.avro.registry import COMPATIBILITY
+from fluvial.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import Group, Log, SimulatedKafka
 from fluvial.transport.fetch import FetchedBatch
@@ -105,7 +106,7 @@ class SimulatedAdmin:
     def list_topics(self, topic=None, timeout=None):
         self._brokers.wait_for_answer()
         names = [name for name in self._brokers.topic_ids if topic in (None, name)]
-        return SimpleNamespace(topics={name: self._describe(name) for name in names})
+        return SimpleNamespace(topics={name: self._describe(name) for name in names}, cluster_id="simulated")
 
     def describe_topics(self, topics, **options):
         return self._answer_each(topics.topic_names, self._describe)
@@ -331,7 +332,17 @@ class SimulatedRegistry:
     def __exit__(self, *error):
         pass
 
+    def clear(self):
+        self._versions = []
+
+    def subjects(self):
+        return sorted({subject for subject, _ in self._versions})
+
     def by_id(self, schema_id):
+        if not self._versions:
+            raise RegistryUnavailableError("the registry has no subjects")
+        if schema_id > len(self._versions):
+            raise UnknownSchemaError(f"unknown schema id {schema_id}")
         return self._versions[schema_id - 1][1]
 
     def registered_id(self, subject, schema):

@@ -5,10 +5,12 @@ import logging
 
 from fluvial.errors import FluvialError
 from fluvial.operations.erase.remaining import Found, Remaining
+from fluvial.operations.snapshots.erasures import spread_erasure_number
 from fluvial.operations.snapshots.keeper import open_keeper
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
+from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.transport.deployment import read_deployment
 
@@ -24,6 +26,7 @@ class SnapshotErasure:
 
     def __init__(self, settings: Settings, catalog: Catalog, field: str) -> None:
         self._settings = settings
+        self._catalog = catalog
         rebuilds = read_deployment(settings).rebuilds if settings.storage.url else {}
         # Without tables, the user may lack the permission to read checkpoints.
         has_had_tables = catalog.tables or any(name.startswith(TABLE_PREFIX) for name in rebuilds)
@@ -60,7 +63,11 @@ class SnapshotErasure:
         """Remove the snapshots. Call it before the tables are erased, and afterwards."""
         # The workers that an erasure runs may be the first to use the storage.
         if self._is_needed and (keeper := self._keeper or open_keeper(self._settings)):
+            deployment = read_deployment(self._settings)
+            topics = self._catalog.with_division(deployment.division).plans()
+            refuse_set_back_kafka(self._settings, keeper.folder.storage, deployment, topics)
             keeper.remove_for_erasure()
+            spread_erasure_number(self._settings)
 
     def finish(self) -> list[Remaining]:
         """Remove their files, and take a new snapshot. Return what has to stay for now."""

@@ -80,7 +80,8 @@ def require_storage(store: CheckpointStore) -> FileStorage:
     """Return the storage of a deployment, which must have one."""
     if store.storage is None:
         raise StorageError(
-            "storage.url is not set", hint="set it for all services and commands; workers then move the files there"
+            "storage.url is not set, so tables and frozen rows have neither snapshots nor backups",
+            hint="set it for all services and commands; workers then move the files there",
         )
     return store.storage
 

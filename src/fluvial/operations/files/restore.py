@@ -14,9 +14,11 @@ from functools import cached_property, partial
 from typing import Any
 
 from fluvial.errors import LostFileError, OutdatedStorageError, StorageError
+from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.files.backup import copy_files, locate_copy, read_source_root
 from fluvial.operations.files.checking import FileChecker
 from fluvial.operations.snapshots.capture import load_checkpoints, read_erasure_number
+from fluvial.operations.snapshots.erasures import read_cassandra_erasure, read_folder_erasure
 from fluvial.operations.snapshots.folder import SnapshotFolder
 from fluvial.operations.snapshots.model import (
     RestoredTable,
@@ -31,6 +33,7 @@ from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints, open_storage
+from fluvial.stream_apps.checkpoints.set_back import find_set_back_topics
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import (
@@ -57,6 +60,7 @@ class _Candidate:
 
     table: ListedTable
     origin: str
+    erasure_number: int
     is_foreign: bool = False
     schema: Mapping[str, Any] | None = None
 
@@ -72,7 +76,8 @@ def open_own_storage(settings: Settings) -> FileStorage:
     if storage := open_storage(settings, KafkaAdmin.connect(settings.kafka)):
         return storage
     raise StorageError(
-        "storage.url is not set", hint="set it for all services and commands; workers then move the files there"
+        "storage.url is not set, so tables and frozen rows have neither snapshots nor backups",
+        hint="set it for all services and commands; workers then move the files there",
     )
 
 
@@ -110,16 +115,32 @@ class Survey:
 
     @cached_property
     def erasure_number(self) -> int:
-        """That of the last erasure that Kafka knows."""
+        """That of the last erasure that any system knows."""
+        numbers = [self._kafka_erasure, read_cassandra_erasure(self._settings), *self._folder_erasures.values()]
+        return max(numbers + [snapshot.summary.erasure_number for _, snapshot in self.snapshots])
+
+    @cached_property
+    def _kafka_erasure(self) -> int:
         return read_erasure_number(self._settings, self._store) if self._store else 0
 
     @cached_property
+    def _folder_erasures(self) -> dict[FileStorage, int]:
+        """The last erasure that the lists of each folder have had. A backup without snapshots has no known age."""
+        numbers = {}
+        for storage in self._folders:
+            of_snapshots = [summary.erasure_number for summary in SnapshotFolder(storage).list_summaries()]
+            numbers[storage] = read_folder_erasure(storage) or min(of_snapshots, default=0)
+        return numbers
+
+    @property
     def is_backup_before_erasure(self) -> bool:
-        """Whether the backup may have an id that was erased since. One without snapshots has no known age."""
-        if self._backup is None:
-            return False
-        numbers = [summary.erasure_number for summary in SnapshotFolder(self._backup).list_summaries()]
-        return min(numbers, default=0) < self.erasure_number
+        """Whether the backup may have an id that was erased since."""
+        backup = self._backup
+        return backup is not None and self._folder_erasures.get(backup, self.erasure_number) < self.erasure_number
+
+    def list_set_back_topics(self) -> list[str]:
+        """See `find_set_back_topics`."""
+        return find_set_back_topics(self._settings, self.storage, self.deployment)
 
     def list_unrestored_drops(self) -> list[str]:
         """Return the dropped tables that are declared again, and stay empty. No mark in their topics repeats an erasure."""
@@ -189,6 +210,8 @@ class Survey:
 
     def restore_saved_rows(self, tables: Mapping[str, RestoredTable]) -> list[str]:
         """Copy the saved rows of views that a snapshot or another folder has in a better form. Return these views."""
+        from fluvial.stream_apps.views.saved.saving import compact_rows  # loads DuckDB
+
         storage = open_own_storage(self._settings)  # a new checkpoint topic has a new folder
         restored_views = {view.name for view in self._catalog.views if view.tables.keys() & tables.keys()}
 
@@ -199,15 +222,27 @@ class Survey:
             if copy is None or not needs_copy(folder, copy.rows, restored_views):
                 return False
             folder.copy_from(copy)
+            if self.erasure_number:  # the deletions in the result topic must also leave the files
+                compact_rows(self._settings, storage, view)
             return True
 
         return [view.name for view in self._catalog.views if retry_if_replaced(partial(restore, view.name))]
 
     def _list_saved_copies(self, view: str, tables: Mapping[str, RestoredTable]) -> list[SavedView]:
         """Return the best first. Those of this deployment may be of workers that have started before its restore."""
-        copies = [snapshot.saved_views[view] for _, snapshot in self.snapshots if view in snapshot.saved_views]
-        folders = [ViewFolder(storage, view) for storage in self._folders if storage is not self.storage]
-        copies += [SavedView(folder.saved, folder.storage) for folder in folders if folder.saved]
+        erasure_numbers = {
+            snapshot.saved_views[view]: snapshot.summary.erasure_number
+            for _, snapshot in self.snapshots
+            if view in snapshot.saved_views
+        }
+        for storage, number in self._folder_erasures.items():
+            if storage is not self.storage and (rows := ViewFolder(storage, view).saved):
+                erasure_numbers[SavedView(rows, storage)] = number
+        copies = [
+            copy
+            for copy, number in erasure_numbers.items()
+            if number >= self.erasure_number or self._has_erasure_in_log(copy.rows)
+        ]
         partitions = [partition for table in tables.values() for partition in table.partitions]
         is_log_lost = any(partition.topic_id != self._find_log(partition).topic_id for partition in partitions)
 
@@ -215,6 +250,13 @@ class Survey:
             return is_log_lost and self._folders[copy.storage], copy.rows.saved_ms
 
         return sorted(copies, key=rank, reverse=True)
+
+    def _has_erasure_in_log(self, rows: SavedRows) -> bool:
+        """Return whether the result topic of a view has all later changes of its saved rows."""
+        topic = self._settings.kafka.topic(f"fluvial.{rows.layout.name}")
+        topic_log = read_logs(self._settings, [topic]).get(topic, Log())
+        has_gap = any(offset < first for offset, first in zip(rows.next_offsets, topic_log.first_offsets, strict=False))
+        return rows.topic_id == topic_log.topic_id and not has_gap and self._kafka_erasure == self.erasure_number
 
     async def _register_storage(self) -> None:
         async with Publisher(self._settings.kafka) as publisher:
@@ -257,7 +299,7 @@ class Survey:
         for folder in storage.list_table_folders():
             try:
                 if table := read_list(storage, folder):
-                    yield _Candidate(table, str(storage), self._folders[storage])
+                    yield _Candidate(table, str(storage), self._folder_erasures[storage], self._folders[storage])
             except LostFileError as error:
                 log.warning("%s", error.message)
 
@@ -280,7 +322,13 @@ class Survey:
         for storage, snapshot in self.snapshots:
             origin = f"snapshot {snapshot.summary.id} in {storage}"
             candidates += [
-                _Candidate(table, origin, self._folders[storage], snapshot.schemas.get(table.name))
+                _Candidate(
+                    table,
+                    origin,
+                    snapshot.summary.erasure_number,
+                    self._folders[storage],
+                    snapshot.schemas.get(table.name),
+                )
                 for table in snapshot.tables.values()
             ]
         return candidates
@@ -288,7 +336,7 @@ class Survey:
     # --- the choice
 
     def _choose_table(self, name: str, present: Sequence[ListedTable]) -> RestoredTable | None:
-        candidates = [_Candidate(table, _PRESENT) for table in present]
+        candidates = [_Candidate(table, _PRESENT, self._find_present_erasure(table)) for table in present]
         candidates += [one for one in (*self._snapshot_candidates, *self._listed) if one.table.name == name]
         own_ids = {one.table.topic_id for one in candidates if not one.is_foreign}
         of_lost_log = [one for one in candidates if one.table.topic_id not in own_ids]
@@ -304,6 +352,7 @@ class Survey:
         if not chosen and (of_lost_log or (candidates and not present)):
             problem = next(filter(None, self._checker.problems.values()), "a list is missing or damaged")
             raise LostFileError(f"no copy of table {name} is intact: {problem}", hint="name another backup")
+        self._require_erased(chosen)
         others = [one for one in chosen if one.origin != _PRESENT]
         if not others:
             return None
@@ -313,6 +362,36 @@ class Survey:
             schema=others[0].schema if len(others) == len(chosen) else None,
             is_log_truncated=any(self._is_ahead_of_checkpoint(one) for one in others),
         )
+
+    def _find_present_erasure(self, table: ListedTable) -> int:
+        """A checkpoint has had the erasures of the lists, unless these are further, and are chosen instead."""
+        of_lists = self._folder_erasures.get(self.storage, 0)
+        has_checkpoint = TablePartition(table.name, table.partition) in self._checkpointed
+        return max(self._kafka_erasure, of_lists) if has_checkpoint else of_lists
+
+    def _require_erased(self, chosen: Sequence[_Candidate]) -> None:
+        for candidate in filter(self._may_revive_id, chosen):
+            erased_at = iso_from_ms(self.erasure_number // 1_000 * 1_000)
+            raise StorageError(
+                f"nothing was restored: table {candidate.table.name} in {candidate.origin} is older than the erasure of "
+                f"{erased_at}, which Kafka cannot repeat",
+                hint="name a later backup. Without one, see docs/recovery.md#backups-and-erasures",
+            )
+
+    def _may_revive_id(self, candidate: _Candidate) -> bool:
+        """Return whether it has rows from before an erasure, and will not meet the mark of that in the log."""
+        table = candidate.table
+        first_times = [period["first_ms"] or 0 for period in table.component["history"]["periods"]]
+        has_older_rows = min(first_times, default=self.erasure_number) < self.erasure_number
+        if candidate.erasure_number >= self.erasure_number or not has_older_rows:
+            return False
+        generation, next_offset = table.progress
+        topic_log = self._find_log(table)
+        if table.topic_id != topic_log.topic_id or next_offset < topic_log.first_offsets[table.partition]:
+            return True
+        rebuild = self.deployment.rebuilds.get(TABLE_PREFIX + table.name)
+        has_lost_log_since = rebuild is not None and rebuild.keeps_below > generation
+        return has_lost_log_since or self._kafka_erasure < self.erasure_number
 
     def _choose_partitions(self, candidates: Sequence[_Candidate]) -> list[_Candidate]:
         """Return the best intact state of each partition; nothing if one that may have rows has none."""

@@ -152,7 +152,7 @@ class ChangePlan:
             if change.needs:
                 hint = f"it needs {change.needs[0]}"
                 if any(recipe.restored for recipe in self.recipes):
-                    hint = "see NEEDS. To accept these losses, repeat this restore with --incomplete"
+                    hint = "see NEEDS. To accept these losses, repeat this command with --incomplete"
                 raise ChangeError(f"cannot {change.action} {change.name}, so nothing was changed", hint=hint)
 
 

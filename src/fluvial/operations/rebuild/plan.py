@@ -2,10 +2,12 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from fluvial.errors import StorageUnavailableError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.alterations import TableChange, compare_table
@@ -30,6 +32,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
+from fluvial.stream_apps.checkpoints.set_back import find_set_back_topics
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.plan.result_table import table_spec
 from fluvial.stream_apps.pipelines.rebuild.replays import needs_written_rows, replays_to_repeat
@@ -387,6 +390,10 @@ class _ChangePlanner:
             if (lost := lost_checkpoints(topic, self._deployed)) is not None:
                 self._lost_topics.append(topic)
                 self._note_lost_topic(topic, lost[0], self._emptied if lost[1] else self._widened)
+        for topic in self._find_set_back_topics():
+            if topic in self._running_plans and topic not in self._emptied:
+                self._lost_topics.append(topic)
+                self._note_lost_topic(topic, "Kafka was set back", self._emptied)
         for loss in self._store_losses:
             self._lost_generations[loss.pipeline] = loss.generation
             if loss.kind == "table lost" and loss.pipeline in self._lost_tables:
@@ -409,6 +416,12 @@ class _ChangePlanner:
                 self._add_reason(pipeline.name, "its table has rows, but the workers have no state of it")
                 if summary.has_other_offsets and pipeline.rekey is None and pipeline.source not in self._emptied:
                     self._note_lost_topic(pipeline.source, f"{pipeline.source} has lost its records", self._emptied)
+
+    def _find_set_back_topics(self) -> list[str]:
+        if self._settings.storage.url and self._catalog.tables:
+            with suppress(StorageUnavailableError):  # most plans need no file
+                return find_set_back_topics(self._settings, self._checkpoints.store.storage, self._deployment)
+        return []
 
     def _note_lost_topic(self, topic: str, reason: str, event_topics: set[str]) -> None:
         plan = self._running_plans.get(topic)

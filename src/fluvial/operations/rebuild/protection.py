@@ -58,7 +58,7 @@ def protect_deletion(settings: Settings, table: str) -> str:
     """Take a snapshot before a ``DELETE`` of events. Return the way back, or why there is none. Blocking."""
     try:
         keeper = open_keeper(settings)
-        summary = keeper.take(f"before DELETE FROM {table}") if keeper else None
+        summary = keeper.take(f"before a deletion in {table}") if keeper else None
     except FluvialError as error:
         return f"No snapshot can undo this: {error.message}."
     if summary is not None and table in summary.tables:

@@ -10,14 +10,16 @@ from dataclasses import replace
 from fluvial.errors import PipelineError, SchemaError, SettingsError, StorageError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.files.backup import open_backup
 from fluvial.operations.files.restore import Survey
 from fluvial.operations.files.undo import Undo, export_declarations, list_other_declarations
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.table_subjects import read_table_schemas
 from fluvial.operations.rebuild.changes import PlanOptions
 from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
+from fluvial.operations.snapshots.erasures import spread_erasure_number
 from fluvial.operations.snapshots.model import RestoredTable, Snapshot
-from fluvial.operations.snapshots.records import read_declaration_files
+from fluvial.operations.snapshots.records import read_declaration_files, read_pending_restore, record_pending_restore
 from fluvial.operations.stores.losses import describe_losses, find_losses
 from fluvial.operations.stores.marks import has_marks_table
 from fluvial.plan.graph import Catalog
@@ -63,6 +65,19 @@ def load_catalog_of(settings: Settings, snapshot: Snapshot) -> Catalog:
     )
 
 
+def add_pending_restore(settings: Settings, catalog: Catalog, options: PlanOptions) -> PlanOptions:
+    """Return the options with the work that a restore has left to `fluvial apply`, as that of 0.4 always did. Blocking."""
+    if not (backup := read_pending_restore(settings)):
+        return options
+    try:
+        restore = Restore(settings, catalog, open_backup(backup), None)
+    except StorageError as error:
+        error.hint = f"the restore from {backup} is unfinished; run `fluvial storage restore` again"
+        raise
+    extended = restore.extend_options(options) if restore.replaces_only_lost_tables else None
+    return replace(extended, rebuild=(*options.rebuild, *extended.rebuild)) if extended else options
+
+
 class Restore:
     """One run, which returns to a snapshot, or else to the newest data. Blocking; methods raise `FluvialError`.
 
@@ -91,11 +106,18 @@ class Restore:
         self.tables = survey.choose_tables() if snapshot is None else self._choose_undone_tables(snapshot)
         self._empty_servers = list(self._find_empty_servers())
         self._losses = [] if self._empty_servers else describe_losses(find_losses(settings, catalog))
+        self._losses += [f"the newest checkpoints of {topic}" for topic in survey.list_set_back_topics()]
 
     @property
     def needs_setup(self) -> bool:
         """Whether a server or the storage is empty. A wrong setting looks the same, so the user must confirm that."""
         return bool(self._empty_servers) or self._survey.replaces_storage
+
+    @property
+    def replaces_only_lost_tables(self) -> bool:
+        """Whether workers could continue none of the `tables`."""
+        present_names = {partition.name for partition in self._survey.present}
+        return all(name not in present_names or TABLE_PREFIX + name in self._damaged_steps for name in self.tables)
 
     def describe(self) -> Iterator[str]:
         """Yield what is lost, and what happens about it."""
@@ -118,9 +140,9 @@ class Restore:
             yield f"Table {name} gets {rows:,} rows from {table.origin}, and the later records that Kafka has."
         if self.tables and self._snapshot is None and survey.is_backup_before_erasure:
             erased_at = iso_from_ms(survey.erasure_number // 1_000 * 1_000)
-            yield f"The backup is older than the erasure of {erased_at}, so erased ids may return."
+            yield f"The backup is older than the erasure of {erased_at}, which is applied again from Kafka."
         if self.tables and (self._snapshot is None or self.needs_setup):
-            yield "Afterwards, repeat any erasures that are newer than these rows, or that Kafka has lost."
+            yield "Afterwards, repeat any undo that is newer than these rows, and any erasure that Kafka has lost."
 
     def prepare(self) -> list[str]:
         """Create what is missing on the servers and in the storage. Return the folders whose lists are written again."""
@@ -134,6 +156,8 @@ class Restore:
         repaired_folders = self._survey.repair_storage()
         if self._snapshot is None or self.needs_setup:
             self._restored_views = self._survey.restore_saved_rows(self.tables)
+        record_pending_restore(settings, "")
+        spread_erasure_number(settings, self._survey.erasure_number)
         return repaired_folders
 
     def extend_options(self, options: PlanOptions) -> PlanOptions | None:

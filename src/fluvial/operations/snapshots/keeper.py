@@ -19,6 +19,7 @@ from fluvial.stream_apps.checkpoints.links import link_key, pack_link
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
 from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.segments import FILES_PER_LINK
+from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
 from fluvial.stream_apps.checkpoints.storage import FileStorage, choose_link_partition
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.transport.admin import count_partitions
@@ -60,6 +61,7 @@ class SnapshotKeeper:
         snapshot = capture_snapshot(self._settings, self._store, reason)
         if not snapshot.summary.tables:
             return None
+        refuse_set_back_kafka(self._settings, storage, snapshot.deployment, snapshot.logs)
         if not all(map(storage.owns, snapshot.files)):
             raise StorageError(f"workers have not moved all files to {storage} yet", hint="let them run")
         self.folder.begin(snapshot, storage.root)

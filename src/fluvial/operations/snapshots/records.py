@@ -1,4 +1,7 @@
-"""The applied declarations and the last backup, in the deployment topic. All functions block, and raise `TransportError`."""
+"""The applied declarations, the last backup and a pending restore, in the deployment topic.
+
+All functions block, and raise `TransportError`.
+"""
 
 import json
 import logging
@@ -18,6 +21,7 @@ log = logging.getLogger(__name__)
 MAX_DECLARATION_BYTES = 900_000
 _DECLARATIONS_KEY = "declarations"
 _BACKUP_KEY = "last-backup"
+_RESTORE_KEY = "pending-restore"
 _UNRECORDED = "snapshots will lack these declarations until the next `fluvial apply`"
 
 
@@ -76,3 +80,15 @@ def read_last_backup(settings: Settings) -> LastBackup | None:
 def record_backup(settings: Settings, backup: LastBackup) -> None:
     """Let `fluvial doctor` and the workers know of a backup."""
     open_worker_records(settings).write({_BACKUP_KEY: asdict(backup)})
+
+
+def read_pending_restore(settings: Settings) -> str:
+    """Return the backup whose restore the next `fluvial apply` finishes, or an empty text."""
+    record = open_worker_records(settings).read_newest(_RESTORE_KEY)
+    return str(record["backup"]) if record else ""
+
+
+def record_pending_restore(settings: Settings, backup: str) -> None:
+    """Replace it."""
+    if settings.storage.url and backup != read_pending_restore(settings):
+        open_worker_records(settings).write({_RESTORE_KEY: {"backup": backup}})

@@ -54,6 +54,8 @@ class Marks:
 
 # After the name of a view: marks that `fluvial apply` writes, and sinks leave alone. Samples cannot show that a refill has ended.
 _REFILL_SUFFIX = ":refill"
+# After the name of a worker group: a mark whose only offset is the number of the last erasure.
+_ERASURE_SUFFIX = ":erasure"
 
 _Mark = TypeVar("_Mark", TopicMark, WrittenMark)
 
@@ -115,6 +117,18 @@ def is_refilling(session: Any, keyspace: str, view: str) -> bool:
     """Return whether a refill has begun, and not ended. Blocking."""
     marks = read_marks(session, keyspace, view + _REFILL_SUFFIX) if has_marks_table(session, keyspace) else None
     return marks is not None and marks.written is not None
+
+
+def read_erasure_mark(session: Any, keyspace: str, group: str) -> int:
+    """Return the number that `write_erasure_mark` has last got, or 0. Blocking."""
+    marks = read_marks(session, keyspace, group + _ERASURE_SUFFIX) if has_marks_table(session, keyspace) else None
+    return marks.written.offsets[0] if marks and marks.written else 0
+
+
+def write_erasure_mark(session: Any, keyspace: str, group: str, number: int) -> None:
+    """Record the last erasure of a worker group; see `snapshots.erasures`. Blocking."""
+    if has_marks_table(session, keyspace):
+        write_marks(session, keyspace, group + _ERASURE_SUFFIX, Marks(0, {}, WrittenMark("", (number,), 0)))
 
 
 def _table(keyspace: str) -> str:

@@ -1,0 +1,127 @@
+"""Records name their schemas by ids, which only the registry resolves. So Kafka keeps a copy of these beside the records.
+
+All functions block, and raise `FluvialError`.
+"""
+
+import json
+import logging
+import time
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from fluvial.declare.durations import DAY_MS
+from fluvial.diagnostics.housekeeping import Housekeeping
+from fluvial.errors import SchemaError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import UnknownSchemaError
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.transport.deployment import open_worker_records
+
+log = logging.getLogger(__name__)
+
+# An attribute that only makes a schema differ from an equal one with another id.
+RESTORED_ID = "restoredId"
+_KEY = "schemas"
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSchemas:
+    """The schemas of the records of a topic before ``end_offsets``.
+
+    Attributes:
+        version_ids: those of the versions of its subject.
+        schemas: by id, also those of deleted versions.
+    """
+
+    topic_id: str
+    end_offsets: Sequence[int]
+    recorded_ms: int
+    version_ids: Sequence[int]
+    schemas: Mapping[int, Any]
+
+    def is_outdated_by(self, present: "TopicSchemas") -> bool:
+        """Return whether to record it again. A restore reads all records after ``end_offsets``, so these must advance too."""
+        has_changed = (self.version_ids, self.schemas) != (present.version_ids, present.schemas)
+        return has_changed or present.recorded_ms - self.recorded_ms > DAY_MS
+
+
+def read_recorded_schemas(settings: Settings) -> dict[str, TopicSchemas]:
+    """Return those of the topics that still exist."""
+    record = open_worker_records(settings).read_newest(_KEY)
+    if not record:
+        return {}
+    topics = json.loads(zlib.decompress(b64decode(record["topics"])))
+    logs = read_logs(settings, topics)
+    for fields in topics.values():
+        fields["schemas"] = {int(schema_id): schema for schema_id, schema in fields["schemas"].items()}
+    return {topic: TopicSchemas(**topics[topic]) for topic in logs if logs[topic].topic_id == topics[topic]["topic_id"]}
+
+
+def record_schemas(settings: Settings, catalog: Catalog | None = None) -> None:
+    """Add the present versions of the recorded topics, and of those of a catalog. A failure is only logged."""
+    if not settings.storage.url:
+        return
+    with Housekeeping(log, "a lost registry could not be given its newest schemas again").attempt():
+        recorded = read_recorded_schemas(settings)
+        if list_unreadable_topics(settings, recorded):  # the record of a lost registry must outlive its successor
+            return
+        topics = [topic.name for topic in read_deployed_catalog(settings, catalog).topics] if catalog else []
+        present = dict(_read_present_schemas(settings, sorted({*topics, *recorded}), recorded))
+        if any(topic not in recorded or recorded[topic].is_outdated_by(one) for topic, one in present.items()):
+            text = json.dumps({topic: asdict(one) for topic, one in (recorded | present).items()})
+            open_worker_records(settings).write({_KEY: {"topics": b64encode(zlib.compress(text.encode())).decode()}})
+
+
+def _read_present_schemas(
+    settings: Settings, topics: Sequence[str], recorded: Mapping[str, TopicSchemas]
+) -> Iterator[tuple[str, TopicSchemas]]:
+    now_ms = time.time_ns() // 1_000_000
+    with Registry(settings.registry) as registry:
+        for topic, topic_log in read_logs(settings, topics).items():
+            if version_ids := list(registry.list_schema_ids(topic) or ()):
+                schemas = {schema_id: read_schema(registry, schema_id) for schema_id in version_ids}
+                if topic in recorded and any(topic_log.end_offsets):
+                    schemas |= recorded[topic].schemas
+                yield topic, TopicSchemas(topic_log.topic_id, topic_log.end_offsets, now_ms, version_ids, schemas)
+
+
+def list_unreadable_topics(settings: Settings, recorded: Mapping[str, TopicSchemas]) -> list[str]:
+    """Return the topics whose schemas the registry has lost. Until a deployment has had records, ids do not matter."""
+    if not recorded or not any(any(topic_log.end_offsets) for topic_log in read_logs(settings, recorded).values()):
+        return []
+    with Registry(settings.registry) as registry:
+        is_empty = not registry.subjects()
+        return sorted(topic for topic, one in recorded.items() if is_empty or not _has_newest_schema(registry, one))
+
+
+def require_recorded_schemas(settings: Settings) -> None:
+    """Refuse to register schemas in a lost registry: they would get the ids of others."""
+    if settings.storage.url and (topics := list_unreadable_topics(settings, read_recorded_schemas(settings))):
+        raise SchemaError(
+            f"the registry lacks the schemas with which the records of {topics[0]} are written",
+            hint="check registry.url. If the registry is lost, run `fluvial storage restore`",
+        )
+
+
+def read_schema(registry: Registry, schema_id: int) -> Any:
+    """Return a schema as it is recorded, or None if its id is free. Of one that is not Avro, return only its type."""
+    try:
+        schema = registry.by_id(schema_id)
+    except UnknownSchemaError:
+        return None
+    except SchemaError:
+        return registry.schema_type(schema_id)
+    return (
+        {name: value for name, value in schema.items() if name != RESTORED_ID} if isinstance(schema, dict) else schema
+    )
+
+
+def _has_newest_schema(registry: Registry, recorded: TopicSchemas) -> bool:
+    schema_id = max(recorded.version_ids)
+    return bool(read_schema(registry, schema_id) == recorded.schemas[schema_id])
