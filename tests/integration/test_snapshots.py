@@ -1,4 +1,4 @@
-"""Undo, erasure, backups and recovery with snapshots, as docs/storage.md describes them."""
+"""Undo, erasure, backups and recovery with snapshots, as docs/recovery.md describes them."""
 
 import asyncio
 import re
@@ -16,8 +16,10 @@ from fluvial.operations.snapshots import capture, keeper
 from fluvial.run.snapshot_tasks import SnapshotTasks
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.transport.admin import admin_client, existing_topics
+from fluvial.transport.messages import write_records
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
+from support.fake_registry import fake_registry
 from support.minio import minio_server
 from support.view_deployments import deployed_views
 
@@ -229,3 +231,39 @@ def test_script_accepts_the_losses_of_a_restore_in_the_next_apply(views, tmp_pat
     assert f"n={MANY_ORDERS}" in run("sql", "SELECT 'n=' || sum(n) FROM spent").out
     shutil.rmtree(tmp_path / "backup")
     assert "No changes" in run("plan").out
+
+
+def test_lost_registry_gets_its_ids_back_or_is_refused(cluster_settings, tmp_path):
+    def empty_registry():
+        registry.schemas.clear()
+        registry.subjects.clear()
+
+    with fake_registry() as registry:
+        registry.add(1, '"string"')  # of another application
+        cluster = configured(
+            cluster_settings, storage={"url": str(tmp_path / "storage")}, registry={"url": registry.url}
+        )
+        with deployed_views(cluster, tmp_path, ORDERS) as views:
+            run = views.commands.run
+            run("init")
+            order(views, 0, 10)
+            views.catch_up()
+            order(views, 10, 20)
+            unrecorded_id = len(registry.schemas) + 2
+            value = b"\0" + unrecorded_id.to_bytes(4) + b"\2"
+            write_records(views.settings.kafka, views.catalog.tables["orders"].topic, {"a": value})
+            subjects = dict(registry.subjects)
+
+            empty_registry()
+            registry.add(2, '"long"')
+            registry.subjects["other"] = [2]
+            assert "no longer free" in run("storage", "restore", "--yes", code=1).err
+
+            empty_registry()
+            for command in ("init", "apply"):
+                assert "fluvial storage restore" in run(command, code=1).err
+            assert "the schemas of 1 record of" in run("storage", "restore", "--yes").out
+            assert registry.subjects.items() > subjects.items()
+            assert unrecorded_id in registry.schemas
+            views.catch_up()
+            assert views.differences() == {}

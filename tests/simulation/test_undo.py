@@ -14,11 +14,12 @@ from fluvial.operations.rebuild.restoring import Restore
 from fluvial.operations.snapshots.folder import SnapshotFolder
 from fluvial.operations.stores.losses import StoreLostError
 from fluvial.run.applying import Application
+from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.checkpoints.table_lists import read_list
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.loop import NO_PROCESS, current_process
 from support.simulated.shop import write_sql
-from support.simulated.view_operations import EPISODE_SECONDS, OperatedViews, declare
+from support.simulated.view_operations import OperatedViews, declare
 
 pytestmark = pytest.mark.extended
 
@@ -44,10 +45,16 @@ class MistakenViews(OperatedViews):
         self._highest_cents = None
         self._install(declare(write_sql({"spent": 0}).replace(*self._mistake)))
         await self.run_command("apply", self._apply_mistake)
-        await asyncio.sleep(2 * EPISODE_SECONDS)  # longer than the grace period of files
+        await self._wait_until_none(self._find_intact_partitions)
+        await self.run_command("sweep", lambda: asyncio.run(remove_unused_files(self.settings)))
         await self._send_orders()
         self._install(declare(write_sql(self._file)))
         await self.run_command("restore", self._undo)
+
+    def _find_intact_partitions(self):
+        for table in list_orders(self.settings):
+            if not table.component["generation"] and not table.component["history"].get("horizon_ms"):
+                yield f"the mistake has not reached the list of partition {table.partition}"
 
     async def _rebuild_table(self):
         """The log still has what the mistake has written."""
@@ -84,19 +91,20 @@ class SetBackKafka(OperatedViews):
         await self._wait_for_checkpoints(())
         logs = [(log, list(log.records), log.end) for topic in self.kafka.topics.values() for log in topic]
         commits = [(group, dict(group.committed)) for group in self._groups.values()]
-        await asyncio.sleep(4 * EPISODE_SECONDS)
+        await self._send_orders()
         async with self._traffic:
             await self._wait_until_none(self._find_unlisted_orders)
             self._highest_cents = None
+            processes = [service.process for service in self.services]
             for service in self.services:
                 service.process.kill()
-            await asyncio.sleep(1)  # for the requests that are on their way
+            await self._wait_until_none(self._find_requests_in_transit, poll_seconds=0.1)
             for log, records, end in logs:
                 log.records, log.end = records, end
             for group, committed in commits:
                 group.committed = committed
             await self._send_order()
-            await asyncio.sleep(EPISODE_SECONDS / 2)
+            await self._wait_until_none(lambda: [one.name for one in self.services if one.process in processes])
             await (self._apply(self._file) if self._command == "apply" else self.run_command("restore", self._restore))
             await self._wait_until_none(self._find_unlisted_orders)
 
@@ -106,10 +114,11 @@ class SetBackKafka(OperatedViews):
             async with self._traffic:
                 await self._send_order()
 
+    def _find_requests_in_transit(self):
+        return [str(link) for link, arrival in self.kafka._last_arrival.items() if arrival >= self.loop.time()]
+
     def _find_unlisted_orders(self):
-        storage = open_own_storage(self.settings)
-        tables = filter(None, (read_list(storage, folder) for folder in storage.list_table_folders()))
-        listed_count = sum(table.component["rows"] for table in tables if table.name == "orders")
+        listed_count = sum(table.component["rows"] for table in list_orders(self.settings))
         if listed_count != sum(row["n"] for row in self._shop.compute_rows(self._file, "spent")):
             yield f"the lists have only {listed_count} orders"
 
@@ -120,6 +129,12 @@ class SetBackKafka(OperatedViews):
 
     def is_justified(self, error):
         return isinstance(error, StoreLostError) or super().is_justified(error)
+
+
+def list_orders(settings):
+    storage = open_own_storage(settings)
+    tables = filter(None, (read_list(storage, folder) for folder in storage.list_table_folders()))
+    return [table for table in tables if table.name == "orders"]
 
 
 def carry_out(deployment, plan):

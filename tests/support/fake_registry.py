@@ -52,6 +52,12 @@ class FakeRegistry:
                 if found_id not in self.subjects[subject]:
                     return 404, _error(40403, "Schema not found")
                 return 200, {"subject": subject, "version": 1, "id": found_id, "schema": body["schema"]}
+            case ("GET", ["subjects", subject, "versions"]):
+                if subject not in self.subjects:
+                    return 404, _error(40401, f"Subject '{subject}' not found.")
+                return 200, list(range(1, len(self.subjects[subject]) + 1))
+            case ("POST", ["compatibility", "subjects", _, "versions"]):
+                return 200, {"is_compatible": True}
             case ("GET", ["subjects", subject, "versions", number]):
                 if subject not in self.subjects:
                     return 404, _error(40401, f"Subject '{subject}' not found.")

@@ -17,7 +17,6 @@ from fluvial.formats.avro.decode_program import STAGE
 from fluvial.formats.avro.header_ids import WriterSchemas
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.operations.provision.alterations import replace_schema
 from fluvial.operations.snapshots.schema_ids import (
     RESTORED_ID,
     TopicSchemas,
@@ -92,11 +91,13 @@ class LostRegistry:
         schema: Any = self._schemas.get(schema_id, placeholder)
         subjects = [f"{topic}-value" for topic, one in self.topics.items() if schema_id in one.version_ids]
         for subject in subjects or [self._settings.kafka.topic(RESERVED_SUBJECT)]:
-            replace_schema(registry, subject, schema)
-            if registry.schema_id(subject, schema) < schema_id and isinstance(schema, dict):
+            registry.set_compatibility(subject, "NONE")  # a refused attempt might use up an id
+            new_id = registry.register(subject, schema)
+            if new_id < schema_id and isinstance(schema, dict):
                 schema = {**schema, RESTORED_ID: schema_id}  # its text has differed from that of an equal one
-                replace_schema(registry, subject, schema)
-            if (new_id := registry.schema_id(subject, schema)) != schema_id:
+                new_id = registry.register(subject, schema)
+            registry.set_compatibility(subject)
+            if new_id != schema_id:
                 raise self._build_error(f"the registry has given the id {new_id} to the schema that had {schema_id}")
 
     def _list_free_ids(self) -> list[int]:
