@@ -88,6 +88,10 @@ class BatchPath:
 
     async def process(self, stage: PartitionStage, batch: FetchedBatch, method: StageMethod) -> BatchOutput:
         """Parse, process and encode a batch in a thread. The caller has the partition's lock."""
+        guard = self._context.guard
+        # After partitions were added, a key may arrive without its state. A resize must get the state from before that.
+        if guard is not None and stage.plan.tables and not stage.plan.is_routed and not guard.covers(batch):
+            await guard.confirm(batch)
         run_stage = partial(self._run_stage, stage, batch, method)
         takes_turns = stage.plan.views and are_small_and_live(self._context, [batch])
         while True:

@@ -29,6 +29,7 @@ def find_set_back_topics(settings: Settings, storage: FileStorage | None, deploy
     awaited: dict[int, dict[StateId, int]] = {}
     for table in tables:
         generation, partitions, offset = map(int, table.version.split("."))
+        generation -= deployment.division.number  # a version begins with the sum of both
         is_of_same_log = table.topic in logs and table.topic_id == logs[table.topic].topic_id
         if is_of_same_log and partitions == len(first_offsets) > 0:
             number = table.partition % partitions

@@ -405,10 +405,10 @@ class CheckpointStore:
         table = find_table(self.storage, name, partition, topic_id) if self.storage else None
         return table.with_segments(self.segments.keep) if table else None
 
-    def drop_listed_table(self, name: str) -> None:
+    def drop_listed_table(self, name: str, first_partition: int = 0) -> None:
         """Delete the lists of a table, so that its files are removed once no checkpoint has them. Blocking."""
         if self.storage is not None:
-            drop_lists(self.storage, name)
+            drop_lists(self.storage, name, first_partition)
 
     def check_storage(self) -> None:
         """See `require_same_storage` and `require_current_storage`."""

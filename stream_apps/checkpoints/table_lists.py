@@ -164,9 +164,10 @@ def replace_lists(storage: FileStorage, table: ListedTable) -> None:
             storage.delete(path)
 
 
-def drop_lists(storage: FileStorage, name: str) -> None:
-    """Delete all lists of a table. Blocking."""
-    for folder in storage.list_folders(storage.table_folder(name, 0).rpartition("/")[0]):
+def drop_lists(storage: FileStorage, name: str, first_partition: int = 0) -> None:
+    """Delete all lists of a table, from one partition on. Blocking."""
+    folders = storage.list_folders(storage.table_folder(name, 0).rpartition("/")[0])
+    for folder in (folder for folder in folders if locate_partition(folder)[1] >= first_partition):
         for path in sorted(storage.list_sizes(f"{folder}/{LISTS}")):
             storage.delete(path)
 

@@ -92,6 +92,8 @@ def plan(
     _print_plan(changes)
     if any(change.needs for change in changes.changes):
         typer.echo("Nothing was changed. `fluvial apply` refuses this plan: see NEEDS.")
+    elif changes.is_first_step:
+        typer.echo("Nothing was changed. `fluvial apply` does this, and then plans any further changes.")
     elif changes.changes or changes.notes:
         typer.echo("Nothing was changed. `fluvial apply` with the same options does this.")
 
@@ -168,7 +170,7 @@ def apply_changes(
         with progress() as report:
             application = Application(settings, catalog, changes, report)
             application.start()
-            if catalog.tables:
+            if catalog.tables and not changes.is_first_step:
                 record_declarations(settings, declarations)
                 record_schemas(settings, catalog)
                 record_pending_restore(settings, "")
@@ -180,7 +182,10 @@ def apply_changes(
         command = "this command" if options.restored else "`fluvial apply`"
         typer.echo(f"Interrupted. Run {command} again to continue.", err=True)
         raise
-    if applied is not None:
+    if changes.is_first_step:
+        typer.echo("The tables and views continue.\n")
+        apply_changes(archive, options, ask)
+    elif applied is not None:
         _print_result(changes, applied)
     elif changes.changes:
         typer.echo("Workers with these declarations now compute the changes. Run `fluvial apply` again to finish them.")

@@ -1,5 +1,6 @@
 """How the keys of tables and views are divided among tasks."""
 
+import re
 import zlib
 from dataclasses import dataclass
 from typing import Any
@@ -60,3 +61,8 @@ class Division:
         """Return its name for a shuffle topic of division 0."""
         stem, _, suffix = first_name.rpartition(".")
         return f"{stem}.{self.number}.{suffix}" if self.is_routed else first_name
+
+
+def remove_division_number(topic: str) -> str:
+    """Undo `Division.name_shuffle_topic`. The dead letters of views have that name, so that they outlive a resize."""
+    return re.sub(r"(fluvial\.[\w-]+)\.\d+(\.shuffle)$", r"\1\2", topic)

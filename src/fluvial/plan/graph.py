@@ -11,7 +11,7 @@ from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.division import PACK_SCHEMA, Division
+from fluvial.formats.division import PACK_SCHEMA, Division, remove_division_number
 from fluvial.plan.drafts import GraphDraft
 from fluvial.plan.planner import GRAPH_PASSES
 from fluvial.plan.plans import TopicPlan, plan_topics
@@ -245,7 +245,7 @@ class Catalog:
             [KafkaTopic(self.kafka.topic(ALERTS_TOPIC), "alerts", load_schema(ALERT))] if self.alert_sources else []
         )
         late = [KafkaTopic(name + LATE_SUFFIX, "late", load_schema(LATE_EVENT)) for name in self._windowed_topics]
-        names = [topic.name for topic in topics if topic.name not in self.routed_tables]
+        names = [remove_division_number(topic.name) for topic in topics if topic.name not in self.routed_tables]
         names += [name + SOURCE_SUFFIX for name, topic in self.event_topics.items() if topic.source]
         dead = [KafkaTopic(name + DEAD_LETTER_SUFFIX, "dead-letter", load_schema(DEAD_LETTER)) for name in names]
         lookups = [KafkaTopic(self.kafka.topic(t.topic), "lookup", version_schema(t)) for t in self.lookups.values()]

@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import Self
 
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX
+from fluvial.formats.division import remove_division_number
 from fluvial.plan.drafts import Placement, Workload
 from fluvial.plan.planner import STEP_PASSES
 from fluvial.plan.steps import Step
@@ -119,7 +120,7 @@ class TopicPlan:
     @property
     def dead_letter_topic(self) -> str:
         """The topic of dead letters."""
-        return self.origin_topic + DEAD_LETTER_SUFFIX
+        return remove_division_number(self.origin_topic) + DEAD_LETTER_SUFFIX
 
     @property
     def rekeyed_topics(self) -> tuple[str, ...]:

@@ -28,6 +28,7 @@ from fluvial.operations.rebuild.progress import RebuildProgress
 from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner
 from fluvial.operations.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
+from fluvial.operations.resize.cleanup import delete_other_divisions
 from fluvial.operations.snapshots.erasures import spread_erasure_number
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
@@ -102,8 +103,11 @@ class Application:
             FluvialError: a server or the archive fails, or another run has changed the deployment.
         """
         self._plan.require_applicable()
+        if self._plan.is_first_step:
+            self._resize()
+            return
         needs_revision = bool(self._plan.notes) or any(
-            change.action not in ("finish", "configure", "restore") for change in self._plan.changes
+            change.action not in ("finish", "configure", "restore", "resize") for change in self._plan.changes
         )
         self._settings = with_kept_partitions(self._settings, self._catalog)
         self._refill_tables()
@@ -146,13 +150,32 @@ class Application:
             UnfinishedError: the workers have other declarations, or make no progress.
             FluvialError: a server fails, or another run has changed the deployment.
         """
+        if not self._plan.is_first_step:
+            self._finish_rebuilds()
+            self._clean_up()
+            self._resize()
+        return self._applied
+
+    def _resize(self) -> None:
+        if not self._plan.tasks and not self._deployment.is_sealed:
+            return
+        from fluvial.run.resizing import Resize  # loads DuckDB
+
+        resize = Resize(self._settings, self._services, self._report)
+        if self._deployment.is_sealed:
+            resize.recover(self._deployment.seal)
+        else:
+            resize.run(self._catalog, self._plan.tasks)
+        self._deployment = resize.deployment
+        self._clean_up()
+
+    def _finish_rebuilds(self) -> None:
         steps = self._with_status("log")
         views = self._views_with_status("log")
         tables = self._tables_with_status("log")
         if not steps and not views and not tables:
             self._save_tables()
-            self._clean_up()
-            return self._applied
+            return
         pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, PlannedPipeline)]
         self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, [*steps, *tables, *views]))
         replays = {step.name: self._replays_to_repeat(step, pipeline) for step, pipeline in pipelines}
@@ -177,8 +200,6 @@ class Application:
         self._save_tables()
         self._advance("log", "done")
         self._record()
-        self._clean_up()
-        return self._applied
 
     # --- rows that cannot be computed again
 
@@ -255,6 +276,8 @@ class Application:
 
     def _clean_up(self) -> None:
         """Delete unused seeds, and the files of dropped tables. Each run does so, in case another was interrupted."""
+        if self._catalog.tables:
+            delete_other_divisions(self._settings, self._catalog)
         delete_unused_seeds(self._settings, read_deployment(self._settings))
         delete_own_shuffles(self._settings, self._catalog, self._deployment)
         for name, rebuild in self._deployment.rebuilds.items():

@@ -154,7 +154,7 @@ def building_worker(
 
             deployment = record_raised_generation(settings, catalog, registry, deployment)
         require_deployed(settings, catalog, deployment)
-        factory = _new_factory(settings, catalog, registry, plans, partitions, deployment)
+        factory = build_factory(settings, catalog, registry, plans, partitions, deployment)
         factory = replace(
             factory,
             first_offsets={**first_offsets, **factory.first_offsets},
@@ -205,7 +205,7 @@ def _prepare_reload(worker: Worker, registry: Registry, revision: Revision) -> t
     rekeyed = {topic for plan in plans.values() for topic in plan.rekeyed_topics}
     checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
     partitions = partition_counts(settings.kafka, {*plans, *rekeyed, checkpoints})
-    factory = _new_factory(settings, catalog, registry, plans, partitions, deployment)
+    factory = build_factory(settings, catalog, registry, plans, partitions, deployment)
     of_pipelines = {
         name: running.first_offsets.get(name, {}) for name in plan_steps(catalog.select(settings.worker.pipelines))
     }
@@ -214,7 +214,7 @@ def _prepare_reload(worker: Worker, registry: Registry, revision: Revision) -> t
     return factory, add_former_encoders(topic_encoders(plans, rekeyed, catalog, registry), worker.path.writers, factory)
 
 
-def _new_factory(
+def build_factory(
     settings: Settings,
     catalog: Catalog,
     registry: Registry,
@@ -222,6 +222,7 @@ def _new_factory(
     partitions: dict[str, int],
     deployment: DeploymentRecord,
 ) -> StageFactory:
+    """Return the factory of the stages of some plans, after recording where new ones begin. Blocking."""
     origins = {plan.origin_topic for plan in plans.values()}
     return StageFactory(
         settings.worker,
@@ -233,7 +234,7 @@ def _new_factory(
         erased_for_rebuilds=read_erased(settings.kafka, plans) if deployment.rebuilds else NOTHING_ERASED,
         skipped_by_views=read_skipped_by_views(settings.kafka, origins, view_generations(plans.values(), deployment)),
         first_offsets={
-            **settle_shuffle_starts(settings, plans, deployment),
+            **settle_shuffle_starts(settings, plans, partitions, deployment),
             **settle_table_offsets(settings, plans, deployment),
         },
         table_logs=TableLogs(partial(_read_log_start, settings), registry.list_schema_ids),

@@ -56,7 +56,7 @@ def read_shuffle_starts(settings: Settings, deployment: DeploymentRecord) -> dic
 
 
 def settle_shuffle_starts(
-    settings: Settings, plans: Mapping[str, TopicPlan], deployment: DeploymentRecord
+    settings: Settings, plans: Mapping[str, TopicPlan], partitions: Mapping[str, int], deployment: DeploymentRecord
 ) -> FirstOffsets:
     """Return the first offsets of the views of some plans, after recording those of the new ones. Blocking.
 
@@ -68,7 +68,7 @@ def settle_shuffle_starts(
     if topic not in plans:
         return {}
     views = plans[topic].views
-    shape = KafkaAdmin.connect(settings.kafka).topic_shapes([topic])[topic]
+    shape = TopicShape(KafkaAdmin.connect(settings.kafka).topic_shapes([topic])[topic].id, partitions[topic])
     starts = read_shuffle_starts(settings, deployment)
     if new_views := [view for view in views if view.name not in starts]:
         proposal_id = uuid4().hex

@@ -51,7 +51,7 @@ VIEWS = "stream_apps.views"
 PIPELINES = "stream_apps.pipelines"
 # Modules that belong to a part outside of their folder: an engine's share of a job, and plain data that lower layers use.
 MEMBERS = {
-    "operations.rebuild": (f"{VIEWS}.rebuild", f"{PIPELINES}.rebuild"),
+    "operations.rebuild": (f"{VIEWS}.rebuild", f"{PIPELINES}.rebuild", "operations.resize"),
     "operations.audit": (f"{VIEWS}.audit", f"{PIPELINES}.audit"),
     f"{VIEWS}.audit.reference": (f"{VIEWS}.audit.external_rows",),
     "operations.erase": (f"{VIEWS}.erase", f"{PIPELINES}.erasure"),

@@ -17,7 +17,8 @@ from fluvial.transport.deployment import DeploymentRecord
 # "alter": the columns of a table that is declared in SQL have changed.
 # "configure": a topic needs a longer retention.
 # "restore": the table of a view gets the rows back that Cassandra has lost.
-Action = Literal["configure", "restore", "copy", "alter", "add", "rebuild", "finish", "remove"]
+# "resize": the state of all tables and views moves into other tasks.
+Action = Literal["resize", "configure", "restore", "copy", "alter", "add", "rebuild", "finish", "remove"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +112,8 @@ class ChangePlan:
         tables_to_validate: those that get a NOT NULL without a rebuild; see `views.rebuild.edits.required_columns`.
         continued_topics: those of the running views with whose states new readers begin.
         saved_views: those whose events expire, so that their rows belong in the storage.
+        tasks: how many a resize makes, after the other changes; 0: none.
+        is_first_step: it only lets views continue that stand still. Another plan must follow.
         refills: for those of them whose tables have lost rows.
         restored_rows: see `PlanOptions`.
     """
@@ -131,6 +134,8 @@ class ChangePlan:
     saved_views: tuple[str, ...] = ()
     refills: tuple[Refill, ...] = ()
     restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
+    tasks: int = 0
+    is_first_step: bool = False
 
     @property
     def undone_tables(self) -> list[str]:

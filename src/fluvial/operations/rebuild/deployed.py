@@ -141,6 +141,8 @@ def delete_unused_seeds(settings: Settings, deployment: DeploymentRecord) -> Non
     Raises:
         TransportError, CheckpointError: Kafka does not answer.
     """
+    if deployment.is_sealed:  # another run may be about to switch to its seeds
+        return
     names = {stored.place.topic for stored in read_all_checkpoints(settings) if stored.keys}
     seeds = sorted(name for name in names if name.endswith(seed_name("")))
     delete_checkpoints(

@@ -26,6 +26,7 @@ from fluvial.operations.rebuild.deployed import read_deployed
 from fluvial.operations.rebuild.reach import Cut, horizon_of, now_ms
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner, widest
 from fluvial.operations.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
+from fluvial.operations.resize.planning import ResizePlanner
 from fluvial.operations.stores.losses import find_losses
 from fluvial.operations.stores.saved_views import SavedViews
 from fluvial.plan.graph import Catalog
@@ -75,6 +76,13 @@ def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | No
         FluvialError: a server or the archive does not answer.
     """
     options = options or PlanOptions()
+    if not catalog.select_tables(settings.worker.pipelines):
+        return _plan_rebuilds(settings, catalog, options)
+    resize = ResizePlanner(settings, catalog, options)
+    return resize.plan_first_step() or resize.extend(_plan_rebuilds(settings, catalog, options))
+
+
+def _plan_rebuilds(settings: Settings, catalog: Catalog, options: PlanOptions) -> ChangePlan:
     catalog = catalog.with_division(read_deployment(settings).division)
     with Registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
         rows = StoredRows(session, settings.cassandra.keyspace)

@@ -58,7 +58,8 @@ def kafka(monkeypatch):
 
 def start_worker(raised_by=0, worker_generation=0):
     deployment = DeploymentRecord(worker_generation, {"v": Rebuild("", raised_by)} if raised_by else {})
-    [offset] = settle_shuffle_starts(Settings(), plan_topics((), views=[plan(SELECT)]), deployment)["v"][TOPIC]
+    counts = {TOPIC: shuffle_starts.KafkaAdmin.connect().shape.partitions}
+    [offset] = settle_shuffle_starts(Settings(), plan_topics((), views=[plan(SELECT)]), counts, deployment)["v"][TOPIC]
     return offset
 
 

@@ -1,0 +1,70 @@
+"""Finds the moment from which producers may have used the added partitions of a table that has no router.
+
+Workers check their topics between fetching and processing a batch, so they have processed nothing from then on.
+"""
+
+from collections.abc import Callable, Iterator
+
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.operations.audit.partitioners import PARTITIONERS
+from fluvial.operations.rebuild.deployed import Deployed
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.partitioner import partition_for
+from fluvial.transport.ranges import OffsetRanges, read_range
+from fluvial.transport.record_batches import TICK_HEADER
+
+# So many processed records of each partition show which partitioner the producers use.
+SAMPLED_RECORDS = 1_000
+
+
+def count_former_partitions(deployed: Deployed, topic: str) -> int:
+    """Return how many partitions a topic had when workers wrote its checkpoints."""
+    counts = (manifest.values.get("partitions") for manifest in deployed.checkpoints_of(topic).values())
+    return min(filter(None, counts), default=len(deployed.log(topic).end_offsets))
+
+
+def find_growth_time(settings: Settings, catalog: Catalog, deployed: Deployed) -> int | None:
+    """Return the broker time of the first record that the former partitions do not explain; None if there is none. Blocking."""
+    tables = catalog.select_tables(settings.worker.pipelines)
+    return min((time for table in tables for time in _list_times(settings, deployed, table.task_topic)), default=None)
+
+
+def _list_times(settings: Settings, deployed: Deployed, topic: str) -> Iterator[int]:
+    log = deployed.log(topic)
+    former_count = count_former_partitions(deployed, topic)
+    if former_count == len(log.end_offsets):
+        return
+    added = [(topic, partition) for partition in range(former_count, len(log.end_offsets))]
+    yield from (time for _, time in KafkaAdmin.connect(settings.kafka).first_since(dict.fromkeys(added, 0)).values())
+    # With a multiple of the former number, a key either stays or goes to a new partition.
+    if len(log.end_offsets) % former_count:
+        yield from _list_misplaced_times(settings, deployed, topic)
+
+
+def _list_misplaced_times(settings: Settings, deployed: Deployed, topic: str) -> Iterator[int]:
+    """Yield the time of the first record in each former partition whose key has belonged to another."""
+    log = deployed.log(topic)
+    count = count_former_partitions(deployed, topic)
+    offsets = dict(enumerate(log.first_offsets[:count]))
+    offsets |= {partition: manifest.next_offset for partition, manifest in deployed.checkpoints_of(topic).items()}
+    ranges = {number: (max(end - SAMPLED_RECORDS, log.first_offsets[number]), end) for number, end in offsets.items()}
+    sample = list(_read_keys(settings, topic, ranges))
+    partitioners: list[Callable[[bytes, int], int]] = [_murmur2_partition, *PARTITIONERS.values()]
+    fitting = [choose for choose in partitioners if all(choose(key, count) == number for number, key, _ in sample)]
+    for partition, offset in offsets.items() if fitting else ():
+        for _, key, time_ms in _read_keys(settings, topic, {partition: (offset, log.end_offsets[partition])}):
+            if fitting[0](key, count) != partition:
+                yield time_ms
+                break
+
+
+def _read_keys(settings: Settings, topic: str, ranges: OffsetRanges) -> Iterator[tuple[int, bytes, int]]:
+    for partition, record in read_range(settings.kafka, topic, ranges):
+        if record.key is not None and TICK_HEADER not in dict(record.headers):
+            yield partition, record.key, record.timestamp
+
+
+def _murmur2_partition(key: bytes, partitions: int) -> int:
+    return int(partition_for(spans_from_strings([key]), partitions)[0])

@@ -1,0 +1,236 @@
+"""Carries out a resize: copy the state while workers run, seal their logs, copy the rest, commit, and switch.
+
+interrupted            the next `fluvial apply`
+before the seals       deletes the copy
+before the commit      lifts the seals
+after the commit       switches
+"""
+
+import asyncio
+import logging
+import time
+from dataclasses import replace
+
+from fluvial.diagnostics import failpoints
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.errors import FluvialError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.division import Division
+from fluvial.operations.provision.deployment import provision
+from fluvial.operations.provision.divisions import find_free_number
+from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.deployed import read_deployed
+from fluvial.operations.rebuild.progress import RebuildProgress
+from fluvial.operations.rebuild.reach import now_ms
+from fluvial.operations.resize.former_tasks import AGAIN_HINT, FormerTasks, Settled
+from fluvial.operations.resize.growth import count_former_partitions, find_growth_time
+from fluvial.operations.resize.last_output import LAST_OUTPUT, pack_output
+from fluvial.operations.resize.switching import TOPICS, LostSeedError, States, install_seeds, locate_seed, write_states
+from fluvial.operations.snapshots.schema_ids import record_schemas
+from fluvial.plan.graph import Catalog
+from fluvial.run.waiting import Services
+from fluvial.run.worker import build_factory, topic_encoders
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing
+from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.views.moving.mover import StateMover
+from fluvial.stream_apps.views.moving.settling import Stages
+from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.rebuild.plan_versions import settle_versions
+from fluvial.stream_apps.views.routing.positions import set_router_start
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.deployment import DeploymentRecord, Rebuild, read_deployment, store_deployment
+from fluvial.transport.publisher import Publisher
+
+log = logging.getLogger(__name__)
+
+# Each pass copies what has changed during the one before. The views wait for the last, which follows the first short one.
+SHORT_PASS_SECONDS = 5.0
+MAX_PASSES = 4
+
+
+class Resize:
+    """The resize in one run of `fluvial apply`. Blocking; methods raise `FluvialError`.
+
+    Attributes:
+        deployment: the record as this run has last stored or read it.
+    """
+
+    def __init__(self, settings: Settings, services: Services, report: ReportProgress) -> None:
+        self._settings = settings
+        self._services = services
+        self._report = report
+        self.deployment = read_deployment(settings)
+
+    def recover(self, seal: int) -> None:
+        """End the wait of the views after an interruption. ``seal`` is the last one that was written."""
+
+        async def switch() -> None:
+            async with Publisher(self._settings.kafka) as publisher:
+                await self._switch(publisher)
+
+        if self.deployment.next_division is None:
+            self._lift_seals(seal)
+        else:
+            asyncio.run(switch())
+        self._wait_for_services()
+
+    def run(self, catalog: Catalog, tasks: int) -> None:
+        """Divide the tables and views, which are deployed as declared, among some tasks."""
+        settings = self._settings
+        catalog = settle_versions(settings, catalog, self.deployment)
+        with Registry(settings.registry) as registry:
+            move = _Move(settings, catalog, self.deployment, registry, tasks)
+            if not move.has_grown:  # or no worker can run
+                names = settings.worker.pipelines
+                steps = [*map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
+                self._services.wait_for_workers(RebuildProgress(settings, self.deployment, steps), "resize")
+            with lease_files(settings):
+                asyncio.run(self._move_and_switch(move))
+        self._wait_for_services()
+
+    async def _move_and_switch(self, move: "_Move") -> None:
+        async with Publisher(self._settings.kafka) as publisher, move.former.reader:
+            for number in range(1, MAX_PASSES + 1):
+                self._report(ProgressStep("resize", f"copying the state, pass {number}"))
+                started = time.monotonic()
+                await move.copy_running_state(publisher)
+                if time.monotonic() - started < SHORT_PASS_SECONDS:
+                    break
+            self._report(ProgressStep("resize", "the views wait while their last changes are copied"))
+            self._record(replace(self.deployment, seal=move.seal))
+            try:
+                division = await move.copy_sealed_state(publisher)
+            except (Exception, asyncio.CancelledError, KeyboardInterrupt):
+                self._undo(move.seal)
+                raise
+            self._record(replace(self.deployment, next_division=division))
+            failpoints.hit("resize.after-commit")
+            await self._switch(publisher)
+
+    async def _switch(self, publisher: Publisher) -> None:
+        try:
+            self._announce(await install_seeds(self._settings, self.deployment, publisher))
+        except LostSeedError:  # the former checkpoints are lost too, so the next plan is that for such a loss
+            self._lift_seals(self.deployment.seal)
+            raise
+
+    def _undo(self, seal: int) -> None:
+        try:
+            self._lift_seals(seal)
+        except FluvialError as error:
+            log.warning("the views may wait until `fluvial apply` is run again: %s", error.message)
+
+    def _lift_seals(self, seal: int) -> None:
+        self._announce(replace(self.deployment, seal=seal, lifted_seal=seal, next_division=None))
+
+    def _announce(self, deployment: DeploymentRecord) -> None:
+        self._record(replace(deployment, revision=deployment.revision + 1, reloads=deployment.reloads + 1))
+
+    def _record(self, deployment: DeploymentRecord) -> None:
+        recorded = read_deployment(self._settings)
+        if (recorded.revision, recorded.seal) != (self.deployment.revision, self.deployment.seal):
+            raise ChangeError("another `fluvial apply` has changed the deployment meanwhile", hint="run `fluvial plan`")
+        self.deployment = replace(deployment, recorded_generation=self._settings.worker.generation)
+        store_deployment(self._settings, self.deployment)
+
+    def _wait_for_services(self) -> None:
+        self._services.wait_until_reloaded(self._services.members(), self.deployment.revision)
+        self._report(ProgressStep("resize", "ready: the workers continue"))
+
+
+class _Move:
+    """One attempt to copy the state into the seeds of a new division. Creating it creates the topics of that.
+
+    Attributes:
+        seal: the number of its seals and seeds.
+        has_grown: whether a topic has more partitions than the state.
+    """
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord, registry: Registry, tasks: int
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._admin = KafkaAdmin.connect(settings.kafka)
+        self._store = open_checkpoints_for_writing(settings)
+        self.seal = max(now_ms(), deployment.seal + 1)
+        plans = catalog.plans_with((), settings.worker.pipelines)
+        deployed = read_deployed(settings, plans)
+        self._counts = {topic: count_former_partitions(deployed, topic) for topic in plans}
+        self.has_grown = self._counts != self._admin.find_partition_counts(plans)
+        factory = build_factory(settings, catalog, registry, plans, self._counts, deployment)
+        self.former = FormerTasks(settings, factory, topic_encoders(plans, set(), catalog, registry), registry)
+        self._division = Division(find_free_number(self._admin, catalog, deployment.division.number), tasks)
+        divided = catalog.with_division(self._division)
+        provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, divided)
+        record_schemas(settings, divided)
+        self._mover = StateMover(_build_new_factory(settings, divided, deployment, registry))
+        self._topic_ids = self._admin.topic_ids(self._mover.factory.plans)
+
+    async def copy_running_state(self, publisher: Publisher) -> None:
+        """Make one pass over the newest checkpoints."""
+        drafts = self._mover.prepare(self.former.load())
+        for place, state in self._list_seeds(drafts).items():  # one by one, because each may upload much
+            await write_states(self._store, publisher, {place: state})
+        await self.former.require_no_erasure()
+
+    async def copy_sealed_state(self, publisher: Publisher) -> Division:
+        """Stop the views, and make the last pass. Return the division that can then be committed."""
+        settings = self._settings
+        await self.former.seal(publisher, self.seal)
+        failpoints.hit("resize.after-seals")
+        grown_at_ms = None
+        if self.has_grown:
+            grown_at_ms = find_growth_time(settings, self._catalog, read_deployed(settings, self._counts))
+        else:
+            await self.former.wait_until_stopped()
+            if self._admin.find_partition_counts(self._counts) != self._counts:
+                raise ChangeError("partitions were added during the resize", hint=AGAIN_HINT)
+        settled = await self.former.settle(publisher, grown_at_ms)
+        await self.former.require_no_erasure()
+        last_offset = max(stage.live_offset for stage in settled.stages.values())
+        await self._write_seeds(publisher, settled)
+        if self._admin.topic_ids(self._topic_ids) != self._topic_ids:
+            raise ChangeError("another `fluvial apply` has deleted the new topics", hint=AGAIN_HINT)
+        return replace(self._division, version_base=self._catalog.division.version_base + last_offset)
+
+    async def _write_seeds(self, publisher: Publisher, settled: Settled) -> None:
+        stages = self._mover.move(settled.stages, settled.origin_offsets)
+        tables = [operator.table for stage in stages.values() for operator in stage.operators_of(TableOperator)]
+        origin_ids = self._admin.topic_ids({table.declared.topic for table in tables})
+        for table in tables:
+            table.history = replace(
+                table.history, origin_id=table.history.origin_id or origin_ids[table.declared.topic]
+            )
+        last_output = pack_output(settled.last_output) | {TOPICS: sorted(self._topic_ids)}
+        seeds = {**self._list_seeds(stages), locate_seed(self._settings, LAST_OUTPUT, 0, self.seal): last_output}
+        await write_states(self._store, publisher, seeds)
+        for table in (table for table in tables if table.partition == 0):
+            history = table.history
+            set_router_start(self._settings, table.declared, history.origin_offsets, history.router_generation)
+
+    def _list_seeds(self, stages: Stages) -> States:
+        seeds = {}
+        for (topic, task), stage in stages.items():
+            shape = {"topic_id": self._topic_ids[topic], "partitions": self._division.tasks}
+            seeds[locate_seed(self._settings, topic, task, self.seal)] = stage.state() | shape
+        return seeds
+
+
+def _build_new_factory(
+    settings: Settings, divided: Catalog, deployment: DeploymentRecord, registry: Registry
+) -> StageFactory:
+    """Views keep their generations, because their rows stay. Tables get new ones, because their offsets begin again."""
+    plans = divided.plans_with((), settings.worker.pipelines)
+    tables = (step.name for plan in plans.values() for step in plan.tables)
+    raised = {name: Rebuild("", deployment.raised_by(name) + 1, "done") for name in tables}
+    return StageFactory(
+        settings.worker,
+        plans,
+        {topic: Decoder(divided.schema_of(topic), registry) for topic in plans},
+        dict.fromkeys(plans, divided.division.tasks),
+        replace(deployment, rebuilds={**deployment.rebuilds, **raised}, division=divided.division),
+    )
