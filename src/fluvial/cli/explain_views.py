@@ -76,16 +76,18 @@ def analyze_views(views: Sequence[PlannedView], settings: Settings) -> list[dict
     from fluvial.operations.monitoring.servers import require
     from fluvial.operations.monitoring.view_costs import find_view_costs
     from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
+    from fluvial.transport.deployment import read_deployment
 
     require(settings, ["kafka"])
     manifests = read_newest_manifests(settings)
     costs = {cost.view: cost for cost in find_view_costs(manifests, [view.name for view in views])}
+    division = read_deployment(settings).division
     descriptions = []
     for view in views:
         cost = costs.get(view.name)
         deployed = view if cost is None else view.as_deployed([cost.digest])
         measured = asdict(cost) if cost is not None and deployed.matches(cost.digest) else None
-        description = describe_view(deployed, settings.worker, settings.cassandra.keyspace)
+        description = describe_view(deployed.with_division(division), settings.worker, settings.cassandra.keyspace)
         descriptions.append(description | {"measured": measured})
     return descriptions
 

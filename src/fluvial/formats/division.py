@@ -7,6 +7,9 @@ from typing import Any
 
 # The *slot* of a routed record is the offset of its pack, followed by so many bits for its index in that.
 SLOT_BITS = 12
+# The group of a router has this between the workers' group and the task topic.
+ROUTER_INFIX = ".router."
+_TASK_SUFFIX = re.compile(r"\.[1-9]\d*\.tasks$")
 MAX_PACK_BYTES = 8 << 20
 # The records of task topics.
 PACK_SCHEMA: dict[str, Any] = {
@@ -23,6 +26,16 @@ PACK_SCHEMA: dict[str, Any] = {
         {"name": "contents", "type": "bytes", "doc": "The key, value and headers of each record."},
     ],
 }
+
+
+def name_origin_topic(topic: str) -> str:
+    """Undo `Division.name_task_topic`. Other names stay."""
+    return _TASK_SUFFIX.sub("", topic)
+
+
+def is_task_topic(topic: str) -> bool:
+    """Return whether a name is that of a task topic in any routed division."""
+    return name_origin_topic(topic) != topic
 
 
 @dataclass(frozen=True, slots=True)

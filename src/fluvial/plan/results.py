@@ -40,6 +40,7 @@ class ResultTable(ABC):
         series_key: those that name a series in the catalogue.
         time: the column with the time of a row; empty if there is none.
         source_topics: the topics through which events reach it, those of producers first.
+        routed_topics: those of them that a router reads, so that they can get more partitions.
         has_final_rows: whether rows have the column ``final``. If not, any row can change or be deleted at any time.
         version_cql: the selectors for `read_version`.
         catalogued_ms: the times that the catalogue of series covers, if there are others that stand for null.
@@ -52,6 +53,7 @@ class ResultTable(ABC):
     series_key: tuple[str, ...]
     time: str
     source_topics: list[str]
+    routed_topics: tuple[str, ...] = ()
     has_final_rows: ClassVar[bool]
     version_cql: ClassVar[str]
     catalogued_ms: ClassVar[range | None] = None

@@ -107,7 +107,9 @@ def require_rebuilt(settings: Settings, current: Catalog, edited: Catalog) -> No
 
 def require_stored(settings: Settings, tables: Iterable[SqlTable]) -> None:
     """Raise `NotAppliedError` unless the workers of all partitions store some tables as they are declared. Blocking."""
-    by_topic = {table.topic: table for table in tables}
+    # A gateway may only read the record if tables are routed. Otherwise it does not see its topic, and gets an empty one.
+    division = read_deployment(settings).division
+    by_topic = {division.name_task_topic(table.topic): table for table in tables}
     for position in GroupProgress(settings.kafka).positions(settings.worker.group, by_topic):
         table = by_topic[position.topic]
         if decode_table_digest(position.metadata) != TableStep(table).declaration_digest:

@@ -12,6 +12,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.freshness.tracking import FreshnessTracker, Offsets, ViewFreshness
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress
 
@@ -27,13 +28,13 @@ class FreshnessObserver:
     def __init__(self, settings: Settings, catalog: Catalog, views: Sequence[PlannedView]) -> None:
         self._settings = settings
         self._views = views
-        #: With the versions that were deployed at the last `observe`.
+        #: With the versions and the division that were deployed at the last `observe`.
         self.catalog = catalog
-        self._topics = {topic for view in views for version in view.versions for topic in version.topics.values()}
+        table_topics = {table.topic for view in views for table in view.tables.values()}
         self._sources = {
             copy.name: copy.source.topic
             for copy in catalog.external_topics()
-            if copy.source and copy.name in self._topics
+            if copy.source and copy.name in table_topics
         }
         self._trackers = {view.name: FreshnessTracker(view) for view in views}
         self._deployment = DeploymentRecord()
@@ -80,17 +81,35 @@ class FreshnessObserver:
             topic: self._progress.positions(copier_id(settings.kafka, topic), [source])
             for topic, source in self._sources.items()
         }
+        tables = {table.topic: table for view in self._views for table in view.tables.values()}
+        routers = {
+            topic: self._progress.positions(router_group(settings, table), [topic])
+            for topic, table in tables.items()
+            if table.division.is_routed
+        }
         record_topic = settings.kafka.topic(deployment_topic(settings.worker.group))
-        workers = self._read_group(settings.worker.group, [*self._topics, record_topic])
+        topics = self._list_topics()
+        workers = self._read_group(settings.worker.group, [*topics, record_topic])
         sinks = self._read_group(settings.sink.group, [view.result_topic for view in self._views])
         if (ends := [at.end for at in workers.get(record_topic, ())]) != self._deployment_ends:
-            self._deployment = read_deployment(settings)
-            self.catalog = read_deployed_catalog(settings, self.catalog, self._deployment)
-            for view in self.catalog.select_views(",".join(self._trackers)):
-                self._trackers[view.name].use_version(view)
+            self._follow_deployment()
             self._deployment_ends = ends
+            if not self._list_topics() <= topics:
+                return self._read_offsets()
         rebuilding = {name for name, rebuild in self._deployment.rebuilds.items() if rebuild.is_unfinished}
-        return Offsets(time_ms, copiers, workers, sinks, rebuilding)
+        if self._deployment.is_sealed:
+            rebuilding.update(self._trackers)
+        return Offsets(time_ms, copiers, workers, sinks, rebuilding, routers)
+
+    def _list_topics(self) -> set[str]:
+        return {topic for view in self._views for topic in view.topics.values()}
+
+    def _follow_deployment(self) -> None:
+        self._deployment = read_deployment(self._settings)
+        self.catalog = read_deployed_catalog(self._settings, self.catalog, self._deployment)
+        self._views = self.catalog.select_views(",".join(self._trackers))
+        for view in self._views:
+            self._trackers[view.name].use_version(view)
 
     def _read_group(self, group: str, topics: Iterable[str]) -> dict[str, list[GroupPosition]]:
         by_topic: dict[str, list[GroupPosition]] = {}

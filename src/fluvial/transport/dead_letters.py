@@ -10,6 +10,7 @@ import numpy as np
 
 from fluvial.errors import DeadLetterLimitError
 from fluvial.formats.columnar.records import I64, RecordColumns, RowError
+from fluvial.formats.division import name_origin_topic
 from fluvial.transport.record_batches import all_headers
 
 if TYPE_CHECKING:
@@ -102,6 +103,7 @@ def report_left_out_row(
     ``record`` is the topic, partition, offset and timestamp of the event, or of the refresh.
     """
     topic, partition, offset, timestamp = record
+    letter_topic = f"{name_origin_topic(topic)}.dead-letter"
     payload = json.dumps(values, ensure_ascii=False)
     message = name_pipelines(f"{reason}, for {payload}", [view])
     fields = {
@@ -114,7 +116,7 @@ def report_left_out_row(
         "timestamp": timestamp,
         "stage": "aggregate",
         "error_type": error_type,
-        "error_message": f"cannot compute {topic}[{partition}]@{offset}: {message}; kept in {topic}.dead-letter",
+        "error_message": f"cannot compute {topic}[{partition}]@{offset}: {message}; kept in {letter_topic}",
         "payload_left_out": 0,
     }
     return DeadLetter(None, fields)

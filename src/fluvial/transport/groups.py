@@ -83,7 +83,8 @@ def _read_metadata(commit: TopicPartition) -> str:
         return ""
 
 
-def _split_revision(metadata: str) -> tuple[str, int]:
+def split_revision(metadata: str) -> tuple[str, int]:
+    """Undo `add_revision`."""
     match = _REVISION.match(metadata)
     return (metadata[match.end() :], int(match[1])) if match else (metadata, 0)
 
@@ -168,7 +169,7 @@ class GroupProgress:
             self._committed[group] = CommittedOffsets(self._kafka, group)
         commits = dict.fromkeys(places, (-1, "")) | self._committed[group].read_commits(places, self._timeout_seconds)
         return [
-            GroupPosition(*place, offset, firsts[place], ends[place], *_split_revision(metadata))
+            GroupPosition(*place, offset, firsts[place], ends[place], *split_revision(metadata))
             for place, (offset, metadata) in commits.items()
         ]
 

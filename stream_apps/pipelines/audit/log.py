@@ -66,6 +66,13 @@ class SideTopicOffsets:
     cut: bool
     offsets: dict[tuple[str, int], set[int]] = field(default_factory=lambda: defaultdict(set))
 
+    def unite_pipelines(self) -> dict[int, set[int]]:
+        """Return the offsets of all pipelines, by partition."""
+        united: dict[int, set[int]] = defaultdict(set)
+        for (_, partition), offsets in self.offsets.items():
+            united[partition] |= offsets
+        return united
+
     def count(self, name: str, partition: int, covered: int, *, shared: bool = False) -> SideTopicCount:
         """Return the number of records before ``covered``; see `SideTopicCount`."""
         return SideTopicCount(
@@ -160,7 +167,7 @@ class AuditReader:
                 dead = self._decoded(message.value(), _DEAD)
                 if (
                     dead is None
-                    or dead["topic"] != plan.topic
+                    or dead["topic"] != plan.origin_topic
                     or dead["error_type"] in (EXPRESSION_ERROR, ROW_TOO_LARGE)
                 ):
                     continue

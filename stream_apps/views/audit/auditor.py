@@ -39,6 +39,7 @@ from fluvial.stream_apps.views.audit.comparison import ViewComparison
 from fluvial.stream_apps.views.audit.inputs import TableInput
 from fluvial.stream_apps.views.audit.results import AuditedView, ViewDifference
 from fluvial.stream_apps.views.audit.stored_input import StoredInput
+from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.function_registry import describe_error, watch_memory
@@ -46,6 +47,7 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import CLOCK_MS, TABLE_PREFIX
 from fluvial.stream_apps.views.read.versions import scan_versions
 from fluvial.stream_apps.views.results.rows import fields_to_cells, restore_rows
+from fluvial.stream_apps.views.routing.positions import has_routed
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.deployment import APPLY_HINT, FrozenRows, read_deployment
@@ -82,6 +84,8 @@ class ViewAuditor:
         self._checkpoints = CheckpointFollower(settings.kafka, checkpoints, counts[checkpoints], places)
         # The tables whose stored rows are the input.
         self._stored_names: set[str] = set()
+        # The routed tables in which only the router knows the order of some records of one row.
+        self._merged_names: set[str] = set()
         self._frozen_rows: FrozenRows | None = None
 
     def audit(self) -> AuditedView:
@@ -102,6 +106,9 @@ class ViewAuditor:
         histories = [TableHistory.from_json(one["history"]) for one in self._read_states(TABLE_PREFIX + name) if one]
         if any(history.has_unrepeatable_deletion for history in histories):
             return True
+        has_task_marks = any(history.horizon_ms or history.deletions for history in histories)
+        if table.division.is_routed and (has_task_marks or name in self._merged_names):
+            return True  # its topic does not show in which order the tasks have got records and marks
         is_recomputed = self._rebuild is not None or self._read_erased_fields(TABLE_PREFIX + name, table.topic)
         if is_recomputed and any(history.horizon_ms for history in histories):
             return True  # neither a rebuild nor an erasure has had the expired events
@@ -193,6 +200,10 @@ class ViewAuditor:
         equal, differences = comparison.compare()
         if not differences:
             return self._summarize(equal, [], {}, doubts)
+        if view.division.is_routed:
+            self._merged_names |= {
+                name for name, one in view.tables.items() if comparison.reference.has_split_rows(one)
+            }
         unsettled: set[str] = set()
         ambiguous = comparison.find_ambiguous_groups()
         if view.has_clock:  # running workers may be ahead of their checkpoints
@@ -245,9 +256,9 @@ class ViewAuditor:
             yield f"{estimate[1]} is an estimate, which may differ between two runs"
         for name, topic in view.table_topics.items():
             exact_fields = view.tables[name].primary_key or view.fields_of(name)
-            fields = self._read_erased_fields(view.name, topic)
+            fields = self._read_erased_fields(view.name, view.tables[name].topic)
             if self._shares_table(topic):  # then only the erasures of 0.3 are in doubt
-                fields -= self._read_erased_fields(TABLE_PREFIX + name, topic)
+                fields -= self._read_erased_fields(TABLE_PREFIX + name, view.tables[name].topic)
             for field in sorted(fields - set(exact_fields)):
                 yield f"records of {name} were erased by {field}, which the view only follows exactly after a rebuild"
 
@@ -257,6 +268,10 @@ class ViewAuditor:
 
     def _wait_for_workers(self) -> Iterator[str]:
         """Wait until they have published all that follows from the log; yield a doubt if they do not."""
+        for table in self._view.tables.values():
+            if table.division.is_routed and not self._wait_for_router(table):
+                yield f"workers have not caught up with {table.topic}; start them, or increase --wait"
+                return
         ends = {topic: self._read_ends(topic) for topic in self._view.table_topics.values()}
         for topic in self._view.route:
             deadline = time.monotonic() + self._patience_seconds(self._settings.worker.group)
@@ -268,6 +283,18 @@ class ViewAuditor:
                     return
                 self._report(ProgressStep(self._view.name, f"waiting for the checkpoints of {topic}"))
                 time.sleep(POLL_SECONDS)
+
+    def _wait_for_router(self, table: SqlTable) -> bool:
+        """Return whether it has passed the present ends of a table's topic."""
+        progress = GroupProgress(self._settings.kafka)
+        ends = dict(enumerate(self._read_ends(table.topic)))
+        deadline = time.monotonic() + self._patience_seconds(self._settings.worker.group)
+        while not has_routed(progress, self._settings, table, ends):
+            if time.monotonic() >= deadline:
+                return False
+            self._report(ProgressStep(self._view.name, f"waiting for the router of {table.name}"))
+            time.sleep(POLL_SECONDS)
+        return True
 
     def _has_reached(self, manifests: Mapping[StateId, Manifest], topic: str, ends: Sequence[int]) -> bool:
         ledgers = {

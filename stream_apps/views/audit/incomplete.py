@@ -19,7 +19,8 @@ from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT, find_lacks
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin, partitions_of
@@ -79,18 +80,21 @@ def find_incomplete_views(
     sink_gaps = read_sink_gaps(settings)
     copier_gaps = read_copier_gaps(settings.kafka, views)
     shuffle_starts = read_shuffle_starts(settings, deployment) if any(first_offsets.values()) else {}
+    router_gaps = _describe_router_gaps(settings, views)
     incomplete_views = []
     for view in views:
         generation = deployment.recorded_generation + deployment.raised_by(view.name)
         rebuild = deployment.rebuilds.get(view.name)
+        table_topics = {table.topic for table in view.tables.values()}
         lacks = describe_losses(rebuild) if rebuild else []
-        lacks += [gap.description for gap in copier_gaps if gap.topic in view.table_topics.values()]
+        lacks += [gap.description for gap in copier_gaps if gap.topic in table_topics]
         lacks += describe_worker_gaps(view.name, generation, manifests)
         # A recorded loss is usually the table's, in other words.
         lacks = lacks or list(describe_table_lacks(settings, view, generation, manifests))
         if rebuild is None or rebuild.status == "done":
-            starts = _list_starts(rebuild, shuffle_starts.get(view.name), first_offsets)
+            starts = _list_starts(view, rebuild, shuffle_starts.get(view.name), first_offsets)
             lacks += _describe_unread_records(settings, view, starts, manifests, first_offsets)
+        lacks += [router_gaps[name] for name in view.tables if name in router_gaps]
         if sink_gaps.get(view.result_topic) == generation:
             lacks.append(f"changes in {view.result_topic} that a sink has skipped")
         if lacks:
@@ -108,6 +112,19 @@ def read_copier_gaps(kafka: KafkaSettings, views: Sequence[PlannedView]) -> list
         for topic, position in read_positions(kafka, copies).items()
         if position.skipped
     ]
+
+
+def _describe_router_gaps(settings: Settings, views: Sequence[PlannedView]) -> dict[str, str]:
+    """Return what Kafka has deleted before it was routed, by table."""
+    tables = {name: table for view in views for name, table in view.tables.items() if table.division.is_routed}
+    if not tables:
+        return {}
+    progress = GroupProgress(settings.kafka)
+    return {
+        name: f"records of {table.topic} that Kafka has deleted, without which workers do not run it"
+        for name, table in tables.items()
+        if any(at.next_offset < at.begin for at in progress.positions(router_group(settings, table), [table.topic]))
+    }
 
 
 def describe_losses(rebuild: Rebuild) -> list[str]:
@@ -162,14 +179,18 @@ def _read_history(manifest: Manifest, view: str, generation: int) -> TableHistor
 
 
 def _list_starts(
-    rebuild: Rebuild | None, shuffle: ShuffleStart | None, first_offsets: Mapping[PartitionId, int]
+    view: PlannedView, rebuild: Rebuild | None, shuffle: ShuffleStart | None, first_offsets: Mapping[PartitionId, int]
 ) -> dict[PartitionId, int]:
     """Return where a view without a state begins, unless that is offset 0."""
     by_topic: dict[str, Sequence[int]] = {one.topic: one.first_offsets for one in (rebuild.tables if rebuild else ())}
     if shuffle is not None:
         by_topic[shuffle.topic] = shuffle.offsets
     # A view that has not begun in the shared topic needs none of its deleted records.
-    starts = {place: offset for place, offset in first_offsets.items() if place[0].endswith(SHARED_SHUFFLE_TOPIC)}
+    starts = {
+        place: offset
+        for place, offset in first_offsets.items()
+        if view.has_shared_shuffle and place[0] == view.shuffle_topic
+    }
     for topic, offsets in by_topic.items():
         starts |= {(topic, partition): offset for partition, offset in enumerate(offsets)}
     return starts

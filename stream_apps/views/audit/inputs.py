@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping
+from itertools import zip_longest
 
 import numpy as np
 
@@ -55,12 +56,20 @@ class TableInput:
 
     def find_doubt(self, manifests: Mapping[StateId, Manifest]) -> str | None:
         """Return why its log is not the one that workers have read, if so. ``manifests`` must be older than this object."""
-        topic = self._table.topic
-        ends = dict(enumerate(self._log.end_offsets))
+        table = self._table
+        task_log = (
+            read_logs(self._settings, [table.task_topic])[table.task_topic] if self._plan.is_routed else self._log
+        )
         for place, manifest in manifests.items():
-            is_recreated = manifest.values.get("topic_id") not in (None, "", self._log.topic_id)
-            if place.topic == topic and (is_recreated or manifest.next_offset > ends.get(place.partition, 0)):
-                return f"{topic} has lost records that the workers have read; {APPLY_HINT}"
+            if place.topic != table.task_topic:
+                continue
+            history = manifest.values["components"].get(TABLE_PREFIX + table.name, {}).get("history", {})
+            if not _has_records(task_log, manifest.values.get("topic_id"), {place.partition: manifest.next_offset}):
+                return f"{table.task_topic} has lost records that the workers have read; {APPLY_HINT}"
+            if not _has_records(
+                self._log, history.get("origin_id"), dict(enumerate(history.get("origin_offsets", ())))
+            ):
+                return f"{table.topic} has lost records that the workers have read; {APPLY_HINT}"
         return None
 
     @property
@@ -82,7 +91,7 @@ class TableInput:
 
     def read_news(self, reference: ViewReference) -> int:
         """Add the records that have arrived since, and return the number of events and deletions among them."""
-        ranges = dict(enumerate(zip(self._log.end_offsets, self._read_log().end_offsets, strict=False)))
+        ranges = dict(enumerate(zip_longest(self._log.end_offsets, self._read_log().end_offsets, fillvalue=0)))
         return asyncio.run(self._read(TopicSource(self._settings.kafka, self._table.topic), ranges, reference))
 
     def _read_log(self) -> Log:
@@ -133,3 +142,10 @@ class TableInput:
                 meter.add(len(records))
         meter.finish()
         return count
+
+
+def _has_records(log: Log, topic_id: str | None, next_offsets: Mapping[int, int]) -> bool:
+    """Return whether a log can be the one that was read up to some offsets."""
+    ends = dict(enumerate(log.end_offsets))
+    is_long_enough = all(offset <= ends.get(partition, 0) for partition, offset in next_offsets.items())
+    return is_long_enough and topic_id in (None, "", log.topic_id)

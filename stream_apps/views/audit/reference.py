@@ -100,6 +100,12 @@ class ViewReference:
         self._execute(f"DELETE FROM {log} WHERE {is_earlier} AND ({is_deleted})")  # noqa: S608 -- quoted
         self._connection.unregister("__deleted")
 
+    def has_split_rows(self, table: SqlTable) -> bool:
+        """Return whether the versions or repetitions of a row are in several partitions, which leaves their order open."""
+        key = ", ".join([*map(quote_name, table.primary_key)] or _list_identity_parts(table))
+        query = f"FROM {_log_of(table.name)} SELECT 1 GROUP BY {key} HAVING min({PARTITION}) < max({PARTITION}) LIMIT 1"
+        return bool(key and self._connection.execute(query).fetchall())
+
     def replace_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
         """Give a table exactly these rows, instead of records among which its rules choose."""
         self._selects[table.name] = _select_current_rows(SqlTable(table.name, table.topic, table.columns))

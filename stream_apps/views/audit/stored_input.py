@@ -10,7 +10,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files
 from fluvial.stream_apps.views.audit.reference import ViewReference
-from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.deployment.table_reader import TablePartition, TableReader
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -51,7 +51,7 @@ class StoredInput:
                     hint=f"set worker.archive to an archive that has all its records. {REPAIR_HINT}",
                 )
             self.horizon_ms = max(one.history.horizon_ms for one in tables)
-            new_offsets = sum(partition.next_offset for partition in partitions) - self._total_offsets
+            new_offsets = sum(map(_count_read_offsets, partitions)) - self._total_offsets
             if new_offsets:
                 reference.replace_rows(table, self._scan(tables))
         self._total_offsets += new_offsets
@@ -65,3 +65,8 @@ class StoredInput:
                 yield rows
                 meter.add(len(rows))
         meter.finish()
+
+
+def _count_read_offsets(partition: TablePartition) -> int:
+    """One pack that is routed in memory can have any number of records."""
+    return partition.next_offset + sum(partition.table.history.origin_offsets)

@@ -10,6 +10,7 @@ from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.messages.expiry_marks import read_horizons
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.transport.admin import KafkaAdmin, partition_counts, partitions_of
+from fluvial.transport.deployment import read_deployment
 from fluvial.transport.reading import LogReader, read_batches
 
 # Disconnecting waits for the last fetch, which finds no records.
@@ -17,15 +18,16 @@ FETCH_WAIT_MS = 5
 
 
 def read_current_horizons(settings: Settings, table: SqlTable) -> list[int]:
-    """Return the horizon of each partition at the end of its log, in epoch ms; 0 is none. Blocking.
+    """Return the horizon of each task at the end of its log, in epoch ms; 0 is none. Blocking.
 
     Raises:
         FluvialError: Kafka does not answer, or refuses a request.
     """
     kafka = settings.kafka
+    task_topic = read_deployment(settings).division.name_task_topic(table.topic)
     checkpoints = kafka.topic(checkpoint_topic(settings.worker.group))
-    counts = partition_counts(kafka, {table.topic, checkpoints})
-    places = partitions_of({table.topic: counts[table.topic]})
+    counts = partition_counts(kafka, {task_topic, checkpoints})
+    places = partitions_of({task_topic: counts[task_topic]})
     states = [StateId(*place, settings.worker.generation) for place in places]
     manifests = CheckpointFollower(kafka, checkpoints, counts[checkpoints], states).poll()
     admin = KafkaAdmin.connect(kafka)
@@ -34,14 +36,14 @@ def read_current_horizons(settings: Settings, table: SqlTable) -> list[int]:
     horizons = [0] * len(places)
     for state, manifest in manifests.items():
         if component := manifest.values["components"].get(TableStep(table).name):
-            place = (table.topic, state.partition)
+            place = (task_topic, state.partition)
             horizons[state.partition] = component["history"].get("horizon_ms", 0)
             firsts[place] = max(firsts[place], component["next_offset"])
     unread_ranges = {
         number: (first, ends[topic, number]) for (topic, number), first in firsts.items() if first < ends[topic, number]
     }
     if unread_ranges:
-        asyncio.run(_apply_marks(kafka, table.topic, unread_ranges, horizons))
+        asyncio.run(_apply_marks(kafka, task_topic, unread_ranges, horizons))
     return horizons
 
 

@@ -1,5 +1,7 @@
 """Reads a stored table outside a worker: its newest checkpoints, and the records that the log has after them.
 
+It follows the deployed division, whichever the catalog has. What no router has copied to the tasks yet is routed in memory.
+
 with TableReader(settings, catalog, "readings") as reader:
     for partition in reader.read().values():
         for rows in partition.table.scan():
@@ -8,16 +10,17 @@ with TableReader(settings, catalog, "readings") as reader:
 
 import asyncio
 import os
+import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, aclosing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Self
 
 import numpy as np
 
-from fluvial.errors import CheckpointError
+from fluvial.errors import CheckpointError, ProvisioningError, TransportError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.columnar.records import RecordColumns, before_offset
@@ -33,15 +36,18 @@ from fluvial.stream_apps.first_offsets import FirstOffsets, read_table_offsets
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput, ignore_progress
 from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
-from fluvial.stream_apps.validation import validate_records
+from fluvial.stream_apps.validation import decode_and_validate
 from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table, load_listed_state
 from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.routing.packing import Packer
+from fluvial.stream_apps.views.routing.reading import read_merged
 from fluvial.stream_apps.views.runtime.schedule import cut_batch
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, apply_slices, open_table
 from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.views.storage.workspace import open_workspace
 from fluvial.stream_apps.views.tables.completeness import TableLacks, find_lacks
 from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.views.tables.unpacking import pad_offsets
 from fluvial.transport.admin import KafkaAdmin, TopicShape, partitions_of
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, deployment_topic, read_deployment
 from fluvial.transport.erased import (
@@ -52,6 +58,7 @@ from fluvial.transport.erased import (
     select_records,
     without_erased,
 )
+from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.reading import LogReader, read_batches
 
 # Disconnecting waits for the last fetch, which finds no records.
@@ -92,9 +99,7 @@ class TableReader:
     def __init__(self, settings: Settings, catalog: Catalog, name: str) -> None:
         worker = settings.worker
         self._settings = settings
-        self._step = TableStep(catalog.tables[name])
-        self._topic = self._step.table.topic
-        self._plan = catalog.plans(name)[self._topic]
+        self._use_catalog(catalog, name)
         self._checkpoint_topic = settings.kafka.topic(checkpoint_topic(worker.group))
         # The API and commands often have the settings of the workers, but not their disk.
         cache_dir = worker.view_cache_dir if os.access(worker.view_cache_dir, os.W_OK) else ""
@@ -117,6 +122,14 @@ class TableReader:
         # By partition: the newest checkpoint with its offset in the checkpoint topic, and what `read` has made of it.
         self._checkpointed: dict[int, tuple[int | None, TablePartition]] = {}
         self._current: dict[int, TablePartition] = {}
+        # The latter with the unrouted records, at made-up offsets. Empty whenever that has changed.
+        self._ahead: dict[int, TablePartition] = {}
+
+    def _use_catalog(self, catalog: Catalog, name: str) -> None:
+        self._catalog = catalog
+        self._step = TableStep(catalog.tables[name])
+        self._topic = self._step.table.task_topic
+        self._plan = catalog.plans(name)[self._topic]
 
     def __enter__(self) -> Self:
         return self
@@ -135,6 +148,20 @@ class TableReader:
             DeletedRecordsError: some of them are neither in a checkpoint nor in the log.
             CheckpointError: the table or its topic has changed, and needs `fluvial apply`.
         """
+        while True:
+            division = self._catalog.division
+            try:
+                partitions = self.read_tasks()
+                return self._add_unrouted(partitions) if self._plan.is_routed else partitions
+            except (CheckpointError, TransportError, ProvisioningError):
+                # A resize may have deleted the topics and checkpoints meanwhile.
+                self.check()
+                if not self._shapes or read_deployment(self._settings).division == division:
+                    raise
+                self._follow_deployment()
+
+    def read_tasks(self) -> dict[int, TablePartition]:
+        """Like `read`, without the unrouted records. Only these rows have the ids and offsets that workers give them."""
         partitions = self.read_checkpoints()
         ends = self._admin.last_stable_offsets((self._topic, number) for number in partitions)
         for number, partition in partitions.items():
@@ -143,7 +170,7 @@ class TableReader:
         return {number: self._current[number].fork() for number in partitions}
 
     def follow_log(self, observe: Callable[[TableUpdate], None]) -> None:
-        """Pass on what each record since the last `read` does, also if a newer checkpoint has it."""
+        """Pass on what each record since the last `read_tasks` does, also if a newer checkpoint has it."""
         ends = self._admin.last_stable_offsets((self._topic, number) for number in self._current)
         self._advance({number: end for (_, number), end in ends.items()}, observe)
 
@@ -164,6 +191,7 @@ class TableReader:
                 self.check()
                 self._checkpointed[number] = newest_offset, self._restore(number, candidates)
                 self._current.pop(number, None)
+                self._ahead = {}
         return {number: self._checkpointed[number][1].fork() for number in numbers}
 
     def find_lacks(self, tables: Sequence[StoredTable]) -> TableLacks:
@@ -171,20 +199,25 @@ class TableReader:
         return find_lacks(self._step.table, self._avro_schema, [table.history for table in tables], self._registry)
 
     def _follow_deployment(self) -> dict[int, int]:
-        """Begin again if there was a rebuild or an erasure, and return the ends of the checkpoint topic."""
+        """Begin again if there was a rebuild, a resize or an erasure, and return the ends of the checkpoint topic."""
         kafka = self._settings.kafka
         control_topics = [kafka.topic(ERASED_TOPIC), kafka.topic(deployment_topic(self._settings.worker.group))]
-        shapes = self._admin.topic_shapes([self._topic, self._checkpoint_topic, *control_topics])
-        if missing := {self._topic, self._checkpoint_topic} - shapes.keys():
-            raise self._admin.explain_missing(min(missing))
-        counts = {topic: shape.partitions for topic, shape in shapes.items() if topic != self._topic}
+        table_topics = {self._topic, self._plan.origin_topic}
+        shapes = self._admin.topic_shapes([*sorted(table_topics), self._checkpoint_topic, *control_topics])
+        counts = {topic: shape.partitions for topic, shape in shapes.items() if topic not in table_topics}
         ends = self._admin.end_offsets(partitions_of(counts))
         control_ends = {place: end for place, end in ends.items() if place[0] in control_topics}
-        if (shapes, control_ends) != (self._shapes, self._control_ends):
+        if not shapes or (shapes, control_ends) != (self._shapes, self._control_ends):
+            self._deployment = read_deployment(self._settings)
+            if self._deployment.division != self._catalog.division:
+                self._use_catalog(self._catalog.with_division(self._deployment.division), self._step.table.name)
+                return self._follow_deployment()
+            if missing := {*table_topics, self._checkpoint_topic} - shapes.keys():
+                raise self._admin.explain_missing(min(missing))
             self._checkpointed.clear()
             self._current.clear()
             self._first_offsets = None
-            self._read_deployment(shapes[self._topic].partitions)
+            self._read_erasures(shapes[self._topic].partitions)
             self._follower = self._open_follower(counts[self._checkpoint_topic])
             self._shapes = shapes
             self._control_ends = control_ends
@@ -201,13 +234,12 @@ class TableReader:
         topics = [self._topic, *list_needed_seeds(self._deployment, self._topic)]
         return ComponentFollower(self._stamps.read, store.segments, self._step.name, topics, settings.worker.generation)
 
-    def _read_deployment(self, partitions: int) -> None:
+    def _read_erasures(self, partitions: int) -> None:
         kafka = self._settings.kafka
         name = self._step.name
-        self._deployment = read_deployment(self._settings)
         if generation := self._settings.worker.generation:
             self._erased = read_erased(kafka, [self._topic], below_generation=generation)
-        skipped = read_skipped_by_views(kafka, [self._topic], {name: self._deployment.generation(name)})
+        skipped = read_skipped_by_views(kafka, [self._plan.origin_topic], {name: self._deployment.generation(name)})
         self._rebuilds = [
             StageRebuilds(self._plan, number, self._deployment, skipped_by_views=skipped)
             for number in range(partitions)
@@ -244,7 +276,7 @@ class TableReader:
             StageRebuilds(self._plan, number, self._deployment, first_offsets=self._first_offsets),
             log_start,
             load_checkpoint=lambda: checkpoint,
-            list_schema_ids=partial(self._registry.list_schema_ids, self._topic),
+            list_schema_ids=partial(self._registry.list_schema_ids, self._plan.origin_topic),
             report_progress=self.check,
         )
         # A worker may have stored the table a moment ago, and dropped the copies.
@@ -276,14 +308,52 @@ class TableReader:
         }
         if not ranges:
             return
-        for (_, number), first in self._admin.first_offsets((self._topic, number) for number in ranges).items():
-            if first > (needed := self._current[number].next_offset):
+        self._require_records(self._topic, {number: first for number, (first, _) in ranges.items()})
+        self._ahead = {}
+        _run_to_end(self._read_log(ranges, observe))
+
+    def _require_records(self, topic: str, needed_offsets: Mapping[int, int]) -> None:
+        for (_, number), first in self._admin.first_offsets((topic, number) for number in needed_offsets).items():
+            if first > (needed := needed_offsets[number]):
                 raise DeletedRecordsError(
-                    f"Kafka has deleted offsets {needed:,} to {first - 1:,} of {self._topic}[{number}], "
+                    f"Kafka has deleted offsets {needed:,} to {first - 1:,} of {topic}[{number}], "
                     f"which table {self._step.table.name} has not stored",
                     hint="start the workers, and wait for a checkpoint; `fluvial plan` shows what can be restored",
                 )
-        _run_to_end(self._read_log(ranges, observe))
+
+    def _add_unrouted(self, partitions: dict[int, TablePartition]) -> dict[int, TablePartition]:
+        table = self._step.table
+        shape = self._shapes[table.topic]
+        places = partitions_of({table.topic: shape.partitions})
+        self._ahead = self._ahead or partitions
+        histories = [partition.table.history for partition in self._ahead.values()]
+        stored_shape = TopicShape(histories[0].origin_id, shape.partitions)
+        require_same_shape(table.topic, stored_shape, shape, since=f"the checkpoint of table {table.name}")
+        by_task = [history.origin_offsets for history in histories]
+        if not all(by_task):  # such a task begins where the log does
+            log_starts = self._admin.first_offsets(places)
+            by_task = [offsets or tuple(log_starts[place] for place in places) for offsets in by_task]
+        firsts = np.min([pad_offsets(offsets, len(places))[: len(places)] for offsets in by_task], axis=0)
+        stable_ends = self._admin.last_stable_offsets(places)
+        ends = np.array([stable_ends[place] for place in places])
+        if (firsts > ends).any():
+            raise CheckpointError(f"{table.topic} has lost records that table {table.name} has stored", hint=APPLY_HINT)
+        if (firsts < ends).any():
+            self._require_records(table.topic, dict(enumerate(firsts.tolist())))
+            _run_to_end(self._route(firsts.tolist(), ends.tolist(), histories[0].router_generation))
+        return {number: partition.fork() for number, partition in self._ahead.items()}
+
+    async def _route(self, firsts: Sequence[int], ends: Sequence[int], generation: int) -> None:
+        table = self._step.table
+        packer = Packer(table, self._avro_schema, self._registry, firsts, generation)
+        async with aclosing(read_merged(self._settings.kafka, table.topic, firsts, ends)) as rounds:
+            async for merged in rounds:
+                for pack in packer.pack_merged(merged):
+                    assert pack.partition is not None
+                    partition = self._ahead[pack.partition]
+                    record = PlainRecord(partition.next_offset, int(1000 * time.time()), pack.key, pack.value)
+                    records = columns_of(self._topic, pack.partition, [record], record.offset + 1)
+                    self._ahead[pack.partition] = self._apply(partition, records, lambda _: self.check())
 
     async def _read_log(self, ranges: Mapping[int, tuple[int, int]], observe: Callable[[TableUpdate], None]) -> None:
         async with LogReader(self._settings.kafka, {self._topic}, wait_ms=FETCH_WAIT_MS) as log:
@@ -299,9 +369,9 @@ class TableReader:
         """Do with a batch what the stage of a worker does."""
         records = select_records(records, np.flatnonzero(records.offset >= partition.next_offset))
         records = without_erased(records, self._erased)
-        batch, _ = validate_records(
+        batch, _ = decode_and_validate(
             records,
-            self._decoder.decode(records),
+            self._decoder,
             self._plan,
             max_ahead_ms=int(self._settings.worker.max_ahead_seconds * 1000),
             upstream_partitions=0,

@@ -28,6 +28,7 @@ class DeletedEvents:
         self._partitions = partitions
         self._table = partitions[0].table.declared
         self._statement = statement
+        self._end_numbers = [partition.table.number_at(partition.next_offset) for partition in partitions]
         # Files cover short times, so each mark then rewrites other ones.
         self._selected = selected.sort_by([(POSITION, "ascending"), (ID, "ascending")])
         self._ids = np.sort(numbers_of(selected, ID))
@@ -39,16 +40,19 @@ class DeletedEvents:
             DeletionError: no mark can tell a selected event from another.
         """
         ids = numbers_of(self._selected, ID)
-        has_offset = offset_of_event(ids) >= 0
+        has_offset = np.zeros(len(ids), np.bool_)
         marks = []
-        for number in range(len(self._partitions)):
-            for events in self._divide(take_rows(self._selected, has_offset & (partition_of_event(ids) == number))):
+        for number, partition in enumerate(self._partitions):
+            # The id of an event from an earlier log names neither its task nor a record.
+            is_own = (partition_of_event(ids) == number) & (offset_of_event(ids) >= partition.table.number_at(0))
+            has_offset |= is_own
+            for events in self._divide(take_rows(self._selected, is_own)):
                 offsets = offset_of_event(numbers_of(events, ID))
                 marks.append((number, self._build_mark(events, offsets, ())))
         for events in self._divide(take_rows(self._selected, ~has_offset)):
             mark = self._name_by_values(events)
             marks += [(number, mark) for number in range(len(self._partitions))]
-        return [(number, replace(mark, end_offset=self._partitions[number].next_offset)) for number, mark in marks]
+        return [(number, replace(mark, end_offset=self._end_numbers[number])) for number, mark in marks]
 
     def _divide(self, events: pa.Table) -> Iterator[pa.Table]:
         stores = [partition.table.store for partition in self._partitions]
@@ -63,7 +67,7 @@ class DeletedEvents:
             self._statement,
             events=np.unique(numbers),
             hashed_columns={name: types[name] for name in hashed_columns},
-            end_offset=max(partition.next_offset for partition in self._partitions),
+            end_offset=max(self._end_numbers),
             identity=tuple(self._table.identity_columns),
             time_column=describe_time(self._table),
             first_position=int(positions[0]),

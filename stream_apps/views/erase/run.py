@@ -1,6 +1,6 @@
 """The part of an erasure that concerns stored tables and their views.
 
-mark      each partition of the tables gets an `ErasureMark`
+mark      each task of the tables gets an `ErasureMark`, behind all records that were searched
 (wait)    workers remove the rows there, and sinks write the consequences
 finish    all but the current rows are erased from result topics and archives; see `history`
 remove    the files that workers have replaced are deleted; see `stored_rows`
@@ -14,11 +14,13 @@ from typing import Any
 import numpy as np
 
 from fluvial.declare.alerts import ALERTS_TOPIC
-from fluvial.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.records import I64
+from fluvial.formats.columnar.records import I64, RecordColumns, before_offset
+from fluvial.formats.division import Division
+from fluvial.formats.packs import open_packs
 from fluvial.operations.erase.archives import has_gap, read_content
+from fluvial.operations.erase.id_fields import ErasureError
 from fluvial.operations.erase.remaining import (
     UNTIL_APPLIED,
     UNTIL_DECLARED,
@@ -29,7 +31,7 @@ from fluvial.operations.erase.remaining import (
     remaining_in_topics,
 )
 from fluvial.operations.erase.tables import read_alert_states
-from fluvial.operations.erase.topics import RecordMatcher, Subject
+from fluvial.operations.erase.topics import RecordMatcher, Subject, list_report_topics
 from fluvial.operations.stores.marks import has_marks_table, read_marks
 from fluvial.plan.graph import Catalog
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
@@ -43,13 +45,14 @@ from fluvial.storage.log.sources import TopicSource, log_extent
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.stream_apps.views.deployment.marking import is_resized, route_acknowledged_records
 from fluvial.stream_apps.views.erase.former_folders import list_former_folders
 from fluvial.stream_apps.views.erase.history import erase_history, open_history
 from fluvial.stream_apps.views.erase.stored_rows import StoredRows, remove_former_files
 from fluvial.stream_apps.views.erase.tables import SubjectView
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.saved.folder import list_saved_views
 from fluvial.transport.admin import KafkaAdmin
@@ -75,6 +78,7 @@ class ViewErasure:
     Attributes:
         awaited: the views that must have published the erasure before `finish`.
         awaited_tables: the tables whose checkpoints must have passed the marks by then.
+        event_numbers: those of the id's records in each task of a routed table, after `mark`.
     """
 
     def __init__(
@@ -95,16 +99,29 @@ class ViewErasure:
         self._unreached_saved_rows: list[Remaining] = []
         self.awaited: list[PlannedView] = []
         self.awaited_tables: list[TableStep] = []
+        self.event_numbers: dict[PartitionId, I64] = {}
 
     @property
     def marked_tables(self) -> list[str]:
         """The names of the tables that get a mark, after `find`."""
         return [table.name for table in self._marked]
 
+    def prepare(self) -> Division:
+        """Learn what is deployed, before the topics are searched. Return the division."""
+        self._catalog = read_deployed_catalog(self._settings, self._catalog)
+        return self._catalog.division
+
+    def require_same_tasks(self) -> None:
+        """Raise `ErasureError` if a resize has begun, which may move the id's rows without the marks."""
+        if self._marked and is_resized(read_deployment(self._settings), self._catalog.division):
+            raise ErasureError(
+                "`fluvial apply` has begun a resize, so tables and views may still have the id",
+                hint="repeat this command after `fluvial apply` has finished it",
+            )
+
     def find(self, bounds: Bounds, topics_with_id: Collection[str], report: ReportProgress) -> Iterator[Found]:
         """Yield what tables and views have of the id. ``bounds`` are the records that were searched for it."""
         self._bounds = bounds
-        self._catalog = read_deployed_catalog(self._settings, self._catalog)
         for name in self._stored.types:
             if self._catalog.tables[name].topic in bounds:
                 report(ProgressStep("stored tables", name))
@@ -151,13 +168,21 @@ class ViewErasure:
         # Expressions can put the id into any column, and into the reports of their failures.
         topics = [topic for view in self._affected for topic in (view.result_topic, *_list_side_topics(view))]
         # It also has the records of dropped views.
-        topics += [kafka.topic(SHARED_SHUFFLE_TOPIC)] if self._marked else []
+        topics += [self._catalog.shuffle_topic] if self._marked else []
         topics += [kafka.topic(ALERTS_TOPIC) for view in self._affected if view.declared.alert]
         positions = GroupProgress(kafka).positions(self._settings.worker.group, set(topics)) if topics else []
         used_topics = sorted({position.topic for position in positions if position.end})
+        task_topics = [table.task_topic for table in self._marked if table.division.is_routed]
+        used_topics += task_topics  # even empty ones get the id's records before the marks
         storage = open_storage(self._settings, KafkaAdmin.connect(kafka))
         return [
             *remaining_in_topics(kafka, dict.fromkeys(used_topics, now_ms)),
+            *(
+                Remaining(f"{topic} in {place}", UNTIL_DELETED)
+                for place in self._archives
+                for topic in task_topics
+                if read_content(place, topic)
+            ),
             *(_FORMER_COPIES if self._marked else ()),
             *(list_former_folders(storage) if storage else ()),
             *self._unreached,
@@ -194,12 +219,20 @@ class ViewErasure:
             )
 
     def mark(self, matchers: Mapping[str, RecordMatcher]) -> list[tuple[PartitionId, I64]]:
-        """Publish the marks. Return the id's records that have arrived between `find` and them: views remove these too."""
+        """Publish the marks. Return the id's records that have arrived between `find` and them: views remove these too.
+
+        Of a routed table, it returns all that the tasks have before the marks.
+        """
         if not self._marked:
             return []
         mark = ErasureMark.of(self._subject.field, self._subject.ids)
-        topics = sorted({table.topic for table in self._marked})
-        return [part for topic in topics for part in asyncio.run(self._mark_topic(mark, matchers[topic]))]
+        arrivals = []
+        for topic, table in sorted({table.topic: table for table in self._marked}.items()):
+            if self._stored.find_obstacle(table) != UNTIL_APPLIED:
+                route_acknowledged_records(self._settings, self._catalog, table.name)
+            arrivals += asyncio.run(self._mark_tasks(table, mark, matchers[topic]))
+        self.require_same_tasks()
+        return arrivals
 
     def read_generations(self) -> MarkedViews | None:
         """Return the generations of tables and deployed views. Views of other worker groups are known from their sinks."""
@@ -222,12 +255,14 @@ class ViewErasure:
         steps: list[TableStep | PlannedView] = [*self.awaited_tables, *self.awaited]
         has_rewritten_files = steps or self._unreached_saved_rows
         former_files = remove_former_files(self._settings, steps, self._mark_offsets) if has_rewritten_files else []
+        self.require_same_tasks()
         return [*former_files, *self._unreached_saved_rows]
 
     def finish(self) -> list[Found]:
         """Clean histories, the catalogue of series and tables without a view. Return the rows that still have the id."""
         views = {view.name: view for view in self._catalog.views}
         left = []
+        self.require_same_tasks()
         self._stored.read_checkpoints()  # for the horizons as of the marks
         with self._connect() as session:
             for name, table in self._open_tables(session).items():
@@ -321,30 +356,47 @@ class ViewErasure:
             for name, layout in stored_layouts(session, self._settings.cassandra.keyspace).items()
         }
 
-    async def _mark_topic(self, mark: ErasureMark, matcher: RecordMatcher) -> list[tuple[PartitionId, I64]]:
-        topic = matcher.topic.name
+    async def _mark_tasks(
+        self, table: SqlTable, mark: ErasureMark, matcher: RecordMatcher
+    ) -> list[tuple[PartitionId, I64]]:
+        topic = table.task_topic
         plan = self._catalog.plans()[topic]
-        searched = self._bounds[topic]
-        async with Publisher(self._settings.kafka) as publisher:
-            await (await publisher.publish_records(topic, [mark.as_record(plan, partition) for partition in searched]))
-        arrivals = []
+        arrivals: list[tuple[PartitionId, I64]] = []
         async with TopicSource(self._settings.kafka, topic) as source:
-            ends = {partition: end for partition, (_, end) in (await source.extent(0)).bounds.items()}
-            async for batch in source.read(
-                {partition: (end, ends[partition]) for partition, (_, end) in searched.items()}
-            ):
+            before = (await source.extent(0)).bounds if plan.is_routed else self._bounds[topic]
+            async with Publisher(self._settings.kafka) as publisher:
+                await (await publisher.publish_records(topic, [mark.as_record(plan, task) for task in before]))
+            ends = {task: end for task, (_, end) in (await source.extent(0)).bounds.items()}
+            unsearched = {task: (first if plan.is_routed else end, ends[task]) for task, (first, end) in before.items()}
+            async for batch in source.read(unsearched):
+                task = batch.partition
                 records = batch.columns()
-                marks = read_erasure_marks(records, np.flatnonzero(records.value.length < 0))
-                ends[batch.partition] = next(
-                    (at for at, other in marks.items() if other == mark), ends[batch.partition]
-                )
-                is_erased = matcher.in_records(records) & (records.offset < ends[batch.partition])
-                arrivals.append(((topic, batch.partition), records.offset[is_erased]))
-        self._mark_offsets |= {(topic, partition): ends[partition] for partition in searched}
+                _, former_end = before[task]
+                is_new_mark = (records.value.length < 0) & (records.offset >= former_end)
+                marks = read_erasure_marks(records, np.flatnonzero(is_new_mark))
+                ends[task] = next((at for at, other in marks.items() if other == mark), ends[task])
+                arrivals += self._search_task(before_offset(records, ends[task]), table, matcher)
+        self._mark_offsets |= {(topic, task): ends[task] for task in before}
         return arrivals
+
+    def _search_task(
+        self, records: RecordColumns, table: SqlTable, matcher: RecordMatcher
+    ) -> list[tuple[PartitionId, I64]]:
+        """Return the id's records in a batch of a task, as offsets of the table's own topic."""
+        place = (table.task_topic, records.partition)
+        if not table.division.is_routed:
+            return [(place, records.offset[matcher.in_records(records)])]
+        packed, _ = open_packs(records, table.topic)
+        has_id = matcher.in_records(packed.records)
+        if not table.primary_key:
+            numbers = packed.records.offset[has_id] + self._stored.find_event_base(table)
+            self.event_numbers[place] = np.append(self.event_numbers.get(place, numbers[:0]), numbers)
+        entries = packed.entries[has_id]
+        partitions = np.unique(entries["partition"]).tolist()
+        return [((table.topic, number), entries["offset"][entries["partition"] == number]) for number in partitions]
 
 
 def _list_side_topics(view: PlannedView) -> list[str]:
     """Return the topics with a view's shuffled rows and dead letters, also those of its earlier plans."""
-    dead_letter_topics = {topic + DEAD_LETTER_SUFFIX for version in view.versions for topic in version.topics.values()}
+    dead_letter_topics = {topic for version in view.versions for topic in list_report_topics(version)}
     return sorted({view.shuffle_topic, view.original.shuffle_topic, *dead_letter_topics})

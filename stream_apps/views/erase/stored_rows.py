@@ -57,6 +57,7 @@ class StoredRows:
     def read_checkpoints(self) -> None:
         """Learn what is stored. Until then, it only knows the declarations."""
         self._deployment = read_deployment(self._settings)
+        self._catalog = self._catalog.with_division(self._deployment.division)
         self._components.clear()
         self._seeded_topics.clear()
         for checkpoints in read_all_checkpoints(self._settings):
@@ -80,12 +81,16 @@ class StoredRows:
                 self._components[name, topic].append(component)
 
     def _list_histories(self, table: SqlTable) -> list[TableHistory]:
-        components = self._components.get((TABLE_PREFIX + table.name, table.topic), ())
+        components = self._components.get((TABLE_PREFIX + table.name, table.task_topic), ())
         return [TableHistory.from_json(component["history"]) for component in components]
 
     def find_horizon(self, table: SqlTable) -> int:
         """Return the time before which events of a table have expired, or 0."""
         return max((history.horizon_ms for history in self._list_histories(table)), default=0)
+
+    def find_event_base(self, table: SqlTable) -> int:
+        """Return the `TableHistory.event_base` of a routed table."""
+        return max((history.event_base for history in self._list_histories(table)), default=0)
 
     def count(self, table: SqlTable, subject: Subject) -> int:
         """Return how many rows of a table have the id. This reads all of its files."""
@@ -99,7 +104,7 @@ class StoredRows:
 
     def list_forks(self, view: PlannedView, table: SqlTable) -> list[Mapping[str, Any]]:
         """Return the components in which a view has its own rows of a table."""
-        return [one for one in self._components.get((view.name, table.topic), ()) if SHARES not in one]
+        return [one for one in self._components.get((view.name, table.task_topic), ()) if SHARES not in one]
 
     def find_obstacle(self, table: SqlTable) -> str | None:
         """Return until when workers cannot be expected to erase rows of a table, unless they can now."""
@@ -112,12 +117,12 @@ class StoredRows:
         """Yield what remains of a marked table when it and some views have passed the mark."""
         if until := self.find_obstacle(table):
             yield Remaining(f"table {table.name}", until)
-        if table.topic in self._seeded_topics:
+        if table.task_topic in self._seeded_topics:
             yield Remaining(f"files of table {table.name} with which a rebuild begins", UNTIL_APPLIED)
         awaited_names = {view.name for view in awaited_views}
         for (name, topic), components in self._components.items():
             is_view = any(SHARES in component or SOURCE_HISTORY in component for component in components)
-            if topic == table.topic and is_view and name not in awaited_names:
+            if topic == table.task_topic and is_view and name not in awaited_names:
                 yield Remaining(f"files of table {table.name} that view {name} keeps", "that view is erased or dropped")
         yield from self._list_rows_without_field(table)
 
@@ -148,7 +153,11 @@ class StoredRows:
 
     def list_undeclared(self) -> list[Remaining]:
         """Return the stored tables with the field that no worker reads any more."""
-        declared = {(TABLE_PREFIX + table.name, table.topic) for table in self._catalog.tables.values()}
+        declared = {
+            (TABLE_PREFIX + table.name, topic)
+            for table in self._catalog.tables.values()
+            for topic in (table.topic, table.task_topic)
+        }
         return [
             Remaining(f"table {name.removeprefix(TABLE_PREFIX)}, which is not declared", UNTIL_DECLARED)
             for (name, topic), components in self._components.items()
@@ -184,7 +193,7 @@ def remove_former_files(
         (step.table.name, partition): offset + 1
         for step in tables
         for (topic, partition), offset in mark_offsets.items()
-        if topic == step.table.topic
+        if topic == step.table.task_topic
     }
     while needed_files := asyncio.run(remove_unused_files(settings, list_offsets)):
         if time.monotonic() > deadline:

@@ -1,7 +1,7 @@
 """Freshness: a view is *complete through* a time if all that Kafka had acknowledged by then is in its Cassandra table.
 
     positions   what workers say about their views when they commit offsets
-    tracking    follows the records of a moment through copiers, workers and sinks
+    tracking    follows the records of a moment through copiers, routers, workers and sinks
 
 `fluvial.serving.freshness` reads the offsets for that, and lets readers wait. Nothing is written while no events arrive.
 """

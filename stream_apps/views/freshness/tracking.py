@@ -5,7 +5,7 @@ the ends of the next topics. It compares offsets, so a reader who waits for it d
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, ViewPosition, decode_positions
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
@@ -20,11 +20,12 @@ _NO_POSITION = ViewPosition(-1, 0)
 
 @dataclass(frozen=True, slots=True)
 class Offsets:
-    """The offsets of the consumer groups by topic. They were read in the order of these fields, after ``time_ms``.
+    """The offsets of the consumer groups by topic. They were read after ``time_ms``, in the order in which records pass them.
 
     Attributes:
         copiers: those in the source of each copied topic.
         rebuilding: the views with which `fluvial apply` has not finished.
+        routers: those in the topic of each routed table.
     """
 
     time_ms: int
@@ -32,6 +33,7 @@ class Offsets:
     workers: Mapping[str, Sequence[GroupPosition]]
     sinks: Mapping[str, Sequence[GroupPosition]]
     rebuilding: Collection[str] = ()
+    routers: Mapping[str, Sequence[GroupPosition]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +69,7 @@ class FreshnessTracker:
         """Continue with the deployed plan. Probes that follow other topics would never end."""
         if view.topics != self._view.topics:
             self._probes = []
+            self._positions = {}
         self._view = view
 
     def update(self, offsets: Offsets) -> None:
@@ -105,19 +108,23 @@ class FreshnessTracker:
         if view.name in offsets.rebuilding:
             return "the end of `fluvial apply`"
         missing = {*view.topics.values(), view.result_topic} - {*offsets.workers, *offsets.sinks}
+        if view.division.is_routed:
+            missing |= {table.topic for table in view.tables.values() if not offsets.routers.get(table.topic)}
         return f"the missing topic {min(missing)}" if missing else None
 
     def _follow_records(self) -> Iterator[str]:
         view = self._view
         table_topics = view.table_topics.values()
-        yield from _await_commits(
-            "the copier", lambda: [at for topic in table_topics for at in self._offsets.copiers.get(topic, ())]
-        )
+        yield from _await_commits("the copier", lambda: self._select_of_tables(self._offsets.copiers))
+        yield from _await_commits("the router", lambda: self._select_of_tables(self._offsets.routers))
         yield from self._await_workers(table_topics)
         if SHUFFLE in view.topics:
             epoch = max((position.epoch for _, position in self._list_positions(table_topics)), default=0)
             yield from self._await_epoch(epoch) if epoch else self._await_workers([view.shuffle_topic])
         yield from self._await_sinks()
+
+    def _select_of_tables(self, by_topic: Mapping[str, Sequence[GroupPosition]]) -> list[GroupPosition]:
+        return [at for table in self._view.tables.values() for at in by_topic.get(table.topic, ())]
 
     def _await_workers(self, topics: Collection[str]) -> Iterator[str]:
         ends = {_name(at): at.end for at, _ in self._list_positions(topics)}
@@ -147,9 +154,11 @@ class FreshnessTracker:
         """Return a time for which workers have published all. A view that stays behind ends no other probe for long."""
         view = self._view
         now_ms = self._offsets.time_ms
-        if not view.table_topics or not self._offsets.copiers.keys().isdisjoint(view.topics.values()):
+        if not view.table_topics or any(table.topic in self._offsets.copiers for table in view.tables.values()):
             return 0
         has_shuffle = SHUFFLE in view.topics
+        if view.division.is_routed and not has_shuffle:
+            return 0  # its marks overtake the records that wait for the router
         positions = self._list_positions([view.shuffle_topic] if has_shuffle else view.topics.values())
         unfinished = (position.epoch for at, position in positions if has_shuffle or position.published_before < at.end)
         time_ms = time_of(min(unfinished, default=0))

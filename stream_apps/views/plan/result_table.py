@@ -34,7 +34,8 @@ class ViewResult(ResultTable):
         self.key = view.key
         self.series_key = layout.key
         self.time = layout.time if layout.time in layout.identifying_columns else ""
-        self.source_topics = list(dict.fromkeys(view.route))
+        self.routed_topics = tuple(table.topic for table in view.tables.values() if table.division.is_routed)
+        self.source_topics = list(dict.fromkeys([*self.routed_topics, *view.route]))
 
     @cached_property
     def spec(self) -> TableSpec:

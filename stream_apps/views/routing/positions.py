@@ -8,14 +8,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from itertools import zip_longest
 
+from fluvial.formats.division import ROUTER_INFIX
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.groups import CommittedOffsets, GroupProgress
-
-ROUTER_INFIX = ".router."
 
 
 def router_group(settings: Settings, table: SqlTable) -> str:

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 
 from fluvial.errors import TransportError
 from fluvial.formats.columnar.records import RecordColumns, before_offset
@@ -68,7 +68,7 @@ class MergeReader:
 
 async def read_merged(
     kafka: KafkaSettings, topic: str, first_offsets: Sequence[int], end_offsets: Sequence[int]
-) -> AsyncIterator[Merged]:
+) -> AsyncGenerator[Merged, None]:
     """Yield the records between two offsets of each partition in the order of a router, in at least one part.
 
     Raises:

@@ -18,11 +18,13 @@ from fluvial.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.diagnostics.progress import ProgressMeter, ProgressStep, ReportProgress
 from fluvial.errors import AuditError
 from fluvial.formats.columnar.records import EVERY_PARTITION
+from fluvial.formats.division import SLOT_BITS
 from fluvial.formats.parsing.timestamps import bucket_from_ms, ms_from_datetime
 from fluvial.operations.audit.ledger import (
     AuditedLine,
     LedgerLine,
     LogAccount,
+    SideTopicCount,
     check_account,
     compare_with_oracle,
     read_ledger,
@@ -55,6 +57,7 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
 from fluvial.stream_apps.views.audit.results import AuditedView
+from fluvial.stream_apps.views.audit.task_logs import TaskLog, read_router_generations
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.deployment.shuffle_starts import ShuffleStart, read_shuffle_starts
 from fluvial.transport.admin import partition_counts
@@ -413,7 +416,8 @@ class Auditor:
 
     def _audit_copies(self) -> "tuple[AuditedCopy, ...]":
         names = {name for pipeline in self._pipelines for name in event_topics_of(pipeline, self._catalog.pipelines)}
-        topics = [topic for topic in self._catalog.external_topics() if topic.name in {*names, *self._topics}]
+        names |= {self._plans[topic].origin_topic for topic in self._topics}
+        topics = [topic for topic in self._catalog.external_topics() if topic.name in names]
         # A copy has other partitions than its source, so one of several divided audits compares all of it.
         if not topics or 0 not in self._partitions:
             return ()
@@ -504,7 +508,8 @@ class Auditor:
         """Return how many records a partition has before each offset at which a ledger begins or ends."""
         offsets: dict[tuple[str, int], set[int]] = {}
         for (topic, partition, _), line in sorted(ledger.items()):
-            offsets.setdefault((topic, partition), set()).update((self._find_seed_offset(line), line.covered))
+            if not self._plans[topic].is_routed:
+                offsets.setdefault((topic, partition), set()).update((self._find_seed_offset(line), line.covered))
         total = sum(max(max(own) - positions[place].begin, 0) for place, own in offsets.items())
         meter = ProgressMeter(self._report, "log", "offsets", total)
         present = {}
@@ -538,12 +543,16 @@ class Auditor:
         present: Mapping[tuple[str, int, int], int],
     ) -> list[AuditedLine]:
         late, dead = self._side_topics()
+        task_logs = self._read_task_logs(ledger, positions, dead)
         lines = []
         for source, name in self._readers:
             for (topic, partition), position in positions.items():
                 if topic != source:
                     continue
                 line = ledger.get((topic, partition, name))
+                if line is not None and (task_log := task_logs.get((topic, partition))):
+                    lines.append(self._check_task(line, position, task_log, late[topic], dead[topic]))
+                    continue
                 covered = line.covered if line else position.begin
                 seeded = present.get((topic, partition, self._find_seed_offset(line)), 0) if line else 0
                 account = LogAccount(
@@ -559,6 +568,48 @@ class Auditor:
                     )
                 )
         return lines
+
+    def _read_task_logs(
+        self,
+        ledger: Mapping[tuple[str, int, str], LedgerLine],
+        positions: Mapping[tuple[str, int], GroupPosition],
+        dead: Mapping[str, SideTopicOffsets],
+    ) -> dict[tuple[str, int], TaskLog]:
+        lines = [line for line in ledger.values() if self._plans[line.topic].is_routed]
+        if not lines:
+            return {}
+        generations = read_router_generations(self._settings)
+        logs: dict[tuple[str, int], TaskLog] = {}
+        for line in lines:
+            place = (line.topic, line.partition)
+            if place not in logs:
+                logs[place] = TaskLog(generations.get(place, 0), {}, dead[line.topic].unite_pipelines())
+            logs[place].counts |= {self._find_seed_offset(line): 0, line.covered: 0}
+        total = sum(max(max(log.counts) - positions[place].begin, 0) for place, log in logs.items())
+        meter = ProgressMeter(self._report, "tasks", "offsets", total)
+        for place, log in logs.items():
+            asyncio.run(log.read(self._settings.kafka, positions[place], meter))
+        meter.finish()
+        return logs
+
+    def _check_task(
+        self, line: LedgerLine, position: GroupPosition, log: TaskLog, late: SideTopicOffsets, dead: SideTopicOffsets
+    ) -> AuditedLine:
+        """Dead letters name a record of the table's topic, so only the packs show which task has counted them."""
+        name = line.pipeline
+        uncountable = (min(position.begin, line.covered) << SLOT_BITS) + log.former_records
+        seeded = log.counts[self._find_seed_offset(line)]
+        dead_count = sum(
+            pack_offset < line.covered and offset in dead.offsets.get((name, partition), ())
+            for (partition, offset), pack_offset in log.dead_packs.items()
+        )
+        return check_account(
+            (line.topic, line.partition, name),
+            line,
+            LogAccount(position.begin, position.end, line.covered, log.counts[line.covered], seeded, uncountable),
+            late.count(name, line.partition, line.covered),
+            SideTopicCount(dead.topic, dead_count, dead.cut, shared=self._deployment.generation(name) > 0),
+        )
 
     def _side_topics(self) -> tuple[dict[str, SideTopicOffsets], dict[str, SideTopicOffsets]]:
         of_late = {t: self._positions([self._plans[t].late_topic]) for t in self._topics}

@@ -4,7 +4,7 @@ An audit compares it with the log and with the topics of late events and dead le
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fluvial.declare.topics import JOIN_SUFFIX
 from fluvial.formats.columnar.records import EVERY_PARTITION
@@ -13,7 +13,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
-from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC
+from fluvial.stream_apps.views.plan.planned import SHUFFLE_SUFFIX
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.groups import GroupProgress
 
@@ -130,6 +130,7 @@ class LogAccount:
     """The content of a partition's log: its begin and end offsets, and the number of records before ``covered``.
 
     ``seeded`` of them precede the first offset of a view that has begun with the stored table, or after other views.
+    In a task topic, the contents of packs count. The ledger may have up to ``uncountable`` more, from deleted or former packs.
     """
 
     begin: int
@@ -137,11 +138,12 @@ class LogAccount:
     covered: int
     present: int
     seeded: int = 0
+    uncountable: int | None = None
 
     @property
     def gaps(self) -> int:
         """Offsets before ``covered`` that hold no record: transaction markers, aborted and compacted records."""
-        return max(self.covered - self.begin, 0) - self.present
+        return max(self.covered - self.begin, 0) - self.present if self.uncountable is None else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,14 +192,17 @@ def check_account(
         return AuditedLine(*place, None, log, late, dead, (), (note,))
     problems = [*_check_sums(ledger), *_check_log(ledger, log)]
     problems += _check_side_topic(late, ledger.late, "late events")
-    problems += _check_side_topic(dead, ledger.dead_lettered, "dead letters")
+    # A dead letter cannot be traced to its task without the pack.
+    problems += _check_side_topic(
+        replace(dead, cut=True) if log.uncountable else dead, ledger.dead_lettered, "dead letters"
+    )
     notes = []
     if log.begin and log.covered >= log.begin:
         notes.append(f"the log now begins at offset {log.begin:,}: older records cannot be counted")
     if log.gaps > 0:
         notes.append(f"{log.gaps:,} offsets hold no record (transaction markers, compaction)")
     if log.seeded:
-        origin = "after" if ledger.topic.endswith(SHARED_SHUFFLE_TOPIC) else "with the stored table, instead of"
+        origin = "after" if ledger.topic.endswith(SHUFFLE_SUFFIX) else "with the stored table, instead of"
         notes.append(f"{ledger.pipeline} has begun {origin} {log.seeded:,} records of the log")
     if ledger.skipped:
         notes.append(f"{ledger.skipped:,} offsets were deleted before they were read, and skipped as configured")
@@ -222,10 +227,11 @@ def _check_log(ledger: LedgerLine, log: LogAccount) -> Iterable[str]:
     if log.covered < log.begin:
         yield f"{log.begin - log.covered:,} offsets were deleted from the log before they were read"
     counted = ledger.records + log.seeded
+    uncountable = min(log.begin, log.covered) if log.uncountable is None else log.uncountable
     if counted < log.present:
         yield f"{log.present - counted:,} of the log's {log.present:,} records were not counted"
-    elif counted > log.present + min(log.begin, log.covered):
-        more = counted - log.present - min(log.begin, log.covered)
+    elif counted > log.present + uncountable:
+        more = counted - log.present - uncountable
         yield f"{more:,} more records were counted than the log has ({log.present:,})"
 
 

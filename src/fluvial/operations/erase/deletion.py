@@ -18,6 +18,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.shared_state import SOURCE_HISTORY
+from fluvial.stream_apps.views.deployment.marking import is_resized, route_acknowledged_records
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
 from fluvial.stream_apps.views.erase.deleted_events import DeletedEvents
 from fluvial.stream_apps.views.messages.deletion_marks import DELETION_FORMAT, DeletionMark
@@ -27,7 +28,7 @@ from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.admin import KafkaAdmin, partition_counts
-from fluvial.transport.deployment import read_deployment
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import AnnouncedDeletion, announce_deletions
 from fluvial.transport.publisher import Publisher
 
@@ -64,18 +65,26 @@ class EventDeletion:
             FluvialError: the table cannot be read, a worker is too old, or Kafka denies access.
         """
         name = self._table.name
-        generation = self._read_generation()
+        deployment = read_deployment(self._settings)
+        if deployment.is_sealed:
+            raise DeletionError(
+                "a resize is not finished, so nothing was deleted",
+                hint="repeat the statement after `fluvial apply` has finished it",
+            )
+        self._catalog = self._catalog.with_division(deployment.division)
+        self._table = self._catalog.tables[name]
+        route_acknowledged_records(self._settings, self._catalog, name)
         with TableReader(self._settings, self._catalog, name) as reader:
-            partitions = list(reader.read().values())
+            partitions = list(reader.read_tasks().values())
             tables = [partition.table for partition in partitions]
             selected = select_events(tables, reader.find_lacks(tables))
             warnings = tuple(self._list_warnings(tables))
             if not len(selected):
                 return DeletionResult(0, warnings)
             marks = DeletedEvents(partitions, selected, self._statement).list_marks()
-            if self._read_generation() != generation:  # the user may have taken long to confirm
+            if change := self._describe_change(deployment):  # the user may have taken long to confirm
                 raise DeletionError(
-                    f"`fluvial apply` has rebuilt table {name} meanwhile, so nothing was deleted",
+                    f"{change}, so nothing was deleted",
                     hint="repeat the statement",
                 )
             self._exclude_old_releases()
@@ -83,17 +92,24 @@ class EventDeletion:
             try:
                 asyncio.run(self._publish(marks))
                 rows = self._count_removed(reader)
-                is_rebuilt = self._read_generation() != generation
+                change = self._describe_change(deployment)
             except FluvialError as error:
                 raise PublishError(error.message, hint=_REPEAT_HINT) from None
-        if is_rebuilt:
-            raise PublishError(f"`fluvial apply` has rebuilt table {name} meanwhile", hint=_REPEAT_HINT)
+        if change:
+            raise PublishError(change, hint=_REPEAT_HINT)
         if missed := len(selected) - rows:
             warnings += (f"{missed:,} of the selected events have expired meanwhile, or were removed by others",)
         return DeletionResult(rows, warnings)
 
-    def _read_generation(self) -> int:
-        return read_deployment(self._settings).generation(TABLE_PREFIX + self._table.name)
+    def _describe_change(self, earlier: DeploymentRecord) -> str | None:
+        """Return what has happened since an earlier record, if that can keep the marks from their events."""
+        deployment = read_deployment(self._settings)
+        step_name = TABLE_PREFIX + self._table.name
+        if is_resized(deployment, earlier.division):
+            return "`fluvial apply` has begun a resize meanwhile"
+        if deployment.generation(step_name) != earlier.generation(step_name):
+            return f"`fluvial apply` has rebuilt table {self._table.name} meanwhile"
+        return None
 
     def _exclude_old_releases(self) -> None:
         """0.4 would pass over the marks. So none of its workers may be running."""
@@ -122,7 +138,7 @@ class EventDeletion:
             raise
 
     async def _publish(self, marks: Sequence[tuple[int, DeletionMark]]) -> None:
-        topic = self._table.topic
+        topic = self._table.task_topic
         plan = self._catalog.plans()[topic]
         async with Publisher(self._settings.kafka) as publisher:
             for partition, mark in marks:
@@ -154,7 +170,7 @@ class EventDeletion:
         kafka = self._settings.kafka
         worker = self._settings.worker
         topic = kafka.topic(checkpoint_topic(worker.group))
-        places = [StateId(self._table.topic, number, worker.generation) for number in range(partitions)]
+        places = [StateId(self._table.task_topic, number, worker.generation) for number in range(partitions)]
         manifests = CheckpointFollower(kafka, topic, partition_counts(kafka, {topic})[topic], places).poll()
         return {
             view

@@ -13,7 +13,7 @@ _INTEGER_TYPES = re.compile("U?(TINYINT|SMALLINT|INTEGER|BIGINT)")
 
 
 class ErasureError(FluvialError):
-    """Nothing can be stored under the given field."""
+    """Nothing can be stored under the given field, or it cannot be erased now."""
 
 
 def require_id_field(catalog: Catalog, name: str, column_types: Collection[str] = ()) -> None:

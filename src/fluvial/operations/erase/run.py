@@ -126,6 +126,7 @@ class Erasure:
         Raises:
             FluvialError: a server does not answer, or an archive is damaged.
         """
+        self._catalog = self._catalog.with_division(self._views.prepare())
         self._existing_topics = existing_topics(self._settings.kafka)
         checkpoints = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
         # Without tables, the user may lack the permission to read checkpoints.
@@ -154,13 +155,15 @@ class Erasure:
         """
         kafka = self._settings.kafka
         partition_counts(kafka, {kafka.topic(ERASED_TOPIC)})  # fails if the topic is missing
+        self._views.require_same_tasks()
         store_erased_ids(kafka, self._catalog, self._subject.field, self._subject.ids)
         with self._matchers() as matchers:
             for place, topic in self._archived:
                 report(ProgressStep("archive", f"{topic} in {place}"))
                 erase_archived(place, topic, matchers[topic].in_archived)
             for partition, arrivals in self._views.mark(matchers):
-                self._offsets[partition].append(arrivals)
+                self._offsets[partition].append(np.setdiff1d(arrivals, self._erased_before.get(partition, ())))
+        self._event_offsets |= self._views.event_numbers
         for topic, keys in self._version_keys.items():
             write_records(kafka, topic, dict.fromkeys(keys))
         # Replays and rebuilds take a generation, and then read this list. An erasure writes the list, and then reads their
@@ -292,7 +295,7 @@ class Erasure:
     def repeat_after(self) -> str | None:
         """Return the date after which to erase again, if windows that are open can lead to records that nothing ignores."""
         result_topics = {pipeline.result_topic for pipeline in self._catalog.pipelines}
-        result_topics -= {topic for view in self._catalog.views for topic in view.topics.values()}
+        result_topics -= {table.topic for view in self._catalog.views for table in view.tables.values()}
         if not self._offsets or result_topics.issuperset(self._topics_of_open_windows()):
             return None
         return date_text(time.time_ns() // 1_000_000 + self._longest_open_ms())

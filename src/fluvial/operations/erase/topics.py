@@ -26,6 +26,7 @@ from fluvial.formats.columnar.records import (
     StringLists,
     take,
 )
+from fluvial.formats.division import name_origin_topic
 from fluvial.plan.graph import Catalog
 from fluvial.plan.results import ResultTable
 from fluvial.producers.convert.privacy import DELETIONS
@@ -36,10 +37,11 @@ from fluvial.stream_apps.pipelines.declare.joins import RIGHT_PREFIX
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import requests_with_fields
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
 
 DELETION = "fluvial.social.PostDeletion"
-REPORT_FIELDS = ("payload", "partition", "offset", "stage")
+REPORT_FIELDS = ("payload", "topic", "partition", "offset", "stage")
 # The types of ids that the decoder of a table leaves encoded.
 _ENCODED_TYPES = ("UBIGINT", "VARCHAR[]")
 
@@ -127,12 +129,12 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
     views = {view.result_topic: view for view in catalog.views}
     # The dead letters of a view's own shuffle topic outlast its rebuild.
     versions = [version for view in catalog.newest.views for version in view.versions]
-    shuffle_topics = {view.shuffle_topic for view in versions}
+    internal_topics = {*catalog.routed_tables, *(view.shuffle_topic for view in versions)}
     report_topics = {
-        topic + DEAD_LETTER_SUFFIX
+        topic
         for view in versions
-        if any(_id_columns(schemas[topic], field) for topic in view.table_topics.values())
-        for topic in view.topics.values()
+        if any(_id_columns(schemas[table.topic], field) for table in view.tables.values())
+        for topic in list_report_topics(view)
     }
     for topic in catalog.topics_of_all_versions:
         if topic.role in ("late", "dead-letter"):
@@ -156,12 +158,18 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
         elif view := views.get(topic.name):
             if fields := tuple(view.layout.fields[name] for name in id_columns_of_view(view, field)):
                 topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, view_fields=fields)
-        elif topic.name not in shuffle_topics and _id_columns(schemas[topic.name], field):
+        elif topic.name not in internal_topics and _id_columns(schemas[topic.name], field):
             topics[topic.name] = SearchedTopic(topic.name, schemas[topic.name], record_keys.get(topic.name) == (field,))
     if field == "author_id":  # feeds write it, but no pipeline has to read it
         name = catalog.kafka.topic(DELETIONS)
         topics.setdefault(name, SearchedTopic(name, load_schema(DELETION), is_keyed_by_id=True))
     return list(topics.values())
+
+
+def list_report_topics(view: PlannedView) -> list[str]:
+    """Return the dead-letter topics in which a view reports the rows that it leaves out. Tasks use that of their table."""
+    topics = view.topics | {name: table.topic for name, table in view.tables.items()}
+    return [topic + DEAD_LETTER_SUFFIX for topic in topics.values()]
 
 
 def _with_field(schema: Mapping[str, Any], name: str, sql_type: str) -> Mapping[str, Any]:
@@ -193,6 +201,7 @@ class RecordMatcher:
     """Finds the records of a subject in one topic, in Kafka or in an archive.
 
     ``event_offsets`` has the subject's records that were found so far. Reports about these may lack the id.
+    For a task topic, it has the numbers of the events.
     """
 
     def __init__(
@@ -281,8 +290,9 @@ class RecordMatcher:
         payloads = letters.spans("payload").take(np.flatnonzero(matches)).tolist()
         matches[np.flatnonzero(matches)] = [self._subject.owns_report(payload or b"") for payload in payloads]
         for (topic, partition), offsets in self._event_offsets.items():
-            if topic + DEAD_LETTER_SUFFIX == self.topic.name:
+            if name_origin_topic(topic) + DEAD_LETTER_SUFFIX == self.topic.name:
                 is_in_partition = letters.longs("partition").values == partition
+                is_in_partition &= has_id(letters.spans("topic"), [topic.encode()])
                 matches |= is_in_partition & np.isin(letters.longs("offset").values, offsets)
         return matches
 

@@ -3,7 +3,8 @@
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
@@ -32,7 +33,7 @@ from fluvial.settings import Settings
 from fluvial.storage.cassandra import DRIVER_ERRORS, connected
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.transport.admin import RIGHTS_HINT, KafkaAdmin, KafkaRequestError, partitions_of
-from fluvial.transport.deployment import APPLY_HINT
+from fluvial.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.transport.group_members import MISSING_GROUP
 
 TIMEOUT_SECONDS = 8.0
@@ -43,6 +44,8 @@ MAX_LISTED_LENGTH = 60
 MISSING = "missing"
 # How long before their expiry API keys are reported.
 EXPIRY_DAYS = 14
+# Of one table. A few leave room for further workers.
+MAX_TASKS_PER_WORKER = 4
 
 Level = Literal["ok", "note", "warning", "error"]
 
@@ -66,6 +69,9 @@ def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -
     """Return all findings. ``cluster`` is the local cluster's directory, if there is one. Blocking."""
     found = [*check_settings(settings), *check_packages(), *_check_server("keys", lambda: list(check_keys(settings)))]
     missing = unreachable(settings, SERVER_NAMES)
+    if catalog.tables and "kafka" not in {m.server for m in missing}:
+        with suppress(FluvialError):  # the check of Kafka reports it
+            catalog = catalog.with_division(read_deployment(settings).division)
     found += [Advice("error", m.server, f"cannot reach {m}", "most commands need it", next_step([m])) for m in missing]
     for area, check in (
         ("kafka", lambda: list(_kafka(settings, catalog))),
@@ -123,7 +129,8 @@ def _kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
             "error", "kafka", f"{count_of(len(known.brokers), 'broker')} up, {replicas} replicas configured",
             "topics cannot be created, or writes fail", "start the missing brokers (see `fluvial status`)",
         )  # fmt: skip
-    specs = topic_specs(read_deployed_catalog(settings, catalog), settings.kafka, settings.worker.group)
+    catalog = read_deployed_catalog(settings, catalog)
+    specs = topic_specs(catalog, settings.kafka, settings.worker.group)
     missing = [s.name for s in specs if s.name not in known.topics]
     if missing:
         more = f" ({len(missing) - 1} more like it)" if len(missing) > 1 else ""
@@ -146,9 +153,37 @@ def _kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     yield from check_groups(settings, admin)
     if not missing:
         yield from check_partitioning(settings, catalog)
+        if catalog.tables:
+            counts = {spec.name: len(known.topics[spec.name].partitions) for spec in specs}
+            yield from check_tasks(settings, catalog, counts, _count_workers(settings, admin))
     yield from _future(
         settings, admin, [t.name for t in catalog.topics if t.role == "events" and t.name in known.topics]
     )
+
+
+def _count_workers(settings: Settings, admin: KafkaAdmin) -> int:
+    try:
+        return len(admin.describe_group(settings.worker.group).members)
+    except KafkaRequestError:  # `check_groups` reports it
+        return 0
+
+
+def check_tasks(settings: Settings, catalog: Catalog, partitions: Mapping[str, int], workers: int) -> Iterator[Advice]:
+    """Compare the deployed tasks with the settings and the running workers. ``partitions`` has the count of each topic."""
+    table = max(catalog.tables.values(), key=lambda table: partitions[table.task_topic])
+    tasks = partitions[table.task_topic]
+    parallelism = settings.worker.parallelism
+    deployed = f"table {table.name} has {count_of(tasks, 'task')}"
+    what = f"{deployed} for {count_of(workers, 'worker')}"
+    remedy = f"set worker.parallelism to {workers}, then run `fluvial apply`"
+    if parallelism not in (None, tasks):
+        yield Advice(
+            "note", "tasks", f"worker.parallelism is {parallelism}, but {deployed}", "it has no effect yet", APPLY_HINT
+        )
+    elif workers and tasks > workers * MAX_TASKS_PER_WORKER:
+        yield Advice("note", "tasks", what, "each task adds work to every refresh, which delays the views", remedy)
+    elif workers > tasks:
+        yield Advice("note", "tasks", what, "the other workers run no views", remedy)
 
 
 def check_partitioning(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
@@ -192,6 +227,9 @@ def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     from fluvial.operations.monitoring.stored_tables import read_left_out_tables
     from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views  # loads numba
 
+    if read_deployment(settings).is_sealed:
+        remedy = "run `fluvial apply`, unless it is running"
+        yield Advice("warning", "views", "a resize is not finished", "views get no new rows until then", remedy)
     for view in find_incomplete_views(settings, read_deployed_catalog(settings, catalog).views):
         yield Advice("warning", "views", view.problem, "its rows differ from its SELECT over all records", view.hint)
     for paused in read_paused_views(settings) if catalog.views else ():

@@ -32,7 +32,9 @@ from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.views.audit.incomplete import IncompleteView, find_incomplete_views
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
+from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.group_members import MISSING_GROUP
 from fluvial.transport.groups import CommittedOffsets
@@ -98,6 +100,8 @@ class PartitionLag:
 @dataclass(frozen=True, slots=True)
 class GroupView:
     """The group of the workers, sinks or copiers in one topic. ``state`` and ``members`` are those of the whole group.
+
+    A router has a group of its own for its offsets, with the role, state and members of the workers that run it.
 
     ``lag`` is the sum over partitions, ``lag_seconds`` the maximum. ``event_time_lag_seconds`` (worker only) is the
     difference between the clock and the slowest partition's watermark.
@@ -358,12 +362,15 @@ class PipelineObserver:
             for p in pipelines
         )
         self._routes += tuple(
-            PipelineRoute(view.name, topic, view.result_topic, f"{topic}.late", f"{topic}.dead-letter", view.name)
+            PipelineRoute(
+                view.name, topic, view.result_topic, f"{topic}.late", self._plans[topic].dead_letter_topic, view.name
+            )
             for view in catalog.select_views(settings.worker.pipelines)
             for topic in view.topics.values()
         )
         self._checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
-        own_topics = {*self._plans, *(w.result_topic for w in self._routes)}
+        origin_topics = dict.fromkeys(plan.origin_topic for plan in self._plans.values())
+        own_topics = {*self._plans, *origin_topics, *(w.result_topic for w in self._routes)}
         own_topics |= {f"{t}{suffix}" for t in own_topics for suffix in (".late", ".dead-letter")}
         self._roles: dict[str, str] = {
             t.name: t.role for t in catalog.topics if t.name in own_topics or t.role not in OF_PIPELINES
@@ -377,13 +384,17 @@ class PipelineObserver:
         written += [settings.kafka.topic(READINGS_TOPIC)] if settings.sink.raw_readings else []
         self._reads = {settings.worker.group: tuple(self._plans), settings.sink.group: tuple(written)}
         self._group_roles = {settings.worker.group: "worker", settings.sink.group: "sink"}
+        for table in catalog.select_tables(settings.worker.pipelines) if catalog.division.is_routed else ():
+            group = router_group(settings, table)
+            self._reads[group] = (table.topic,)
+            self._group_roles[group] = "worker"
         for topic in catalog.external_topics(settings.worker.pipelines):
             assert topic.source is not None
             group = copier_id(settings.kafka, topic.name)
             self._reads[group], self._group_roles[group] = (topic.source.topic,), "copier"
             self._roles |= {topic.source.topic: "external", letter_topic(topic.name): "dead-letter"}
         self._side_topics = [
-            *self._plans,
+            *origin_topics,
             *(t.name + SOURCE_SUFFIX for t in catalog.external_topics(settings.worker.pipelines)),
         ]
         self._checkpoints_reader: CheckpointFollower | None = None
@@ -422,8 +433,12 @@ class PipelineObserver:
     def _query_kafka(self) -> KafkaState:
         facts = self._kafka.observe(self._roles, self._reads)
         self._freshness = tuple(self._freshness_observer.observe())
-        if self._freshness_observer.catalog is not self._catalog:
-            self._watch(self._freshness_observer.catalog)
+        catalog = (
+            self._freshness_observer.catalog if self._views else read_deployed_catalog(self._settings, self._catalog)
+        )
+        if catalog is not self._catalog:
+            self._watch(catalog)
+            self._checkpoints_read_at = float("-inf")
             facts = self._kafka.observe(self._roles, self._reads)
         partitions = len(facts.topic(self._checkpoints))
         if partitions and time.monotonic() - self._checkpoints_read_at >= CHECKPOINTS_SECONDS:
@@ -505,7 +520,7 @@ class PipelineObserver:
                 behind[w.topic] = max(behind.get(w.topic, 0.0), w.lag_seconds)
         found = []
         for group, role in self._group_roles.items():
-            g = facts.groups[group]
+            g = facts.groups[self._settings.worker.group if role == "worker" else group]
             for topic in self._reads[group]:
                 parts = tuple(partition_lag(facts, group, place) for place in facts.topic(topic))
                 if not parts:
@@ -551,7 +566,8 @@ class PipelineRates:
 
     def handled(self, facts: KafkaState, group: str, topic: str) -> float:
         """Return the number of records of a topic that a group has committed per second."""
-        now, before = facts.groups[group].committed, self._before.groups[group].committed
+        now = facts.groups[group].committed
+        before = self._before.groups[group].committed if group in self._before.groups else now
         return sum(max(0, now[p] - before.get(p, now[p])) for p in facts.topic(topic) if p in now) / self._seconds
 
 

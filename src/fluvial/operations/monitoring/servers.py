@@ -10,7 +10,7 @@ import socket
 import ssl
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -24,6 +24,7 @@ from zipfile import BadZipFile, ZipFile
 
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
+from fluvial.formats.division import ROUTER_INFIX, is_task_topic
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
 
 if TYPE_CHECKING:
@@ -534,9 +535,16 @@ def _groups(
         log.warning("some consumer groups may be missing: %s", listing.problems[0])
     statuses = []
     for group, state in sorted(listing.states.items()):
+        workers, _, task_topic = group.partition(ROUTER_INFIX)
+        is_router = is_task_topic(task_topic)
+        if is_router and (task_topic, 0) not in ends:
+            continue  # a resize has replaced it
+        shown_state = listing.states.get(workers, state) if is_router else state
         try:
             with closing(CommittedOffsets(settings, group)) as committed:
                 offsets = committed.read(ends, TIMEOUT_SECONDS)
+                if any(other.startswith(group + ROUTER_INFIX) for other in listing.states):
+                    offsets = _drop_former_tasks(committed.read_commits(offsets, TIMEOUT_SECONDS))
         except KafkaRequestError as error:
             if error.is_timeout:  # each further group could take as long
                 raise
@@ -545,5 +553,18 @@ def _groups(
         lags = Counter[str]()
         for place, offset in offsets.items():
             lags[place[0]] += max(0, ends[place] - max(offset, begins[place]))
-        statuses += [GroupStatus(group, state, topic, lag) for topic, lag in sorted(lags.items())]
+        statuses += [GroupStatus(group, shown_state, topic, lag) for topic, lag in sorted(lags.items())]
     return tuple(statuses)
+
+
+def _drop_former_tasks(commits: Mapping[tuple[str, int], tuple[int, str]]) -> dict[tuple[str, int], int]:
+    """Kafka keeps the offsets of division 0 for days. They would show a growing lag in topics that only routers read now."""
+    from fluvial.stream_apps.views.freshness.positions import decode_table_digest
+    from fluvial.transport.groups import split_revision
+
+    has_tasks = any(is_task_topic(topic) for topic, _ in commits)
+    return {
+        place: offset
+        for place, (offset, metadata) in commits.items()
+        if not has_tasks or is_task_topic(place[0]) or not decode_table_digest(split_revision(metadata)[0])
+    }

@@ -3,8 +3,11 @@
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import zip_longest
+from typing import Any
 
 from fluvial.formats.avro.change_fields import describe_doubt
+from fluvial.formats.division import Division
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
@@ -39,11 +42,12 @@ def summarize_tables(settings: Settings, catalog: Catalog) -> list[StoredTableSt
     Raises:
         ProvisioningError, TransportError, CheckpointError: Kafka does not answer, or a topic is missing.
     """
-    tables = catalog.select_tables(settings.worker.pipelines)
+    tables = catalog.with_division(read_deployment(settings).division).select_tables(settings.worker.pipelines)
     kafka = settings.kafka
     checkpoints = kafka.topic(checkpoint_topic(settings.worker.group))
-    counts = partition_counts(kafka, {checkpoints, *(table.topic for table in tables)})
-    partitions = partitions_of({table.topic: counts[table.topic] for table in tables})
+    topics = sorted({topic for table in tables for topic in (table.topic, table.task_topic)})
+    counts = partition_counts(kafka, {checkpoints, *topics})
+    partitions = partitions_of({topic: counts[topic] for topic in topics})
     places = [StateId(topic, partition, settings.worker.generation) for topic, partition in partitions]
     manifests = CheckpointFollower(kafka, checkpoints, counts[checkpoints], places).poll()
     ends = KafkaAdmin.connect(kafka).end_offsets(partitions)
@@ -58,19 +62,25 @@ def summarize_table(
     components = {
         place.partition: manifest.values.get("components", {}).get(step.name, {})
         for place, manifest in manifests.items()
-        if place.topic == topic
+        if place.topic == step.table.task_topic
     }
-    lags = [
-        max(end - components.get(partition, {}).get("next_offset", 0), 0)
-        for (name, partition), end in ends.items()
-        if name == topic
-    ]
+    next_offsets = _find_stored_offsets(step.table.division, components)
+    lags = [max(end - next_offsets.get(partition, 0), 0) for (name, partition), end in ends.items() if name == topic]
     rows = sum(component.get("rows", 0) for component in components.values())
     doubts: Counter[str] = Counter()
     for component in components.values():
         doubts.update(component.get("doubts", {}))
     warnings = tuple(describe_doubt(step.table.name, doubt, count) for doubt, count in sorted(doubts.items()))
     return StoredTableStatus(step.table.name, topic, rows, sum(lags), warnings)
+
+
+def _find_stored_offsets(division: Division, components: Mapping[int, Mapping[str, Any]]) -> dict[int, int]:
+    """Return the offsets of a table's own topic that all of its tasks have passed."""
+    if not division.is_routed:
+        return {partition: component.get("next_offset", 0) for partition, component in components.items()}
+    histories = [components.get(task, {}).get("history", {}) for task in range(division.tasks)]
+    by_partition = zip_longest(*(history.get("origin_offsets", ()) for history in histories), fillvalue=0)
+    return dict(enumerate(map(min, by_partition)))
 
 
 def read_left_out_tables(settings: Settings, catalog: Catalog) -> list[str]:

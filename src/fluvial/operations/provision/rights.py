@@ -1,7 +1,7 @@
 """The permissions that each service needs in Kafka and Cassandra, from the declarations and the settings."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from confluent_kafka import KafkaException
@@ -16,6 +16,7 @@ from confluent_kafka.admin import (
 
 from fluvial.declare.topics import Topic
 from fluvial.errors import ProvisioningError
+from fluvial.formats.division import ROUTER_INFIX
 from fluvial.formats.quoting import quote_name
 from fluvial.operations.provision.tables import DDL_SECONDS, CqlSession
 from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
@@ -29,6 +30,8 @@ from fluvial.storage.cassandra.names import MARKS_TABLE, protect_name
 from fluvial.stream_apps.pipelines.declare.lookups import starts_topic
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import has_row_rules
 from fluvial.stream_apps.pipelines.operators.windows.silent_keys import is_closed_by_ticks
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
+from fluvial.stream_apps.views.plan.planned import SHUFFLE_SUFFIX
 from fluvial.transport.deployment import deployment_topic
 from fluvial.transport.erased import ERASED_TOPIC
 
@@ -55,11 +58,12 @@ _OPERATIONS = {
 
 @dataclass(frozen=True, slots=True)
 class Acl:
-    """Kafka operations that are allowed on some resources of one kind."""
+    """Kafka operations that are allowed on some resources of one kind. Prefixed names are the beginnings of theirs."""
 
     resource: Resource
     names: tuple[str, ...]
     operations: tuple[Operation, ...]
+    pattern: Literal["literal", "prefixed"] = "literal"
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +89,52 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     Raises:
         PipelineError: the settings name an unknown pipeline.
     """
+    rights = _list_first_rights(settings, catalog)
+    if not catalog.tables or settings.worker.parallelism is None:
+        return rights
+    acls = _list_division_acls(settings, catalog)
+    return tuple(replace(one, acls=(*one.acls, *acls.get(one.service, ()))) for one in rights)
+
+
+def _list_division_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple[Acl, ...]]:
+    """Return what each service needs for all routed divisions, so that a resize changes no permissions."""
+    kafka = settings.kafka
+    table_topics = [table.topic for table in catalog.tables.values()]
+    # The number of a division follows. Without its first digit, the prefix would include topics like orders.refunds.
+    tasks = tuple(sorted(f"{topic}.{digit}" for topic in table_topics for digit in range(1, 10)))
+    own_shuffles = (view.shuffle_topic for view in catalog.original.views if SHUFFLE in view.topics)
+    shuffles = tuple(
+        sorted(f"{topic.removesuffix(SHUFFLE_SUFFIX)}." for topic in {catalog.shuffle_topic, *own_shuffles})
+    )
+
+    def prefixed(names: tuple[str, ...], *operations: Operation) -> Acl:
+        return Acl("topic", names, operations, "prefixed")
+
+    routing = Acl("group", (settings.worker.group + ROUTER_INFIX,), ("Read",), "prefixed")
+    observing = (prefixed(tasks + shuffles, "Read", "DescribeConfigs"), replace(routing, operations=("Describe",)))
+    deployment = kafka.topic(deployment_topic(settings.worker.group))
+    return dict.fromkeys(("api", "audit", "status"), observing) | {
+        "init": (prefixed(tasks + shuffles, "Create", "Describe", "AlterConfigs"), _topics([deployment], "Write")),
+        "gateway": (
+            prefixed(tasks, "Describe"),
+            _topics([deployment], "Read"),
+            _groups([kafka.id(READER_GROUPS["topics"])], "Describe"),
+        ),
+        "import": (prefixed(tasks, "Read"),),
+        "worker": (
+            prefixed(tasks + shuffles, "Read", "Write", "DescribeConfigs"),
+            _topics(table_topics, "Write"),
+            routing,
+        ),
+        "sink": (prefixed(tasks + shuffles, "Describe"),),
+        "archive": (prefixed(shuffles, "Read"),),
+        "dead-letters": (prefixed(shuffles, "Read", "DescribeConfigs"),),
+        "erase": (*observing, prefixed(tasks, "Write"), routing),
+    }
+
+
+def _list_first_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights, ...]:
+    """Return the permissions for division 0."""
     pipelines = catalog.select(settings.worker.pipelines)
     pipelines_and_views = catalog.select_results(settings.worker.pipelines)
     # No server is asked, so any view may still have a shuffle topic of its own.
@@ -290,6 +340,7 @@ def commands(rights: ServiceRights, role: str, brokers: str, keyspace: str) -> I
         if acl.names:
             named = " ".join(f"--{acl.resource} {n}" for n in acl.names)
             allowed = " ".join(f"--operation {o}" for o in acl.operations)
+            named += " --resource-pattern-type prefixed" if acl.pattern == "prefixed" else ""
             yield f"kafka-acls --bootstrap-server {brokers} --add --allow-principal User:{role} {allowed} {named}"
     for grant in rights.grants:
         yield f"{_statement(grant, role, keyspace)};"
@@ -308,7 +359,7 @@ def create_acls(admin: AdminClient, rights: Sequence[tuple[str, ServiceRights]])
     """
     bindings = {
         AclBinding(
-            _KINDS[acl.resource], name, ResourcePatternType.LITERAL, f"User:{role}", "*", _OPERATIONS[operation],
+            _KINDS[acl.resource], name, ResourcePatternType[acl.pattern.upper()], f"User:{role}", "*", _OPERATIONS[operation],
             AclPermissionType.ALLOW,
         )
         for role, r in rights for acl in r.acls for name in acl.names for operation in acl.operations

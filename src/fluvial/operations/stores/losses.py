@@ -231,16 +231,20 @@ class StoreCheck:
 
     def _source_losses(self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark]) -> list[Loss]:
         losses: list[Loss] = []
-        changes: dict[tuple[str, TopicMark], tuple[LossKind, str] | None] = {}
+        changes: dict[tuple[str, TopicMark, TopicMark], tuple[LossKind, str] | None] = {}
         for pipeline in (p for p in self._pipelines if p.name in stored):
             marks, sources = stored[pipeline.name], pipeline.source_topics
             for topic in (t for t in self._inputs(pipeline) if t in marks.topics and t in current):
                 mark = marks.topics[topic]
-                if (topic, mark) not in changes:
-                    changes[topic, mark] = self._find_change(topic, mark, current[topic])
-                change = changes[topic, mark]
-                # Without checkpoints, a complete log gives the same rows again.
-                if change and (topic in sources or self._has_deleted_records(sources, current)):
+                present = current[topic]
+                if topic in pipeline.routed_topics:
+                    present = replace(present, ends=present.ends[: len(mark.ends)])
+                if (topic, mark, present) not in changes:
+                    changes[topic, mark, present] = self._find_change(topic, mark, present)
+                change = changes[topic, mark, present]
+                # Without checkpoints, a complete log gives the same rows again. That of a resize lacks all earlier records.
+                is_moved = bool(pipeline.routed_topics and self._deployment.division.version_base)
+                if change and (topic in sources or is_moved or self._has_deleted_records(sources, current)):
                     losses.append(Loss(pipeline.name, *change, marks.generation, stops_services=True, topic=topic))
         return losses
 

@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from fluvial.formats.division import Division
 from fluvial.stream_apps.views.freshness.positions import (
     MORE_VIEWS,
     ConfirmedPositions,
@@ -75,6 +76,21 @@ def test_stalled_view_has_the_time_of_its_last_epoch_which_ends_no_wait(select):
     groups.process("readings", epoch=150)
     groups.process(SHUFFLE_TOPIC, epoch=150)
     assert groups.observe(200) == (200, None)
+
+
+def test_routed_view_waits_for_the_router_and_then_for_its_packs():
+    tracker = FreshnessTracker(plan("FROM readings").with_division(Division(1, 1)))
+
+    def observe(time_ms, routed, packs, published):
+        metadata = encode_positions({"v": ViewPosition(published, 5)})
+        workers = {"readings.1.tasks": [GroupPosition("readings.1.tasks", 0, published, 0, packs, metadata)]}
+        routers = {"readings": [GroupPosition("readings", 0, routed, 0, 10)]}
+        tracker.update(Offsets(time_ms, {}, workers, {"fluvial.v": []}, routers=routers))
+        return tracker.freshness.complete_through, tracker.freshness.waiting_for
+
+    assert observe(100, routed=9, packs=3, published=3) == (None, "the router of readings[0]")
+    assert observe(200, routed=10, packs=4, published=3) == (None, "the worker of readings.1.tasks[0]")
+    assert observe(300, routed=10, packs=4, published=4) == (300, None)
 
 
 def test_view_that_is_rebuilt_left_out_or_not_provisioned_is_not_complete():

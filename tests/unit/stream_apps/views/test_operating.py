@@ -1,19 +1,24 @@
 """What services need for views, and what they report about them."""
 
+import pytest
+
 from fluvial.declare.declaration import Declaration
 from fluvial.diagnostics.metrics import VIEW_FAILURES, VIEW_LAG, MetricSpec
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
+from fluvial.formats.division import Division
+from fluvial.operations.monitoring.doctor import check_tasks
 from fluvial.operations.provision.rights import service_rights
 from fluvial.operations.provision.topics import topic_specs
 from fluvial.operations.rebuild.changes import Change, ChangePlan
 from fluvial.plan.graph import Catalog
 from fluvial.run.ticker import live_topics
-from fluvial.settings import KafkaSettings, settings_from
+from fluvial.settings import KafkaSettings, Settings, settings_from
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.messages.marks import refresh_mark
 from fluvial.stream_apps.views.rebuild.live_changes import can_reload
+from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -37,6 +42,46 @@ def test_services_restart_for_a_lost_shuffle_topic_but_not_when_its_last_view_le
     topics = ("fluvial.all-views.shuffle",)
     assert not can_reload(ChangePlan((Change("items", "rebuild", 1),), lost_topics=topics), catalog)
     assert can_reload(ChangePlan((Change("other", "remove", 1),), lost_topics=topics), catalog)
+
+
+@pytest.mark.parametrize("number", [1, 9, 20])
+def test_permissions_cover_later_divisions_but_no_neighbours(number: int) -> None:
+    catalog = Catalog([Declaration.from_sql(SQL)])
+    settings = Settings(worker={"parallelism": 2})
+    rights = {one.service: one.acls for one in service_rights(settings, catalog)}
+    divided = catalog.with_division(Division(number, 2))
+
+    def allows(service: str, operation: str, name: str) -> bool:
+        acls = [acl for acl in rights[service] if operation in acl.operations]
+        return any(name.startswith(acl.names) if acl.pattern == "prefixed" else name in acl.names for acl in acls)
+
+    for topic in divided.topics_of_all_versions:
+        assert allows("init", "Create", topic.name)
+        assert allows("api", "Read", topic.name)
+    for plan in divided.plans().values():
+        assert all(
+            allows("worker", "Write", topic) for topic in (plan.topic, plan.origin_topic, plan.dead_letter_topic)
+        )
+    assert allows("worker", "Read", router_group(settings, divided.tables["sales"]))
+    assert not allows("worker", "Write", "sales.refunds")
+    assert {acl.pattern for one in service_rights(Settings(), catalog) for acl in one.acls} == {"literal"}
+
+
+@pytest.mark.parametrize(
+    ("parallelism", "tasks", "workers", "findings"),
+    [
+        (None, 16, 1, ["table sales has 16 tasks for 1 worker"]),
+        (None, 1, 3, ["table sales has 1 task for 3 workers"]),
+        (4, 16, 0, ["worker.parallelism is 4, but table sales has 16 tasks"]),
+        (None, 16, 0, []),
+        (4, 4, 2, []),
+    ],
+)
+def test_doctor_compares_tasks_with_workers(parallelism, tasks, workers, findings) -> None:
+    catalog = Catalog([Declaration.from_sql(SQL)])
+    partitions = dict.fromkeys(catalog.plans(), 1) | {"sales": tasks}
+    advice = check_tasks(Settings(worker={"parallelism": parallelism}), catalog, partitions, workers)
+    assert [one.what for one in advice] == findings
 
 
 def test_services_may_write_all_that_a_view_needs() -> None:

@@ -24,6 +24,7 @@ from fluvial.stream_apps.views.deployment.former_views import FormerViewStep
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
+from fluvial.transport.deployment import DeploymentRecord
 from support.view_runs import ViewRun
 
 # The readers come first, so one of them runs the shared part.
@@ -107,6 +108,7 @@ def test_explain_shows_no_figures_of_another_plan(catalog, monkeypatch):
     manifests = sell(ViewRun(catalog))
     monkeypatch.setattr("fluvial.operations.monitoring.servers.require", mock.Mock())
     monkeypatch.setattr("fluvial.stream_apps.checkpoints.reading.read_newest_manifests", lambda _: manifests)
+    monkeypatch.setattr("fluvial.transport.deployment.read_deployment", lambda _: DeploymentRecord())
     edited = Catalog([Declaration.from_sql(SQL.replace("2 * root", "3 * root"))])
     texts = {view["view"]: "\n".join(format_view(view)) for view in analyze_views(edited.views, Settings())}
     assert "nothing yet" in texts["doubled"]

@@ -45,9 +45,12 @@ export function describeNode(node, { status, rates, inputs }) {
   ];
 }
 
+/** A resize gives views other topics while the page is open, so only the status has all of them. */
+const readsTopic = (node, status, topic) => node.reads.includes(topic) || (node.kind === "view" && status.ways?.some((way) => way.pipeline === node.name && way.source === topic));
+
 /** The problems of a node, the most important first, and its lag. */
 export function statusTags(node, status) {
-  const lines = status.ledger.filter((line) => node.reads.includes(line.topic) && (node.kind === "join" || (hasTable(node) && line.pipeline === node.name)));
+  const lines = status.ledger.filter((line) => readsTopic(node, status, line.topic) && (node.kind === "join" || (hasTable(node) && line.pipeline === node.name)));
   const total = (name) => lines.reduce((sum, line) => sum + (line[name] ?? 0), 0);
   const pending = total("repair_pending");
   const deadLetters = status.aside.find(({ topic }) => topic === node.topic)?.dead_letters;
@@ -61,7 +64,7 @@ export function statusTags(node, status) {
 }
 
 function lagTags(node, status) {
-  const groups = status.groups.filter((group) => (group.role === "sink" ? hasTable(node) && group.topic === node.topic : node.reads.includes(group.topic)));
+  const groups = status.groups.filter((group) => (group.role === "sink" ? hasTable(node) && group.topic === node.topic : readsTopic(node, status, group.topic)));
   if (!groups.length) return node.kind === "view" ? tag("", "lag unknown") : null;
   const tags = [...Map.groupBy(groups, ({ role }) => role)].flatMap(([role, ofRole]) => {
     const { records, seconds } = totalLag(ofRole);

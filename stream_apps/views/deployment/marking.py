@@ -1,0 +1,103 @@
+"""What a command needs around the marks that it writes into the tasks of a table.
+
+A mark only reaches the records before it, so these must be routed first. And a resize drops whatever follows its seal.
+All functions block, and raise a `FluvialError` if a server does not answer.
+"""
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.division import Division
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.routing.positions import count_unrouted, set_router_start
+from fluvial.transport.admin import KafkaAdmin, partition_counts, partitions_of
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
+from fluvial.transport.gaps import GapPolicy
+from fluvial.transport.groups import GroupProgress
+from fluvial.transport.publisher import ProducerRecord, Publisher
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.views.routing.router import Route
+
+POLL_SECONDS = 0.2
+# Running workers may leave a table out. A second router only causes repetitions, so waiting longer has no use.
+STALL_SECONDS = 10.0
+
+
+def is_resized(deployment: DeploymentRecord, division: Division) -> bool:
+    """Return whether marks in the tasks of a division may have no effect. Ask before and after writing them."""
+    return deployment.is_sealed or deployment.division != division
+
+
+def route_acknowledged_records(settings: Settings, catalog: Catalog, name: str) -> None:
+    """Return when the tasks of a table have packs of all its present records. If no router runs, do its work."""
+    table = catalog.tables[name]
+    if not table.division.is_routed:
+        return
+    admin = KafkaAdmin.connect(settings.kafka)
+    places = partitions_of(partition_counts(settings.kafka, {table.topic}))
+    ends = {partition: end for (_, partition), end in admin.last_stable_offsets(places).items()}
+    has_workers = bool(admin.describe_group(settings.worker.group).members)
+    if not _wait_for_router(settings, table, ends, STALL_SECONDS if has_workers else 0.0):
+        _route_without_workers(settings, catalog, table, ends)
+
+
+def _wait_for_router(settings: Settings, table: SqlTable, ends: Mapping[int, int], stall_seconds: float) -> bool:
+    """Return whether it has reached some ends."""
+    progress = GroupProgress(settings.kafka)
+    least_lag = sum(ends.values())
+    advanced_at = time.monotonic()
+    while lag := count_unrouted(progress, settings, table, ends):
+        if lag < least_lag:
+            least_lag = lag
+            advanced_at = time.monotonic()
+        if time.monotonic() - advanced_at >= stall_seconds:
+            return False
+        time.sleep(POLL_SECONDS)
+    return True
+
+
+def _route_without_workers(settings: Settings, catalog: Catalog, table: SqlTable, ends: Mapping[int, int]) -> None:
+    # These load DuckDB, which the erasure of pipelines does without.
+    from fluvial.stream_apps.views.deployment.table_reader import TableReader
+    from fluvial.stream_apps.views.routing.router import Route
+
+    with TableReader(settings, catalog, table.name) as reader:
+        history = reader.read_tasks()[0].table.history
+    schema = catalog.schema_of(table.topic)
+    with Registry(settings.registry) as registry:
+        # This fails for an edit that is not applied, whose record key might select other tasks.
+        registry.schema_id(f"{table.topic}-value", schema)
+        route = Route(settings, registry, table, schema, history, GapPolicy(hint=lambda _: APPLY_HINT))
+        position = asyncio.run(_run_router(route, ends))
+    set_router_start(settings, table, position, history.router_generation)
+
+
+async def _run_router(route: "Route", ends: Mapping[int, int]) -> list[int]:
+    """Return its position, once that has reached some ends."""
+    from fluvial.stream_apps.views.routing.router import Router
+
+    async def publish(records: list[ProducerRecord]) -> None:
+        await (await publisher.publish_records(route.table.task_topic, records))
+
+    def is_behind() -> bool:
+        offsets = dict(enumerate(router.position))
+        return any(offsets.get(partition, 0) < end for partition, end in ends.items())
+
+    router = Router(route, publish)
+    async with Publisher(route.settings.kafka, gapless=True) as publisher:
+        routing = asyncio.create_task(router.run())
+        try:
+            while is_behind():
+                await asyncio.wait([routing], timeout=POLL_SECONDS)
+                if routing.done():
+                    routing.result()
+        finally:
+            routing.cancel()
+            await asyncio.wait([routing])
+    return router.position
