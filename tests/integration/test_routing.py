@@ -6,8 +6,13 @@ from pathlib import Path
 import pytest
 
 from fluvial.formats.division import Division
+from fluvial.operations.provision.divisions import choose_first_division, settle_division
 from fluvial.settings import Settings
-from fluvial.transport.deployment import read_deployment
+from fluvial.stream_apps.loading import load_catalog
+from fluvial.transport.admin import count_partitions
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from support.commands import Commands, environment
+from support.deployment import configured, separate_deployment
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 
@@ -45,3 +50,21 @@ def test_tasks_do_not_depend_on_partitions(cluster_settings: Settings, tmp_path:
             publish(views, rng)
             until(lambda: not views.differences(), 120)
         views.commands.run("init")
+
+
+@pytest.mark.extended
+def test_first_apply_begins_with_the_parallelism(cluster_settings: Settings, tmp_path: Path) -> None:
+    (tmp_path / "views.sql").write_text(SQL)
+    worker = {"declarations": str(tmp_path / "views.sql"), "shipped": False, "parallelism": 3}
+    with separate_deployment(configured(cluster_settings, kafka={"partitions": 2}, worker=worker), "views") as settings:
+        catalog = load_catalog(settings)
+        as_partitioned = configured(settings, worker={"parallelism": 2})
+        assert choose_first_division(as_partitioned, catalog, DeploymentRecord()) == Division()
+
+        Commands(environment(settings), tmp_path).run("apply", "--yes", "--no-wait")
+
+        assert read_deployment(settings).division == Division(1, 3)
+        assert count_partitions(settings.kafka, settings.kafka.topic("orders.1.tasks")) == 3
+        assert settle_division(as_partitioned, catalog).division == Division(1, 3)
+        other_group = configured(settings, worker={"group": f"{settings.worker.group}-other"})
+        assert choose_first_division(other_group, catalog, DeploymentRecord()) == Division(2, 3)

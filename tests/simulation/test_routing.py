@@ -1,9 +1,17 @@
 """Routed divisions on simulated servers, with kills, zombies and lost requests: the views must equal SQL."""
 
+from dataclasses import replace
+from functools import partial
+
 import pytest
 
+from fluvial.errors import FluvialError
+from fluvial.run.worker import build_worker
 from fluvial.stream_apps.views.routing.positions import router_group
+from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.testing.kafka import Log
+from fluvial.transport.gaps import AcceptedGaps, MissingOffsetsError
+from support.simulated import deployments
 from support.simulated.view_operations import OperatedViews
 
 
@@ -33,3 +41,45 @@ def test_routed_views_equal_sql(number: int) -> None:
     print(deployment.plan, *deployment.trace.lines, sep="\n")
     assert deployment.division.tasks == 3
     assert deployment.find_violations() == []
+
+
+class OvertakenRouter(RoutedViews):
+    """Kafka deletes 30 offsets before they are routed. Once a worker has refused that, the user accepts it."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__(3, [])
+        self.plan = replace(self.plan, faults=(), duration=1.0)
+        self._monkeypatch = monkeypatch
+        self.errors: list[FluvialError] = []
+
+    def is_justified(self, error: FluvialError) -> bool:
+        self.errors.append(error)
+        return isinstance(error, MissingOffsetsError)
+
+    def count_missing(self) -> int:
+        stages = {tp: stage for process, _, one in self._workers if process.alive for tp, stage in one.stages.items()}
+        tables = [operator.table for stage in stages.values() for operator in stage.operators_of(TableOperator)]
+        return sum(table.history.missing_records for table in tables)
+
+    async def operate(self) -> None:
+        await self._send_order()
+        await self._wait_until_none(self.list_unrouted)
+        log = self.kafka.topics["orders"][1]
+        log.start = log.end = log.end + 30
+        await self._wait_until_none(lambda: [] if self.errors else ["no worker has noticed the gap"])
+        gaps = AcceptedGaps(["orders:1"])
+        self._monkeypatch.setattr(deployments, "build_worker", partial(build_worker, from_available=gaps))
+        for process, _, _ in self._workers:
+            process.kill()
+        await self._wait_until_none(lambda: [] if self.count_missing() == 30 else ["the gap is not counted"])
+
+
+@pytest.mark.extended
+def test_router_only_skips_deleted_records_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    deployment = OvertakenRouter(monkeypatch)
+
+    deployment.run()
+
+    assert (deployment.stuck, deployment.unexpected_exits) == (None, [])
+    assert "30 offsets were deleted unread" in deployment.errors[0].message
+    assert "--from-available orders:1@" in deployment.errors[0].hint

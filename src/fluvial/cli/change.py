@@ -149,13 +149,14 @@ def apply_changes(
     review: "Callable[[ChangePlan], None] | None" = None,
 ) -> None:
     """Print the plan, and carry it out unless ``ask`` ends the command. ``review`` also sees a plan that is refused."""
+    from fluvial.operations.provision.divisions import begin_division
     from fluvial.operations.rebuild import UnfinishedError
     from fluvial.operations.rebuild.protection import protect_change
     from fluvial.operations.snapshots.records import read_declaration_files, record_declarations, record_pending_restore
     from fluvial.operations.snapshots.schema_ids import record_schemas
     from fluvial.run.applying import Application
 
-    settings, catalog, changes = _plan(archive, options)
+    settings, catalog, changes = _plan(archive, options, begin_division)
     _print_plan(changes)
     if review is not None:
         review(changes)
@@ -191,7 +192,9 @@ def apply_changes(
         typer.echo("Workers with these declarations now compute the changes. Run `fluvial apply` again to finish them.")
 
 
-def _plan(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catalog, ChangePlan]":
+def _plan(
+    archive: str | None, options: "PlanOptions", prepare: "Callable[[Settings, Catalog], None] | None" = None
+) -> "tuple[Settings, Catalog, ChangePlan]":
     from fluvial.operations.rebuild.plan import plan_changes
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.admin import KafkaAdmin
@@ -207,6 +210,8 @@ def _plan(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catal
 
         require_recorded_schemas(settings)
         options = add_pending_restore(settings, catalog, options)
+    if prepare is not None and not options.restored:
+        prepare(settings, catalog)
     return settings, catalog, plan_changes(settings, catalog, replace(options, fills_tables=bool(archive)))
 
 

@@ -37,7 +37,8 @@ class PartitionWatch:
 
 
 def _count_partitions(revision: Revision) -> dict[str, int]:
-    topics = revision.catalog.plans(revision.settings.worker.pipelines).keys()
+    catalog = revision.catalog.with_division(revision.deployment.division)
+    topics = catalog.plans(revision.settings.worker.pipelines).keys()
     return KafkaAdmin.connect(revision.settings.kafka).find_partition_counts(topics)
 
 

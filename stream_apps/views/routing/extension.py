@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -11,7 +12,9 @@ from typing import TYPE_CHECKING
 
 from faust.types import TP
 
-from fluvial.errors import CorruptRecordBatchError, PublishError, TransportError
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.errors import CorruptRecordBatchError, ProvisioningError, PublishError, TransportError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.plan.plans import TopicPlan
@@ -19,6 +22,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.partition_state import PartitionState, start_task
+from fluvial.stream_apps.tasks.topic_guard import MISSING_SECONDS
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.admin import KafkaRequestError
@@ -33,6 +37,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 1.0
+WARNING_SECONDS = 30.0
 # An unchanged position is committed again: a zombie may have set it back, and Kafka expires old commits.
 RECOMMIT_SECONDS = 5.0
 
@@ -51,6 +56,7 @@ class _Running:
     group: CommittedOffsets
     tasks: list[asyncio.Task[None]]
     committed: Sequence[int] = ()
+    has_lost_task: bool = False
 
 
 class Routers(WorkerExtension):
@@ -71,8 +77,7 @@ class Routers(WorkerExtension):
         context = self._context
         states = [state for state in context.list_states() if self._runs_router(state)]
         for state, running in list(self._running.items()):
-            is_outdated = state not in states or running.plan is not state.stage.plan
-            if is_outdated or any(task.done() for task in running.tasks):
+            if running.has_lost_task or state not in states or running.plan is not state.stage.plan:
                 await self._stop(running)
         if states and not self._is_registered:
             self._is_registered = True
@@ -89,6 +94,11 @@ class Routers(WorkerExtension):
     def on_barriers(self) -> None:
         for running in self._running.values():
             running.router.is_urgent.set()
+
+    def collect_metrics(self) -> Iterable[MetricFamily]:
+        routers = {(one.plan.origin_topic,): one.router for one in list(self._running.values())}
+        yield MetricFamily(metrics.ROUTER_LAG, {topic: router.unrouted for topic, router in routers.items()})
+        yield MetricFamily(metrics.ROUTER_TIME, {topic: router.round_ended_at for topic, router in routers.items()})
 
     def list_positions(self) -> dict[TP, int]:
         """Return the positions of its routers, by their groups and the partitions."""
@@ -117,28 +127,29 @@ class Routers(WorkerExtension):
             running.tasks.append(asyncio.create_task(self._context.stop_on_error(partial(self._retry, running, work))))
 
     async def _retry(self, running: _Running, work: Callable[[], Awaitable[None]]) -> None:
-        """Repeat work while servers are unavailable. Like a partition, it stops the worker if Kafka stalls for too long."""
+        """Repeat work while servers are unavailable. Other errors stop the worker."""
         clock = self._context.clients.clock
-        stall_seconds = self._context.factory.settings.stall_seconds
-        failing_since = clock()
-        while True:
-            committed = running.committed
-            started_at = clock()
+        missing_since = failed_at = warned_at = -math.inf
+        while not running.has_lost_task:
             try:
                 with suppress(_PartitionLostError):
                     await work()
-                return
-            except (TransportError, RegistryUnavailableError) as error:
-                has_worked = running.committed != committed or clock() - started_at > stall_seconds
-                if has_worked or isinstance(error, RegistryUnavailableError):
-                    failing_since = clock()
-                if _is_permanent(error) or clock() - failing_since > stall_seconds:
+            except (TransportError, RegistryUnavailableError, ProvisioningError) as error:
+                # A broker that is starting may not know the topic yet.
+                if not isinstance(error, ProvisioningError) or clock() - failed_at > MISSING_SECONDS:
+                    missing_since = clock()
+                failed_at = clock()
+                if _is_permanent(error) or failed_at - missing_since > MISSING_SECONDS:
                     raise
-                log.warning("the router of %s tries again: %s", running.plan.origin_topic, error)
-            await asyncio.sleep(RETRY_SECONDS)
+                if failed_at - warned_at >= WARNING_SECONDS:
+                    warned_at = failed_at
+                    log.warning("the router of %s keeps trying: %s", running.plan.origin_topic, error)
+                await asyncio.sleep(RETRY_SECONDS)
 
     def _require_task(self, state: PartitionState) -> None:
         if self._context.states.get(state.tp) is not state or state.is_revoked or self._context.app.failure is not None:
+            if state in self._running:  # at once, because the task may be back before the router has ended
+                self._running[state].has_lost_task = True
             raise _PartitionLostError
 
     async def _publish(self, state: PartitionState, records: list[ProducerRecord]) -> None:
@@ -150,10 +161,11 @@ class Routers(WorkerExtension):
     async def _commit_regularly(self, running: _Running) -> None:
         while True:
             with suppress(TimeoutError):
-                await asyncio.wait_for(running.router.has_advanced.wait(), RECOMMIT_SECONDS)
+                async with asyncio.timeout(RECOMMIT_SECONDS):
+                    await running.router.has_advanced.wait()
             running.router.has_advanced.clear()
-            await self._commit(running)
             self._require_task(running.state)
+            await self._commit(running)
 
     async def _commit(self, running: _Running) -> None:
         route = running.router.route
@@ -162,7 +174,9 @@ class Routers(WorkerExtension):
             running.committed = position
 
     async def _stop(self, running: _Running) -> None:
-        del self._running[running.state]
+        if self._running.pop(running.state, None) is None:  # a reload and the end of the worker may coincide
+            return
+        running.has_lost_task = True
         for task in running.tasks:
             task.cancel()
         await asyncio.wait(running.tasks)

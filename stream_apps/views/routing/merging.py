@@ -58,6 +58,16 @@ class _Queue:
     def next_offset(self) -> int:
         return int(self.pieces[0].records.offset[self.pieces[0].begin]) if self.pieces else self.fetched_offset
 
+    @property
+    def is_at_truncation(self) -> bool:
+        return bool(self.pieces) and self.pieces[0].is_truncation
+
+    @property
+    def allows_truncation(self) -> bool:
+        """Whether it is at its copy of a truncation, or has none, like a partition that was added later."""
+        is_drained = not any(piece.is_confirmed or piece.is_truncation for piece in self.pieces)
+        return self.is_at_truncation or (is_drained and self.fetched_offset >= self.end_offset)
+
     def list_before_truncation(self) -> list[_Piece]:
         count = next((number for number, piece in enumerate(self.pieces) if piece.is_truncation), len(self.pieces))
         return list(self.pieces)[:count]
@@ -69,6 +79,7 @@ class Merge:
     def __init__(self, topic: str, first_offsets: Sequence[int]) -> None:
         self._topic = topic
         self._queues = list(map(_Queue, first_offsets))
+        self._is_truncation_due = False
 
     def __bool__(self) -> bool:
         return any(queue.pieces for queue in self._queues)
@@ -131,10 +142,11 @@ class Merge:
 
     def take(self) -> Merged:
         """Remove and return the records whose turn has come."""
+        if self._is_truncation_due:
+            self._is_truncation_due = False
+            return self._merge([queue.pieces.popleft() for queue in self._queues if queue.is_at_truncation])
         ready = [piece for queue in self._queues for piece in queue.list_before_truncation()]
         limit_ms = self._find_limit(ready)
-        if not ready and limit_ms > -math.inf:
-            return self._merge([queue.pieces.popleft() for queue in self._queues if queue.pieces])
         leaving = []
         for piece in ready:
             end = piece.begin + int(np.count_nonzero(piece.times[piece.begin : piece.end] <= limit_ms))
@@ -143,6 +155,8 @@ class Merge:
                 piece.begin = end
             if end == piece.end:
                 self._queues[piece.records.partition].pieces.popleft()
+        has_truncation = any(queue.is_at_truncation and queue.pieces[0].is_confirmed for queue in self._queues)
+        self._is_truncation_due = has_truncation and all(queue.allows_truncation for queue in self._queues)
         return self._merge(leaving)
 
     def _find_limit(self, ready: Sequence[_Piece]) -> float:

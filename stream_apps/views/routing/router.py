@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -11,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from fluvial.diagnostics import failpoints
-from fluvial.errors import CheckpointError, TransportError
+from fluvial.errors import CheckpointError, ProvisioningError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.formats.division import MAX_PACK_BYTES, PACK_SCHEMA
@@ -59,6 +60,7 @@ class Router:
         has_advanced: is set with each new position.
         is_urgent: set it to end the pause between two rounds.
         unrouted: how many offsets it was behind in its last round.
+        round_ended_at: when that has ended, or it was created, in epoch seconds.
     """
 
     def __init__(self, route: Route, publish: Callable[[list[ProducerRecord]], Awaitable[None]]) -> None:
@@ -76,6 +78,7 @@ class Router:
         self.has_advanced = asyncio.Event()
         self.is_urgent = asyncio.Event()
         self.unrouted = 0
+        self.round_ended_at = time.time()
 
     async def run(self) -> None:
         """Route until it is cancelled. It can run again after an error.
@@ -88,16 +91,17 @@ class Router:
         self._new_marks.clear()
         self._waiting_marks.clear()
         needed_offsets, first_offsets = await asyncio.to_thread(self._find_start)
-        # The tasks count what lies between two packs as missing.
-        for offsets in (needed_offsets, first_offsets):
-            self._packer.next_offsets = offsets
-            if not np.array_equal(needed_offsets, first_offsets):
+        if not np.array_equal(needed_offsets, first_offsets):
+            for offsets in (needed_offsets, first_offsets):  # the tasks count what lies between two packs as missing
+                self._packer.next_offsets = offsets
                 await self._publish(self._packer.pack([]))
+        self._packer.next_offsets = first_offsets
         self._note_position()
         reader = MergeReader(self.route.settings.kafka, self._topic, first_offsets.tolist(), self._collect_marks)
         async with reader.log:
             while True:
                 await self._run_round(reader)
+                self.round_ended_at = time.time()
 
     async def _run_round(self, reader: MergeReader) -> None:
         merge = reader.merge
@@ -111,11 +115,12 @@ class Router:
         self.unrouted = merge.count_unfetched()
         packs = await asyncio.to_thread(lambda: self._packer.pack_merged(merge.take(), self.unrouted))
         await self._publish([*packs, *self._take_due_marks()])
-        failpoints.hit("router.between-publish-and-commit")
+        failpoints.hit("worker.between-publish-and-ack")
         self._note_position()
         if not (self.unrouted or merge.has_confirmed_records or self._new_marks or self._waiting_marks):
             with suppress(TimeoutError):
-                await asyncio.wait_for(self.is_urgent.wait(), ROUND_SECONDS)
+                async with asyncio.timeout(ROUND_SECONDS):
+                    await self.is_urgent.wait()
 
     async def _read_to_ends(self, reader: MergeReader) -> None:
         ends = await asyncio.to_thread(self._read_ends)
@@ -127,7 +132,7 @@ class Router:
     def _read_ends(self) -> list[int]:
         """They include open transactions, whose records may be earlier than those that can be read."""
         if (shape := self._admin.topic_shapes([self._topic]).get(self._topic)) is None:
-            raise TransportError(f"topic {self._topic} does not exist", hint=APPLY_HINT)
+            raise ProvisioningError(f"topic {self._topic} was deleted", hint=APPLY_HINT)
         before = TopicShape(self._packer.origin_id, shape.partitions)
         require_same_shape(self._topic, before, shape, since=f"table {self.route.table.name} has first read it")
         self._packer.origin_id = shape.id

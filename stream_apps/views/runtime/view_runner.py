@@ -11,7 +11,7 @@ since the last refresh decides. So all workers publish the same changes with the
 import hashlib
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Self
 
 import numpy as np
@@ -120,6 +120,13 @@ class StoredPosition(NamedTuple):
 
     unrefreshed_bytes: int
     lineage: int
+
+
+def _locate_failure(failure: Failure, table: StoredTable | None) -> Failure:
+    """Nodes only know the number of an event, and not its offset."""
+    if table is None or failure.offset is None:
+        return failure
+    return replace(failure, offset=table.offset_of(failure.offset))
 
 
 class ViewRunner:
@@ -428,7 +435,7 @@ class ViewRunner:
         refresh.horizons = self.input.horizons.advance_to(max(barriers.values(), default=self.input.finished_epoch))
         if refresh.horizons and refresh.finished_before is not None:
             self.expiry.expire(refresh.horizons, time_of(self.input.finished_epoch), self._context.plan.views)
-        refresh.failures = computed.failures
+        refresh.failures = [_locate_failure(failure, table) for failure in computed.failures]
         refresh.messages = self._list_messages(computed, barriers, refresh.horizons.get(self._place, 0))
 
     def _expects_replacement(self, changes: pa.Table | None) -> bool:

@@ -8,10 +8,12 @@ import asyncio
 import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing
+from typing import Any
 
 from fluvial.declare.durations import HOUR_MS
 from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.errors import TransportError
+from fluvial.formats.division import ROUTER_INFIX
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, read_all_checkpoints
@@ -40,7 +42,8 @@ class TopicTrimmer(WorkerExtension):
 
     async def _trim(self) -> None:
         plans = [stage.plan for stage in self._context.stages.values() if stage.partition == 0]
-        topics = [plan.topic for plan in plans if any(step.table.primary_key for step in plan.tables)]
+        changing = [plan for plan in plans if any(step.table.primary_key for step in plan.tables)]
+        topics = list(dict.fromkeys(topic for plan in changing for topic in (plan.topic, plan.origin_topic)))
         with self._housekeeping.attempt():
             await asyncio.to_thread(trim_topics, self._settings, topics, int(1000 * self._context.clients.wall_clock()))
 
@@ -84,6 +87,8 @@ def _list_needed_offsets(
     topic_ids = admin.topic_ids({topic for topic, _ in places})
     yield from _list_stored_offsets(settings, places, topic_ids)
     for group in groups.states.keys() - {settings.worker.group}:
+        if group.startswith(settings.worker.group + ROUTER_INFIX):  # it may be that of a former division
+            continue
         with closing(CommittedOffsets(settings.kafka, group)) as committed:
             commits = committed.read(places, ANSWER_SECONDS)
         yield from commits.items()
@@ -97,7 +102,8 @@ def _list_stored_offsets(
     settings: Settings, places: Sequence[PartitionId], topic_ids: Mapping[str, str]
 ) -> Iterator[tuple[PartitionId, int]]:
     # A rebuild begins at offsets that may be in no checkpoint yet.
-    is_rebuilding = any(rebuild.is_unfinished for rebuild in read_deployment(settings).rebuilds.values())
+    deployment = read_deployment(settings)
+    is_rebuilding = any(rebuild.is_unfinished for rebuild in deployment.rebuilds.values())
     checkpoints = [] if is_rebuilding else read_all_checkpoints(settings)
     generation = max((stored.place.generation for stored in checkpoints), default=0)
     offsets = {
@@ -105,7 +111,26 @@ def _list_stored_offsets(
         for stored in checkpoints
         if stored.place.generation == generation
     }
+    division = deployment.division
+    for topic, topic_id in topic_ids.items() if division.is_routed else ():
+        task_topic = division.name_task_topic(topic)
+        tasks = [one for one in checkpoints if (one.place.topic, one.place.generation) == (task_topic, generation)]
+        if len(tasks) == division.tasks:
+            for partition, offset in enumerate(_find_origin_offsets(tasks, topic_id)):
+                offsets[topic, partition] = min(offset, offsets.get((topic, partition), offset))
     return ((place, offsets.get(place, 0)) for place in places)
+
+
+def _find_origin_offsets(tasks: Sequence[StoredCheckpoints], topic_id: str) -> list[int]:
+    """Return the offsets of a table's own topic that all checkpoints of its tasks have passed, as far as they are known."""
+    offsets = []
+    for stored in tasks:
+        for components in [listed.manifest.values["components"] for listed in stored.complete()] or [{}]:
+            history: Mapping[str, Any] = next(
+                (one["history"] for name, one in components.items() if name.startswith(TABLE_PREFIX)), {}
+            )
+            offsets.append(history.get("origin_offsets", ()) if history.get("origin_id", "") == topic_id else ())
+    return list(map(min, zip(*offsets, strict=False)))
 
 
 def _find_stored_offset(stored: StoredCheckpoints, topic_id: str) -> int:

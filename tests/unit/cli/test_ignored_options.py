@@ -113,7 +113,7 @@ def test_plot_in_the_terminal_has_the_wanted_title(
 def test_every_repetition_of_rebuild_counts(command, monkeypatch):
     requested = []
 
-    def record(_archive, options):
+    def record(_archive, options, _prepare=None):
         requested.extend(options.rebuild)
         stop()
 

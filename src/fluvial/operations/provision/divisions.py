@@ -28,6 +28,12 @@ def settle_division(settings: Settings, catalog: Catalog) -> Catalog:
     return catalog.with_division(division)
 
 
+def begin_division(settings: Settings, catalog: Catalog) -> None:
+    """Like `settle_division`, for a caller that reads the record itself."""
+    if settings.worker.parallelism is not None:
+        settle_division(settings, catalog)
+
+
 def choose_first_division(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Division:
     """Return the division for ``worker.parallelism`` if no table has been provisioned yet, and otherwise the recorded one."""
     tasks = settings.worker.parallelism

@@ -7,6 +7,7 @@ import pytest
 from confluent_kafka import KafkaError
 
 from fluvial.errors import TransportError
+from fluvial.formats.division import Division
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.views.scheduling import trimming
@@ -32,6 +33,7 @@ class Brokers:
         self.commits = {WORKERS: {PLACE: 100}, "unrelated": {}}
         self.checkpoints = {WORKERS: [checkpoints_at({"table:meters": 90})]}
         self.rebuilding = set()
+        self.division = Division()
         self.listing_errors = []
         self.offsets_partition = SimpleNamespace(id=7, leader=1)
         self.requests = {
@@ -65,7 +67,9 @@ class Brokers:
         return KafkaAdmin(client, "").list_groups()
 
     def _read_deployment(self, settings):
-        return Mock(rebuilds={"v": Mock(is_unfinished=settings.worker.group in self.rebuilding)})
+        return Mock(
+            division=self.division, rebuilds={"v": Mock(is_unfinished=settings.worker.group in self.rebuilding)}
+        )
 
     def trim(self):
         """Return the first remaining offset."""
@@ -81,6 +85,21 @@ class Brokers:
 @pytest.fixture
 def brokers(monkeypatch):
     return Brokers(monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("offsets", "origin_id", "expected"), [([70, 60], "id", 60), ([70], "id", 0), ([70, 60], "old", 0)]
+)
+def test_routed_topic_keeps_what_any_task_has_not_stored(brokers, offsets, origin_id, expected):
+    brokers.division = Division(2, 2)
+    brokers.commits[f"{WORKERS}.router.meters.1.tasks"] = {PLACE: 5}
+    brokers.checkpoints[WORKERS] = [checkpoints_at({"table:meters": 9}) for _ in offsets]
+    for task, stored in enumerate(brokers.checkpoints[WORKERS]):
+        stored.place = StateId("meters.2.tasks", task, 0)
+        component = stored.complete()[0].manifest.values["components"]["table:meters"]
+        component["history"] = {"origin_offsets": [offsets[task]], "origin_id": origin_id}
+
+    assert brokers.trim() == expected
 
 
 CHECKPOINTS = {
@@ -142,7 +161,10 @@ def test_nothing_is_deleted_while_groups_have_no_coordinator(brokers):
 
 async def test_worker_trims_only_changing_tables_whose_first_partition_it_has(monkeypatch):
     def new_stage(topic, partition, primary_key):
-        return Mock(partition=partition, plan=Mock(topic=topic, tables=[Mock(table=Mock(primary_key=primary_key))]))
+        return Mock(
+            partition=partition,
+            plan=Mock(topic=topic, origin_topic=topic, tables=[Mock(table=Mock(primary_key=primary_key))]),
+        )
 
     stages = [new_stage("meters", 0, ["id"]), new_stage("sites", 1, ["id"]), new_stage("readings", 0, [])]
     context = Mock(stages=dict(enumerate(stages)), clients=Mock(wall_clock=lambda: 5.0))
