@@ -117,9 +117,15 @@ class ListedTable:
 
     def with_segments(self, keep: Callable[[StoredFile], Immutable]) -> Self:
         """Return it with a component that an operator can restore."""
-        arrays = self.component["arrays"] | {name: keep(file) for name, file in self.single_files.items()}
-        arrays |= {name: group.with_segments(keep) for name, group in self.groups.items()}
-        return replace(self, component={**self.component, "arrays": arrays})
+        return replace(self, component=with_segments(self.component, keep))
+
+
+def with_segments(component: Mapping[str, Any], keep: Callable[[StoredFile], Immutable]) -> dict[str, Any]:
+    """Return a component with segments in place of its stored files and groups."""
+    parts = component["arrays"]
+    segments = {name: keep(part) for name, part in parts.items() if isinstance(part, StoredFile)}
+    groups = {name: part.with_segments(keep) for name, part in parts.items() if isinstance(part, StoredGroup)}
+    return {**component, "arrays": {**parts, **segments, **groups}}
 
 
 def format_version(generation: int, checkpoint_partitions: int, manifest_offset: int) -> str:

@@ -3,7 +3,7 @@
 import asyncio
 import statistics
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
@@ -43,6 +43,8 @@ class Traffic:
     events_per_second: int = EVENTS_PER_SECOND
     seconds: int = SECONDS
     idle_seconds: int = IDLE_SECONDS
+    #: These begin with it.
+    meanwhile: Sequence[Callable[[], Awaitable[None]]] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +149,7 @@ class LiveTraffic:
                 idle_cores = statistics.mean(await _measure_cores(service, traffic.idle_seconds))
             began = time.monotonic()
             _, cores, *seen_at = await asyncio.gather(
-                self._send(publisher, batches),
+                asyncio.gather(self._send(publisher, batches), *(begin() for begin in traffic.meanwhile)),
                 _measure_cores(service, traffic.seconds),
                 *(_watch(service, read_count, probes.counts[1:]) for read_count in counters.values()),
             )

@@ -26,6 +26,7 @@ import many_keys
 import nexmark
 import processes
 import replay
+import restores
 import views
 import visibility
 import worker_start
@@ -385,6 +386,7 @@ MANY_KEYS_CASES = {
     "social-small": Case(partial(many_keys.measure_social, 0.1), "social", BACKFILL_RUNS),
     "social": Case(partial(many_keys.measure_social, 1), "social", BACKFILL_RUNS),
     "social-large": Case(partial(many_keys.measure_social, 10), "social"),
+    "social-restore": Case(restores.measure_restore, "social"),
     "fleet-small": Case(partial(many_keys.measure_fleet, 0.01), "fleet", BACKFILL_RUNS),
     "fleet": Case(partial(many_keys.measure_fleet, 1), "fleet", BACKFILL_RUNS),
 }

@@ -65,9 +65,14 @@ def new_deployment(
         deployment.run("init")
         yield deployment
     finally:
-        _delete_topics(settings.kafka, kept_inputs or {})
-        with connected(settings.cassandra, "write") as session:
-            session.execute(f"DROP KEYSPACE IF EXISTS {settings.cassandra.keyspace}", timeout=DROP_SECONDS)
+        empty_servers(settings, kept_inputs or {})
+
+
+def empty_servers(settings: Settings, kept_inputs: Mapping[str, int]) -> None:
+    """Delete the topics and the keyspace of a deployment."""
+    _delete_topics(settings.kafka, kept_inputs)
+    with connected(settings.cassandra, "write") as session:
+        session.execute(f"DROP KEYSPACE IF EXISTS {settings.cassandra.keyspace}", timeout=DROP_SECONDS)
 
 
 def _delete_topics(kafka: KafkaSettings, kept_inputs: Mapping[str, int]) -> None:

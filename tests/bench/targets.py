@@ -10,6 +10,7 @@ import buildings_backfill
 import clock
 import live
 import many_keys
+import restores
 import worker_start
 from bench import Result, Results
 from nexmark_results import ALL_CASES, compare_memory, compare_rates
@@ -122,6 +123,8 @@ TARGETS = (
     _grows_at_most("social", "social-small", many_keys.RESTART_DELAY, 3, many_keys.DELAY),
     _grows_at_most("fleet", "fleet-small", many_keys.DELAY, 1.3),
     _grows_at_most("fleet", "fleet-small", many_keys.RESTART_DELAY, 1.3),
+    _at_most("social-restore", restores.BACKFILL_RATIO, 0.5),
+    _at_most("social-restore", restores.PAUSE_RATIO, 1),
     _at_most("social", many_keys.BACKFILL_RATIO, 12),
     _at_most("fleet", many_keys.BACKFILL_RATIO, 12),
     _at_most("social", many_keys.STORAGE_RATIO, 4),

@@ -37,6 +37,7 @@ NAMES = frozenset(
         "archive.before-rename",  # a file is in HDFS, but has a hidden name
         "archive.after-publish",  # readers see it, the archiver has no result yet
         "apply.amid-new-copy",  # the former copy of an external topic is deleted, the new one is incomplete
+        "restore.amid-rows",  # views that continue a snapshot have only some of their rows
         "apply.amid-refill",  # a table that Cassandra has lost has some of its rows again
         "apply.after-alterations",  # tables and topics are altered, services leave the pipelines out
         "apply.after-seed",  # the state after a part of the archive is stored, services leave the pipelines out

@@ -87,6 +87,7 @@ class Application:
         self._admin = admin_client(settings.kafka, {"log_level": 4})
         self._services = Services(settings, catalog, report)
         self._applied = Applied()
+        self._views_without_old_rows: set[str] = set()
         removed = [change.name for change in plan.changes if change.action == "remove"]
         self._removed_tables = [name for name in removed if name.startswith(TABLE_PREFIX)]
         self._new_copies = {
@@ -130,6 +131,7 @@ class Application:
             self._provision()
         if seeded := self._names_with_status("archive"):
             self._read_archives(seeded)
+            self._publish_continued_rows()
             self._advance("archive", "log")
         if seeded or needs_revision or self._deployment.is_altering:
             self._deployment = replace(self._deployment, is_altering=False)
@@ -193,7 +195,8 @@ class Application:
             self._wait_for_sinks()
         self._delete_old_rows(pipelines)
         for view in views:
-            self._delete_old_view_rows(view)
+            if view.name not in self._views_without_old_rows:
+                self._delete_old_view_rows(view)
         if alert_views:
             self._hand_over_alerts(alert_views)
         self._wait_for_sinks()
@@ -215,6 +218,20 @@ class Application:
             from fluvial.stream_apps.views.rebuild.refill import confirm_refills  # loads DuckDB
 
             confirm_refills(self._settings, refills)
+
+    def _publish_continued_rows(self) -> None:
+        if not self._plan.continuations:
+            return
+        from fluvial.run.continuing import ContinuedViews  # loads DuckDB
+
+        s = self._settings
+        views = [continuation.view for continuation in self._plan.continuations.values()]
+        logs = read_logs(s, [view.result_topic for view in views])
+        with cassandra_errors(), connected(s.cassandra, "write") as session:
+            rows = StoredRows(session, s.cassandra.keyspace)
+            new_names = [view.name for view in views if not any(logs[view.result_topic].end_offsets)]
+            self._views_without_old_rows = {name for name in new_names if not any(map(len, rows.scan_view(name)))}
+        asyncio.run(ContinuedViews(s, self._catalog, self._plan, self._report).publish_rows())
 
     def _save_tables(self) -> None:
         if views := [view for view in self._catalog.views if view.name in self._plan.saved_views]:
@@ -314,7 +331,9 @@ class Application:
 
     def _advance(self, status: Status, following: Status) -> None:
         rebuilds = dict(self._deployment.rebuilds)
-        rebuilds |= {name: replace(rebuilds[name], status=following) for name in self._names_with_status(status)}
+        for name in self._names_with_status(status):
+            snapshot = "" if following == "done" else rebuilds[name].snapshot
+            rebuilds[name] = replace(rebuilds[name], status=following, snapshot=snapshot)
         self._deployment = replace(self._deployment, rebuilds=rebuilds)
 
     def _record(self, revisions: int = 0) -> None:

@@ -22,6 +22,7 @@ from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.running_views import RunningViews
 from fluvial.operations.snapshots.erasures import read_folder_erasure
 from fluvial.plan.graph import Catalog
+from fluvial.run.continuing import ContinuedViews
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
@@ -121,6 +122,7 @@ class _PlanSeeding:
                 rebuilds[name] = replace(rebuilds[name], tables=(*rebuilds[name].tables, seeded))
         expired: dict[str, ExpiredEvents] = {}
         seeded_inputs = []
+        continued = ContinuedViews(self.settings, catalog, plan, self.report) if plan.continuations else None
         for recipe in plan.recipes:
             step = recipe.step
             topic = step.table.task_topic
@@ -128,6 +130,7 @@ class _PlanSeeding:
             former = FormerTable(checkpoints, catalog.plans()[topic], step, self.registry, recipe.restored)
             if recipe.log in ("truncated", "recreated"):
                 former.prefer_newer_lists()
+            former.prefer_replayed(recipe.replayed)
             last_rebuild = former.last_rebuild
             inputs = TableInputs(self.settings, self.registry, catalog.schema_of(topic), former, last_rebuild, recipe)
             seeding = TableSeeding(catalog, plan.deployment, inputs, running, self.report)
@@ -140,7 +143,12 @@ class _PlanSeeding:
                 rebuilds[step.name] = replace(rebuilds[step.name], keeps_below=plan.deployment.generation(step.name))
             expired[step.table.name] = seeding.expired
             seeded_inputs.append(inputs)
+            if continued is not None:
+                continued.add_table(inputs, seeding.partitions)
             failpoints.hit("apply.after-seed")
+        if continued is not None:
+            for name, topics in self._store_continued(continued, number + 1).items():
+                rebuilds[name] = replace(rebuilds[name], tables=tuple(topics))
         for inputs in seeded_inputs:
             require_no_new_deletions(inputs)
         # Horizons may have moved since the plan was made.
@@ -149,6 +157,17 @@ class _PlanSeeding:
             remaining.require_planned(next(change for change in plan.changes if change.name == view.name))
             rebuilds[view.name] = replace(rebuilds[view.name], frozen_rows=remaining.frozen_rows)
         return replace(plan.deployment, rebuilds=rebuilds)
+
+    def _store_continued(self, continued: ContinuedViews, number: int) -> dict[str, list[RebuildInput]]:
+        """Store the seeds of the views that continue a snapshot, and return the inputs of each."""
+        inputs: dict[str, list[RebuildInput]] = {name: [] for name in self.plan.continuations}
+        for topic_log, stages in continued.make_seeds(self.registry):
+            offsets = _write_seeds(self.settings, number, TopicShape(topic_log.topic_id, len(stages)), stages)
+            for name in inputs.keys() & offsets.keys():
+                inputs[name].append(
+                    RebuildInput(stages[0].plan.topic, tuple(offsets[name]), topic_log.end_offsets, number)
+                )
+        return inputs
 
     def _store_shuffled(self, topic: str, number: int, running: RunningViews) -> dict[str, RebuildInput]:
         """Like `TableSeeding.store`, for the shuffle topic."""
@@ -197,6 +216,7 @@ class TableSeeding:
         self._running = running
         #: As of the seeds, after `store`.
         self.expired = ExpiredEvents(inputs)
+        self.partitions: Sequence[TablePartition] = ()
         self._recipe = inputs.recipe
         self._former = inputs.former
         self._step = inputs.recipe.step
@@ -228,6 +248,7 @@ class TableSeeding:
             partitions = self._renumber(partitions)
         else:
             self._require_planned([partition.table for partition in partitions])
+        self.partitions = partitions
         self.expired.horizon_ms = max((one.table.history.horizon_ms for one in partitions), default=0)
         forks = {view.name: self._inputs.choose_forks(view) for view in recipe.views}
         shape = TopicShape("" if recipe.log == "copied" else self._former.log.topic_id, self._partition_count)
@@ -295,6 +316,11 @@ class TableSeeding:
     def _renumber(self, partitions: Sequence[TablePartition]) -> list[TablePartition]:
         """Return the partitions of the present or future log."""
         sources = [partition.table for partition in partitions]
+        if self._recipe.keeps_ids:
+            for table, former in zip(sources, partitions, strict=True):
+                table.history = table.history.on_new_log(table.number_at(former.next_offset))
+            sources[0].history = sources[0].history.with_missing(self._inputs.skipped_records)
+            return [TablePartition(table, self._find_next_offset(table.partition, partitions)) for table in sources]
         if self._recipe.kept_until_ms is not None:
             for table in sources:
                 rewriting.drop_events_after(table, self._recipe.kept_until_ms)

@@ -22,7 +22,7 @@ SEEDED_FORMAT = 2
 # Of a record with edits of tables. Version 0.4 must refuse it: it would read their old records under the new declarations,
 # and would store nulls in required columns.
 EDITED_FORMAT = 3
-_EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows"})
+_EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows", "snapshot"})
 # Of a record with a division. Earlier releases would read the topics of the tables again, without their state.
 DIVIDED_FORMAT = 4
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
@@ -136,6 +136,7 @@ class Rebuild:
         edits: of a stored table, those without which its log would give other rows, the oldest first.
         undone_deletions: of a stored table, the statements whose deletion marks no longer count.
         has_restored_rows: of a view, whether its frozen rows are published from a snapshot. None of its table's stay then.
+        snapshot: until a view is done, the id of the one whose state it continues. Its rows are published before "log".
     """
 
     digest: str
@@ -161,6 +162,7 @@ class Rebuild:
     edits: tuple[RecordedEdit, ...] = ()
     undone_deletions: tuple[str, ...] = ()
     has_restored_rows: bool = False
+    snapshot: str = ""
 
     def by_topic(self) -> "list[Rebuild]":
         """Return itself for each topic that is read again, with the offsets of that topic."""

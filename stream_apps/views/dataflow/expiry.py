@@ -89,7 +89,7 @@ class NodeExpiry:
             if number in self.frozen or not table.history.horizon_ms:
                 self.open_frozen(number).add_events(read_events(), self._dataflow.memory_mb)
 
-    def erase_frozen(self, mark: ErasureMark | DeletionMark, removals: pa.Table) -> None:
+    def erase_frozen(self, mark: ErasureMark | DeletionMark | None, removals: pa.Table) -> None:
         """Apply a mark, which has removed these rows from the table, to the frozen states."""
         for frozen in self.frozen.values():
             frozen.erase(mark, removals)

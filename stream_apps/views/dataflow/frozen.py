@@ -81,7 +81,7 @@ class FrozenState:
 
     # --- erasures
 
-    def erase(self, mark: ErasureMark | DeletionMark, removals: pa.Table) -> None:
+    def erase(self, mark: ErasureMark | DeletionMark | None, removals: pa.Table) -> None:
         """Drop the groups and the leading rows of an erased id. Note where the node will miss that, or its expired events."""
         node = self.step.node
         scopes = [self.stale_scopes]

@@ -31,7 +31,10 @@ def _refers_to_log(array_name: str) -> bool:
 
 
 def restart_stage(stage: PartitionStage, settled: Iterable[PartitionStage]) -> None:
-    """Finish a new stage whose table, nodes and alerts have their rows. ``settled`` has all former partitions of its place."""
+    """Finish a new stage whose table, nodes and alerts have their rows.
+
+    ``settled`` has all former partitions of its place. It gets the horizons of the first.
+    """
     predecessors = defaultdict[str, list[ViewOperator]](list)
     for former in settled:
         for view in former.operators_of(ViewOperator):

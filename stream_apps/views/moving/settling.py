@@ -7,7 +7,7 @@ The tails must be causally closed: with a shuffled record, they have the record 
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from fluvial.errors import CheckpointError
@@ -70,16 +70,30 @@ class Settler:
     def drain(self) -> None:
         """Finish all work. Afterwards, the partitions of a table have one horizon, and those of a view one epoch."""
         self._level_horizons()
-        self._finish_work()
+        self.finish_epochs()
+
+    def finish_epochs(self) -> None:
+        """Like `drain`, but each partition keeps its horizon."""
+        self._finish_work(self.stages)
         for _ in range(MAX_EPOCHS):
             epoch = self._end_epoch()
-            self._finish_work()
+            self._finish_work(self.stages)
             views = self._list_views()
             unsettled = {view.name for view in views if not all(_has_finished(one, epoch) for one in view.runners)}
             if not unsettled:
                 return
         names = ",".join(sorted(unsettled))
         raise CheckpointError(f"view {names} does not finish its epoch", hint=f"run `fluvial apply --rebuild {names}`")
+
+    def deliver(self) -> None:
+        """Let the shuffle topic process what waits for it. Afterwards, only the topics of tables can be replayed."""
+        self._finish_work({place: stage for place, stage in self.stages.items() if not stage.plan.tables})
+
+    def keep_steps(self, names: Collection[str]) -> None:
+        """Drop all other tables and views."""
+        for stage in self.stages.values():
+            stage.branches = [branch for branch in stage.branches if branch.head.name in names]
+        self.stages = {place: stage for place, stage in self.stages.items() if stage.branches}
 
     def expire(self, topic: str, partition: int, horizon_ms: int) -> None:
         """Move the horizon of a partition of a table."""
@@ -109,17 +123,17 @@ class Settler:
                 if horizon_ms < latest_ms:
                     self.expire(topic, partition, latest_ms)
 
-    def _finish_work(self) -> None:
+    def _finish_work(self, stages: Stages) -> None:
         """Do all that needs no further barrier. Receivers take turns with senders, so that few records wait."""
         time_ms = time_of(self._choose_epoch())
         has_worked = True
         while has_worked:
             has_worked = False
-            for place, stage in self.stages.items():
+            for place, stage in stages.items():
                 if records := self._shuffled.pop(place, None) or _list_due_marks(stage):
                     self.append(*place, records, time_ms)
                     has_worked = True
-        for stage in self.stages.values():
+        for stage in stages.values():
             stage.join_views()
 
     def _choose_epoch(self) -> int:

@@ -28,6 +28,7 @@ from fluvial.stream_apps.checkpoints.reading import (
     read_topic,
 )
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table
@@ -164,6 +165,16 @@ class FormerTable:
                 listed = self._checkpoints.store.load_listed_table(self.step.table.name, number, self.log.topic_id)
                 if listed is not None and listed.progress > (component["generation"], component["next_offset"]):
                     self.snapshots[number] = listed.as_checkpoint()
+
+    def prefer_replayed(self, partitions: Sequence[ListedTable]) -> None:
+        """Replace the states that the tails of a snapshot continue. Call it before anything but `prefer_newer_lists`."""
+        components = dict(zip(self.snapshots, self.own_components, strict=True))
+        logs = {(self.snapshots[number].get("topic_id"), one["generation"]) for number, one in components.items()}
+        for replayed in partitions:
+            generation, next_offset = replayed.progress
+            stored_offset = components.get(replayed.partition, {}).get("next_offset", -1)
+            if logs == {(replayed.topic_id, generation)} and stored_offset < next_offset:
+                self.snapshots[replayed.partition] = replayed.as_checkpoint()
 
     @property
     def last_rebuild(self) -> Rebuild:

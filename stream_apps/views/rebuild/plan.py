@@ -29,6 +29,7 @@ from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import AcceptedLoss, Rebuild
 
 if TYPE_CHECKING:
+    from fluvial.stream_apps.views.rebuild.continuation import Continuation
     from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput
     from fluvial.stream_apps.views.rebuild.lost_table import LostTable
     from fluvial.stream_apps.views.rebuild.tables import TablePlanner
@@ -40,6 +41,7 @@ ALL_RECORDS = (
 )
 _KEYS_TOGETHER = "a rebuild of its table (--rebuild TABLE), which brings the rows of each key together"
 _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its declarations first; or --incomplete"
+_FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
 _NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
 _READABLE_RECORDS = (
     "columns with which its existing records can be read: new ones must allow null, and types can only be widened. "
@@ -81,6 +83,10 @@ class ViewPlanner:
         self._table = compare_table(sources.rows.session, sources.settings.cassandra.keyspace, spec, self._generation)
         self._edit = ViewEdit.find(view, sources.rows)
         self._lost_table = lost_table
+        #: Set by `choose_continuation`, or else why it has none.
+        self.continuation: Continuation | None = None
+        self._obstacle = ""
+        self._is_half_restored = bool(self._last.snapshot) and self._last.status in ("paused", "archive")
         if lost_table is not None and lost_table.refill.writes_rows:  # that comes first, and makes the table fit
             self._table = TableChange()
             self._edit = ViewEdit(view, view.layout)
@@ -114,6 +120,8 @@ class ViewPlanner:
             reasons.append("--rebuild names it")
         if self._last.archive and self._last.status in ("paused", "archive"):  # version 0.3 has begun it
             reasons.append("its last rebuild was interrupted")
+        if self._is_half_restored:
+            reasons.append("its restore was interrupted")
         if self._has_state:
             is_being_replaced = self._last.is_held and self._may_have_unwritten_frozen_rows()
             if self._table.is_missing and not is_being_replaced:
@@ -128,6 +136,19 @@ class ViewPlanner:
             reasons.append(self._lost_table.reason)
         return reasons
 
+    def choose_continuation(self, tables: "Sequence[TablePlanner]") -> None:
+        """Decide whether a restore takes its state from a snapshot."""
+        from fluvial.stream_apps.views.rebuild.continuation import plan_continuation  # loads DuckDB
+
+        if self._options.snapshot_views is None:
+            self._obstacle = "no snapshot has its state" if self._options.restored else ""
+            return
+        outcome = plan_continuation(self._options.snapshot_views, self.view.name, tables, self._sources)
+        if isinstance(outcome, str):
+            self._obstacle = outcome
+        else:
+            self.continuation = outcome
+
     def choose_version(self, tables: "Sequence[TablePlanner]", digests: Collection[str]) -> PlannedView:
         """Return the newest plan among those that lose the least of the expired events, unless the user accepts the loss.
 
@@ -135,6 +156,8 @@ class ViewPlanner:
         """
         from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput  # loads DuckDB
 
+        if self.continuation is not None:
+            return self.continuation.view
         expired = [table.find_expired_events() for table in tables]
         has_retention = any(table.retention_ms for table in self.view.tables.values())
         if not has_retention and not any(table.horizon_ms for table in expired):
@@ -158,9 +181,12 @@ class ViewPlanner:
         generation = self._choose_generation(damage)
         raised_by = generation - self._sources.settings.worker.generation
         rebuild = self._rebuilds.plan_view(self.view, raised_by, [table.plan_input() for table in tables])
+        if self.continuation is not None:
+            return self._plan_continued(self.continuation, rebuild, reasons, list(self._find_gaps(damage, tables)))
         inputs = " and ".join(f"table {table}" for table in self.view.tables) or "its constants"
         effects = self._lost_table.list_effects() if self._lost_table else []
-        effects += [*table_effects(self._table), f"compute all rows, from {inputs}"]
+        cause = f", because {self._obstacle}" if self._obstacle else ""
+        effects += [*table_effects(self._table), f"compute all rows, from {inputs}{cause}"]
         if self._edit is not None and self._edit.converts_rows:
             effects += [f"keep the values of {old} as {new}" for old, new in self._edit.new_names.items()]
         input_losses = list(self._find_gaps(damage, tables))
@@ -205,6 +231,8 @@ class ViewPlanner:
         if expired.frozen_rows and self._has_stopped() and not self._has_restored_rows:
             losses.append("any changes of its frozen rows that it has missed while it did not run")
         needs |= dict.fromkeys(filter(None, row_losses.values()))
+        if self._is_half_restored and self._options.snapshot_views is None:
+            needs[_FINISHED_RESTORE] = None
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
         if keeps_table:
             effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
@@ -226,6 +254,32 @@ class ViewPlanner:
         input_losses += dict.fromkeys(frozen_losses)
         is_held = self._options.waits and not (self._is_new or self._table.is_missing)
         return replace(rebuild, is_held=is_held, losses=tuple(input_losses), frozen_rows=expired.frozen_rows), change
+
+    def _plan_continued(
+        self, continuation: "Continuation", rebuild: Rebuild, reasons: Sequence[str], gaps: Sequence[AcceptedLoss]
+    ) -> tuple[Rebuild, Change]:
+        """Like `plan`. It lacks what it has lacked in the snapshot, and what its tables have missed since."""
+        known_losses = [loss for loss in continuation.rebuild.losses if loss.kind != "former"]
+        new_losses = [loss for loss in dict.fromkeys([*gaps, *self._find_earlier_losses()]) if loss not in known_losses]
+        effect = f"continue its state of snapshot {continuation.snapshot_id}, and write all its rows again"
+        change = Change(
+            self.view.name,
+            "rebuild",
+            self._sources.settings.worker.generation + rebuild.raised_by,
+            tuple(reasons),
+            (*table_effects(self._table), effect),
+            losses=(*(f"what follows from {loss.description}" for loss in new_losses), *continuation.gaps.values()),
+            needs=() if self._options.incomplete else tuple(dict.fromkeys(_NEEDS[loss.kind] for loss in new_losses)),
+        )
+        rebuild = replace(
+            rebuild,
+            is_held=self._options.waits and not (self._is_new or self._table.is_missing),
+            losses=(*known_losses, *new_losses),
+            frozen_rows=continuation.rebuild.frozen_rows,
+            has_restored_rows=continuation.rebuild.frozen_rows is not None,
+            snapshot=continuation.snapshot_id,
+        )
+        return rebuild, change
 
     def _explain_earlier_plan(self, tables: "Sequence[TablePlanner]") -> str:
         if any(table.find_expired_events().horizon_ms for table in tables):

@@ -1,9 +1,11 @@
 """What `fluvial plan` decides about a stored table. Importing this does not load DuckDB."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 from fluvial.operations.snapshots.model import RestoredTable
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
 
@@ -27,6 +29,8 @@ class TableRecipe:
         alters_rows: whether the plan has shown that this removes or alters some of them.
         forgets_gaps: the user declares that the records of its accepted gaps were published again.
         restored: the rows that take the place of its stored ones.
+        replayed: its partitions at the ends of a snapshot's tails; see `FormerTable.prefer_replayed`.
+        keeps_ids: whether views continue with its events, so that these must not be renumbered for another log.
     """
 
     step: TableStep
@@ -42,3 +46,5 @@ class TableRecipe:
     alters_rows: bool = False
     forgets_gaps: bool = False
     restored: RestoredTable | None = None
+    replayed: Sequence[ListedTable] = ()
+    keeps_ids: bool = False

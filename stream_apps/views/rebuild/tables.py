@@ -65,6 +65,8 @@ class TablePlanner:
         )
         if step.table.task_topic in damage.emptied:
             self._former.prefer_newer_lists()
+        self._replayed = options.snapshot_views.tables[step.table.name] if options.snapshot_views else []
+        self._former.prefer_replayed(self._replayed)
         self._last = self._former.last_rebuild
         self._edit = self._former.edit
         self._is_named = not {step.name, step.table.name}.isdisjoint(options.rebuild)
@@ -93,6 +95,11 @@ class TablePlanner:
             if restored := [lack for lack in lacks if lack not in remaining]:
                 self.reasons += [f"it lacks {lack}" for lack in restored]
                 self._inputs = inputs
+
+    @property
+    def inputs(self) -> TableInputs:
+        """What it consists of after the change."""
+        return self._inputs
 
     @property
     def has_rows(self) -> bool:
@@ -353,6 +360,7 @@ class TablePlanner:
             accepts_losses=self._options.incomplete,
             forgets_gaps=self.forgets_gaps,
             restored=self._restored,
+            replayed=self._replayed,
         )
         inputs = self._open_inputs(recipe)
         if converts and self._fate == "same" and inputs.find_lacks().complete_after:

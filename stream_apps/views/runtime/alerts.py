@@ -120,6 +120,14 @@ class ViewAlerts:
         self._updated_at = -1
         self.pending = dict.fromkeys(self.pending, 0)
 
+    def forget_alerts(self) -> None:
+        """Keep only the rows, like a rebuilt view that waits for the alerts of its predecessor."""
+        self._active = ChunkedDict()
+        self._deferred = {}
+        self._has_replaced_predecessor = False
+        self.has_begun = False
+        self.pending = {identity: 0 for identity, _ in self._rows.items()}
+
     def defer_rows(self) -> None:
         """Let the present rows fire when the alerts begin, even if they are gone by then."""
         if not self.has_begun and (self._has_replaced_predecessor or not self._has_predecessor):

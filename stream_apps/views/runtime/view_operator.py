@@ -23,6 +23,7 @@ from fluvial.stream_apps.spare_thread import read_cpu_seconds
 from fluvial.stream_apps.usage import PartitionUsage, Usage, ViewMeter
 from fluvial.stream_apps.views.messages.bundles import route_bundles
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
+from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.views.messages.shuffle import Routes, name_recipient, parse_recipient, route_records
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.graph import list_parts
@@ -35,7 +36,7 @@ from fluvial.stream_apps.views.runtime.progress import ViewProgress
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, apply_slices, open_table, report_outcomes
-from fluvial.stream_apps.views.runtime.view_runner import Outcome, ViewRunner
+from fluvial.stream_apps.views.runtime.view_runner import Outcome, Refresh, ViewRunner
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.lost_files import naming_lost_files
 from fluvial.stream_apps.views.storage.store import Store
@@ -139,6 +140,14 @@ class ViewOperator(Operator):
         for number, runner in enumerate(self.runners):
             runner.continue_after([view.runners[number] for view in settled])
         self._update_progress()
+
+    def read_published(self) -> Iterator[ViewChanges]:
+        """Yield its rows in this partition, as additions at offset 0; see `ViewRunner.read_published`."""
+        running = {runner.view.name: runner for runner in self.runners}
+        for rows in self.runners[-1].read_published(running, self.table):
+            output = StageOutput()
+            self.outputs.add_results(output, self.view, Outcome({0: Refresh(0, 0, rows)}))
+            yield from cast(list[ViewChanges], output.changes)
 
     # --- its place in the graph
 

@@ -387,7 +387,9 @@ class ViewRunner:
         alert_mark = self._read_mark(flow, row) if cause is RefreshCause.MARK else None
         self._extend_lineage(sum_offsets(np.array([~refresh.offset], np.int64)))
         started = self._workspace.cpu_seconds
-        self._compute(refresh, table, is_backlog=cause is RefreshCause.BACKLOG)
+        # The rows with which a view continues on a new log have the version of offset 0. So its changes wait for another mark.
+        if refresh.offset or not self.input.finished_epoch:
+            self._compute(refresh, table, is_backlog=cause is RefreshCause.BACKLOG)
         self.statement_seconds = self._workspace.cpu_seconds - started
         if self.alerts is not None:
             outcome.alerts += self._update_alerts(self.alerts, refresh, alert_mark)

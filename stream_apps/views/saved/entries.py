@@ -12,8 +12,10 @@ import pyarrow as pa
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow import arrow_type, spans_to_binary
+from fluvial.formats.columnar.columns import values_of
 from fluvial.formats.columnar.records import I64, Mask, RecordColumns, take_columns
 from fluvial.storage.log.versions import version_of
+from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records
 from fluvial.stream_apps.views.plan.results import view_schema
 from fluvial.stream_apps.views.read.versions import VERSION
 from fluvial.stream_apps.views.results.layout import ViewLayout
@@ -46,6 +48,15 @@ def decode_entries(layout: ViewLayout, decoder: Decoder, records: RecordColumns)
     cells = fields_to_cells(layout, take_columns(events.columns, rows))
     entries = _build_entries(layout, cells, versions[rows], records.partition, records.offset[rows])
     return delete_entries(layout, entries, is_deletion(records)[rows], records.timestamp[rows])
+
+
+def convert_changes(changes: ViewChanges) -> pa.Table:
+    """Return the entries of changes that no result topic has."""
+    layout = changes.view.layout
+    records, is_deleted = changes_to_records(changes)
+    versions = version_of(values_of(records.columns, "generation"), values_of(records.columns, "source_offset"))
+    entries = _build_entries(layout, fields_to_cells(layout, records.columns), versions, 0, np.full(len(versions), -1))
+    return delete_entries(layout, entries, is_deleted, changes.time_ms)
 
 
 def convert_scanned_rows(layout: ViewLayout, cells: pa.Table) -> pa.Table:

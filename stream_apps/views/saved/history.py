@@ -135,11 +135,15 @@ class RowHistory:
 
 
 @contextmanager
-def open_saved_rows(settings: Settings, saved: SavedView) -> Iterator[Iterator[pa.Table]]:
-    """Like `RowHistory.open_rows`, for those of a snapshot."""
+def open_saved_rows(
+    settings: Settings, saved: SavedView, later: Iterable[pa.Table] = ()
+) -> Iterator[Iterator[pa.Table]]:
+    """Like `RowHistory.open_rows`, for those of a snapshot and some ``later`` entries."""
     with open_merge(settings) as merge:
         for file in saved.files:
             merge.add(_unpack_entries(saved.rows.layout, file.fetch()))
+        for entries in later:
+            merge.add(entries)
         yield merge.read_rows()
 
 

@@ -135,6 +135,8 @@ class Backup:
             progress = TableProgress(self._settings, self._store, self._storage)
             progress.wait_for_checkpoints()
             snapshot = capture_snapshot(self._settings, self._store, "backup")
+            if gap := snapshot.summary.tail_gap:
+                log.warning("a restore of this snapshot must compute the views again: %s", gap)
             self._earlier_paths = self._list_paths()
             self._folder.begin(snapshot, self._storage.root)
             try:

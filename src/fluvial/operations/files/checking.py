@@ -96,3 +96,8 @@ class FileChecker:
         for summary in folder.list_summaries():
             if problem := next(filter(None, map(self.find_problem, folder.read_files(summary.id))), ""):
                 yield LostFile(f"snapshot {summary.id}", problem)
+            elif not summary.tail_gap:
+                try:
+                    folder.read(summary.id).read_tails()
+                except LostFileError as error:
+                    yield LostFile(f"snapshot {summary.id}", error.message)

@@ -7,7 +7,7 @@ Files never change, so a lost one is simply copied back if a backup has it. Othe
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -444,7 +444,11 @@ class Survey:
         return choose_tables((one for one in self._checkpoints if one.source != "list"), self.deployment)
 
     def _is_intact(self, component: Mapping[str, Any]) -> bool:
-        return all(file.name in self.replacements or not self._is_lost(file) for file in list_stored_files(component))
+        return self.has_files(list_stored_files(component))
+
+    def has_files(self, files: Iterable[StoredFile]) -> bool:
+        """Return whether all of them are intact after the `replacements`."""
+        return all(file.name in self.replacements or not self._is_lost(file) for file in files)
 
     def _is_lost(self, file: StoredFile) -> bool:
         is_in_lost_folder = self.is_storage_lost and self.storage.owns(file.name)

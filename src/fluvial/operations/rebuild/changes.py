@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.rebuild import ChangeError
@@ -11,6 +11,10 @@ from fluvial.operations.snapshots.model import RestoredTable
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
 from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.transport.deployment import DeploymentRecord
+
+if TYPE_CHECKING:
+    from fluvial.operations.rebuild.snapshot_views import SnapshotViews
+    from fluvial.stream_apps.views.rebuild.continuation import Continuation
 
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
 # "copy": the declaration of an external topic has changed.
@@ -36,6 +40,7 @@ class PlanOptions:
         fills_tables: rebuild the stored tables that lack something of the archive, even if no view needs it.
         restored: the tables that `fluvial storage restore` rebuilds from other rows, by name.
         restored_rows: the views whose frozen rows return to those of a snapshot.
+        snapshot_views: the states that its rebuilt views can continue. One `Application` uses them up.
     """
 
     incomplete: bool = False
@@ -48,6 +53,7 @@ class PlanOptions:
     fills_tables: bool = False
     restored: Mapping[str, RestoredTable] = field(default_factory=dict)
     restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
+    snapshot_views: "SnapshotViews | None" = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +122,7 @@ class ChangePlan:
         is_first_step: it only lets views continue that stand still. Another plan must follow.
         refills: for those of them whose tables have lost rows.
         restored_rows: see `PlanOptions`.
+        continuations: the views that continue their state in ``snapshot_views``, by name.
     """
 
     changes: tuple[Change, ...] = ()
@@ -136,6 +143,8 @@ class ChangePlan:
     restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
     tasks: int = 0
     is_first_step: bool = False
+    continuations: "Mapping[str, Continuation]" = field(default_factory=dict)
+    snapshot_views: "SnapshotViews | None" = None
 
     @property
     def undone_tables(self) -> list[str]:

@@ -20,7 +20,10 @@ def with_kept_partitions(
     ``stored_counts`` are the numbers in a backup, by topic.
     """
     kafka = settings.kafka
-    topics = {table.topic for table in catalog.tables.values() if kafka.find_chosen_partitions(table.topic) is None}
+    topics = {table.topic for table in catalog.tables.values()}
+    if catalog.shuffle_topic in (stored_counts or {}) and not catalog.division.is_routed:
+        topics.add(catalog.shuffle_topic)
+    topics = {topic for topic in topics if kafka.find_chosen_partitions(topic) is None}
     if not topics:
         return settings
     counts = KafkaAdmin.connect(kafka).find_partition_counts(topics)

@@ -59,6 +59,7 @@ from fluvial.stream_apps.views.rebuild.removals import (
     list_undeclared_tables,
     refuse_to_discard_rows,
 )
+from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
 from fluvial.transport.deployment import Horizon, Rebuild, Status, read_deployment
 
 if TYPE_CHECKING:
@@ -181,7 +182,8 @@ class _ChangePlanner:
         reasons = self._extend_reasons()
         rebuilds = dict(self._deployment.rebuilds)
         pauses = reasons or any(table.reasons for table in tables.values()) or any(map(self._uses_archive, self._added))
-        status: Status = "paused" if pauses else "log"
+        continuations = {name: planner.continuation for name, planner in self._views.items() if planner.continuation}
+        status: Status = "paused" if pauses or continuations else "log"
         for step in self._steps.values():
             if step.name in reasons or step.name in self._added:
                 rebuild = self._plan_rebuild(step, reasons.get(step.name, []))
@@ -238,7 +240,7 @@ class _ChangePlanner:
         }
         unchanged_views = [view for view in self._catalog.newest.views if view.name not in changed]
         view_notes = list_fault_notes(unchanged_views, self._deployed)
-        recipes = [table.plan_recipe(self._list_beginning_views(table), continued_topics) for table in tables.values()]
+        recipes = [self._plan_recipe(table, continued_topics) for table in tables.values()]
         return ChangePlan(
             tuple(changes),
             replace(
@@ -261,7 +263,9 @@ class _ChangePlanner:
             tuple(sorted(continued_topics)),
             saved_views=tuple(view.name for view in self._saved_views.views),
             refills=tuple(table.refill for table in self._lost_tables.values()),
-            restored_rows=self._options.restored_rows,
+            restored_rows={name: one for name, one in self._options.restored_rows.items() if name not in continuations},
+            continuations=continuations,
+            snapshot_views=self._options.snapshot_views,
         )
 
     @cached_property
@@ -269,6 +273,15 @@ class _ChangePlanner:
         from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints  # loads DuckDB
 
         return FormerCheckpoints(self._settings, self._deployment)
+
+    def _plan_recipe(self, table: "TablePlanner", continued_topics: Collection[str]) -> TableRecipe | None:
+        """The views that continue a snapshot need the table's seeds, but get their own."""
+        views = self._list_beginning_views(table)
+        computed_views = tuple(view for view in views if self._views[view.name].continuation is None)
+        if len(computed_views) == len(views):
+            return table.plan_recipe(views, continued_topics)
+        recipe = table.plan_recipe(views, [table.step.table.task_topic])
+        return recipe and replace(recipe, views=computed_views, keeps_ids=True)
 
     # --- shared work
 
@@ -283,7 +296,7 @@ class _ChangePlanner:
     def _plan_sharing(self, tables: "dict[str, TablePlanner]") -> tuple[set[str], Mapping[str, list[str]]]:
         """Return `ChangePlan.continued_topics`, and how each new view gets the views that it reads."""
         views = [planner.view for name, planner in self._views.items() if self._is_beginning(name)]
-        if all(len(view.parts) == 1 for view in views):
+        if all(len(view.parts) == 1 for view in views) or any(one.continuation for one in self._views.values()):
             return set(), {}
         from fluvial.operations.rebuild.running_views import RunningViews  # loads DuckDB
 
@@ -336,7 +349,9 @@ class _ChangePlanner:
         for name, planner in sorted(self._views.items(), key=lambda item: len(item[1].view.upstream)):
             if self._is_beginning(name):
                 scanned = {digest for part in planner.view.parts for digest in digests.get(part.name, ())}
-                versions[name] = planner.choose_version([tables[one] for one in planner.view.tables], scanned)
+                own_tables = [tables[one] for one in planner.view.tables]
+                planner.choose_continuation(own_tables)
+                versions[name] = planner.choose_version(own_tables, scanned)
                 digests[name] = {versions[name].digest}
             else:
                 digests[name] = {state.fingerprint for state in self._deployed.current(name, name)}

@@ -33,7 +33,7 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
     has_tables = catalog.tables or any(change.name.startswith(TABLE_PREFIX) for change in changes)
     if not changes or not has_tables:
         return ""
-    restores = any(recipe.restored for recipe in plan.recipes)
+    restores = bool(plan.continuations) or any(recipe.restored for recipe in plan.recipes)
     descriptions = [f"{change.action} {change.name}" for change in changes]
     named_changes = ", ".join(descriptions[:NAMED_CHANGES]) + (", …" if descriptions[NAMED_CHANGES:] else "")
     try:

@@ -6,6 +6,7 @@ Each run begins with what it finds, so one that was interrupted is finished by t
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import cached_property
 
 from fluvial.errors import PipelineError, SchemaError, SettingsError, StorageError
 from fluvial.formats.avro.registry import Registry
@@ -17,8 +18,9 @@ from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.table_subjects import read_table_schemas
 from fluvial.operations.rebuild.changes import PlanOptions
 from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
+from fluvial.operations.rebuild.snapshot_views import SnapshotViews
 from fluvial.operations.snapshots.erasures import spread_erasure_number
-from fluvial.operations.snapshots.model import RestoredTable, Snapshot
+from fluvial.operations.snapshots.model import RestoredTable, Snapshot, group_by_table
 from fluvial.operations.snapshots.records import read_declaration_files, read_pending_restore, record_pending_restore
 from fluvial.operations.stores.losses import describe_losses, find_losses
 from fluvial.operations.stores.marks import has_marks_table
@@ -151,7 +153,8 @@ class Restore:
         if self._survey.replaces_storage and KafkaAdmin.connect(settings.kafka).describe_group(group).members:
             raise StorageError(f"workers of the group {group} are running", hint="stop them, and repeat the restore")
         if self._empty_servers:
-            kafka = with_kept_partitions(settings, self._catalog, self._count_partitions()).kafka
+            of_views = self._snapshot_views.count_partitions() if self._snapshot_views else {}
+            kafka = with_kept_partitions(settings, self._catalog, {**of_views, **self._count_partitions()}).kafka
             provision(kafka, settings.registry, settings.cassandra, group, self._catalog)
         repaired_folders = self._survey.repair_storage()
         if self._snapshot is None or self.needs_setup:
@@ -169,14 +172,35 @@ class Restore:
         is_unfinished = any(rebuild.is_unfinished for rebuild in survey.deployment.rebuilds.values())
         has_lost_state = self._empty_servers or self._losses or self._restored_views or survey.has_lost_checkpoints
         if self._snapshot or self.tables or rebuilt_steps or is_unfinished or has_lost_state:
+            if self._snapshot_views is not None:
+                self._snapshot_views.replay()
             return replace(
                 options,
                 rebuild=rebuilt_steps,
                 restored=self.tables,
                 restored_rows=self._restored_rows,
+                snapshot_views=self._snapshot_views,
                 forgets_gaps=False,
             )
         return None
+
+    @cached_property
+    def _snapshot_views(self) -> SnapshotViews | None:
+        """The newest of the snapshots from which the most views can continue."""
+        survey = self._survey
+        snapshots = [self._snapshot] if self._snapshot else [snapshot for _, snapshot in survey.snapshots]
+        erasure_number = max([survey.erasure_number, *(one.summary.erasure_number for one in snapshots)])
+        tables = group_by_table(survey.present.values()) | {name: one.partitions for name, one in self.tables.items()}
+        best: SnapshotViews | None = None
+        for snapshot in sorted(snapshots, key=lambda one: one.summary.id, reverse=True):
+            if snapshot.summary.erasure_number < erasure_number:
+                continue
+            candidate = SnapshotViews(self._settings, self._catalog, snapshot)
+            candidate.exclude_other_tables(tables, survey.deployment)
+            if best is None or len(candidate.views) > len(best.views):  # the next check reads all files
+                candidate.exclude_damaged(survey.has_files)
+                best = max(best or candidate, candidate, key=lambda one: len(one.views))
+        return best
 
     def _choose_undone_tables(self, snapshot: Snapshot) -> dict[str, RestoredTable]:
         present = self._survey.present.values()

@@ -20,6 +20,7 @@ from fluvial.operations.snapshots.model import (
 )
 from fluvial.operations.snapshots.records import read_applied_declarations
 from fluvial.operations.snapshots.saved_views import capture_rows
+from fluvial.operations.snapshots.tails import capture_tails
 from fluvial.plan.digests import SELECT_OF
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
@@ -28,12 +29,14 @@ from fluvial.stream_apps.checkpoints.segments import replace_segments
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
+from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.rebuilds import list_needed_seeds
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.messages.deletion_marks import DELETION_HEADER
 from fluvial.stream_apps.views.tables.history import TableHistory, find_accepted_retention
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.offsets import PartitionId
 from fluvial.transport.ranges import read_range
 from fluvial.transport.record_batches import TICK_HEADER
 
@@ -57,6 +60,7 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
     checkpoints = load_checkpoints(settings, store, deployment)
     rows = capture_rows(settings, store.storage, checkpoints, deployment)
     logs = read_logs(settings, sorted({one.topic for one in checkpoints})) if checkpoints else {}
+    tails, tail_gap = capture_tails(settings, logs, _find_tail_starts(checkpoints, logs))
     tables = group_by_table(choose_tables(checkpoints, deployment).values())
     times = [_find_complete_time(settings, own, logs.get(own[0].topic, Log()), taken_ms) for own in tables.values()]
     summary = SnapshotSummary(
@@ -67,9 +71,11 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
         erasure_number=erasure_number,
         tables={name: _summarize_table(partitions, deployment) for name, partitions in tables.items()},
         unsaved_views=rows.gaps,
+        tail_gap=tail_gap,
     )
     declarations = read_applied_declarations(settings)
-    return Snapshot(summary, deployment, declarations, _read_schemas(settings, tables), logs, checkpoints, rows.views)
+    schemas = _read_schemas(settings, tables)
+    return Snapshot(summary, deployment, declarations, schemas, logs, checkpoints, rows.views, lambda: tails)
 
 
 def read_erasure_number(settings: Settings, store: CheckpointStore) -> int:
@@ -121,6 +127,20 @@ def _load_other_lists(storage: FileStorage, checkpoints: Sequence[SavedCheckpoin
         with suppress(LostFileError):  # the partition has no state then, which its readers notice
             if table := read_list(storage, folder):
                 yield SavedCheckpoint(table.topic, table.partition, "list", table.as_checkpoint())
+
+
+def _find_tail_starts(checkpoints: Sequence[SavedCheckpoint], logs: Mapping[str, Log]) -> dict[PartitionId, int]:
+    """Return from where the running views and their tables continue, in all partitions of their topics."""
+    offsets = {}
+    topics = set()
+    for checkpoint in (one for one in checkpoints if one.source == "checkpoint" and one.topic in logs):
+        components = checkpoint.state["components"].items()
+        running = {name: one["next_offset"] for name, one in components if not (PAUSED in one or one.get(IS_LEFT_OUT))}
+        offsets[checkpoint.topic, checkpoint.partition] = min(running.values(), default=None)
+        if not all(name.startswith(TABLE_PREFIX) for name in running):
+            topics.add(checkpoint.topic)
+    places = [(topic, number) for topic in sorted(topics) for number in range(len(logs[topic].end_offsets))]
+    return {place: offset for place in places if (offset := offsets.get(place, 0)) is not None}
 
 
 def _summarize_table(partitions: Sequence[ListedTable], deployment: DeploymentRecord) -> TableSummary:

@@ -1,9 +1,10 @@
 """Stores snapshots in the folder of a deployment or of a backup.
 
-    snapshots/ID.state.gz      all but the summary. It is written first, and so claims the files
+    snapshots/ID.state.gz      the checkpoints and declarations. It is written first, and so claims the files
+    snapshots/ID.tails.gz      the records after the checkpoints, which only a restore reads
     snapshots/ID.summary.gz    written last and deleted first: with it, the snapshot exists
 
-Both are JSON, and gzip's checksum covers them. Paths in them are relative to the folder, so that it can be copied.
+All are JSON, and gzip's checksum covers them. Paths in them are relative to the folder, so that it can be copied.
 """
 
 import gzip
@@ -15,12 +16,14 @@ from base64 import b64decode, b64encode
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from fluvial.declare.durations import DAY_MS
 from fluvial.errors import LostFileError, StorageError
 from fluvial.formats.versions import CHECKPOINT, FORMAT_FIELD, SNAPSHOT
 from fluvial.operations.snapshots.model import SavedCheckpoint, Snapshot, SnapshotSummary, TableSummary
+from fluvial.operations.snapshots.tails import Tails
 from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
@@ -35,7 +38,7 @@ FORMAT = 1
 # After this time, the writer of a snapshot without a summary is taken for dead.
 UNFINISHED_MS = DAY_MS
 _ID_FORMAT = "%Y%m%d-%H%M%S-%f"
-_PATH = re.compile(r".*/(?P<id>\d{8}-\d{6}-\d{6})\.(state|summary)\.gz")
+_PATH = re.compile(r".*/(?P<id>\d{8}-\d{6}-\d{6})\.(state|tails|summary)\.gz")
 _LIST_HINT = "`fluvial storage snapshots` lists the others"
 
 
@@ -90,7 +93,7 @@ class SnapshotFolder:
                 f"{self.storage} has no snapshot {snapshot_id!r}",
                 hint=f"it may have expired, or an erasure has removed it; {_LIST_HINT}",
             )
-        document = self._read_state(snapshot_id)
+        document = self._read_part(snapshot_id, "state")
         logs = {
             topic: Log(stored["topic_id"], tuple(stored["first_offsets"]), tuple(stored["end_offsets"]))
             for topic, stored in document["logs"].items()
@@ -107,12 +110,13 @@ class SnapshotFolder:
             logs,
             [self._decode_checkpoint(checkpoint, document["files"]) for checkpoint in document["checkpoints"]],
             saved_views,
+            partial(self._read_tails, snapshot_id),
         )
 
     def read_files(self, snapshot_id: str) -> list[StoredFile]:
         """Return the files that a snapshot needs, also an unfinished one. A damaged one needs none, and is logged."""
         try:
-            files = self._read_state(snapshot_id)["files"]
+            files = self._read_part(snapshot_id, "state")["files"]
         except LostFileError as error:
             log.warning("%s", error.message)
             return []
@@ -139,6 +143,7 @@ class SnapshotFolder:
             "checkpoints": [_encode_checkpoint(checkpoint, root) for checkpoint in snapshot.checkpoints],
         }
         self._write(snapshot.summary.id, "state", document)
+        self._write(snapshot.summary.id, "tails", snapshot.read_tails().to_json())
 
     def finish(self, summary: SnapshotSummary) -> None:
         """Let a snapshot exist, once its files do."""
@@ -147,8 +152,8 @@ class SnapshotFolder:
     def delete(self, snapshot_ids: Collection[str]) -> None:
         """Delete snapshots, but not the files that they need."""
         for snapshot_id in sorted(snapshot_ids):
-            self.storage.delete(self._locate(snapshot_id, "summary"))
-            self.storage.delete(self._locate(snapshot_id, "state"))
+            for part in ("summary", "tails", "state"):
+                self.storage.delete(self._locate(snapshot_id, part))
 
     def delete_fragments(self) -> None:
         """Delete what interrupted uploads have left. It may have rows."""
@@ -181,9 +186,12 @@ class SnapshotFolder:
         tables = {name: TableSummary(**table) for name, table in document.pop("tables").items()}
         return SnapshotSummary(**document, tables=tables)
 
-    def _read_state(self, snapshot_id: str) -> dict[str, Any]:
-        if (document := self._read_document(snapshot_id, "state")) is None:
-            raise LostFileError(f"the snapshot {snapshot_id} in {self.storage} lacks its state", hint=_LIST_HINT)
+    def _read_tails(self, snapshot_id: str) -> Tails:
+        return Tails.from_json(self._read_part(snapshot_id, "tails"))
+
+    def _read_part(self, snapshot_id: str, part: str) -> dict[str, Any]:
+        if (document := self._read_document(snapshot_id, part)) is None:
+            raise LostFileError(f"the snapshot {snapshot_id} in {self.storage} lacks its {part}", hint=_LIST_HINT)
         return document
 
     def _decode_checkpoint(self, stored: Mapping[str, Any], files: Mapping[str, Any]) -> SavedCheckpoint:

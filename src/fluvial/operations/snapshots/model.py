@@ -1,11 +1,12 @@
 """The parts of a snapshot. The attributes of `TableSummary`, `SnapshotSummary` and `SavedCheckpoint` are its stored fields."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
 
 from fluvial.declare.durations import DAY_MS
+from fluvial.operations.snapshots.tails import Tails
 from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.checkpoints.groups import StoredGroup
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
@@ -53,6 +54,7 @@ class SnapshotSummary:
         complete_through_ms: its tables have all records that Kafka had acknowledged before. None if that is unknown.
         erasure_number: that of the last erasure before it. After a later one, it may have an erased id.
         unsaved_views: why it lacks the current rows of views whose events expire, by view.
+        tail_gap: why it has no tails, so that its views cannot continue; empty if it has them.
     """
 
     id: str
@@ -62,6 +64,7 @@ class SnapshotSummary:
     erasure_number: int
     tables: Mapping[str, TableSummary]
     unsaved_views: Mapping[str, str] = field(default_factory=dict)
+    tail_gap: str = "they were not recorded"
 
     def describe_unsaved_views(self) -> str:
         """Return them with their reasons."""
@@ -106,6 +109,7 @@ class Snapshot:
         schemas: the latest registered one of each table, if the registry has shown it.
         logs: the topics of its checkpoints, read after these. No checkpoint has seen a record beyond their ends.
         saved_views: the rows of the views whose events expire: all that its checkpoints have published, and maybe later ones.
+        read_tails: blocks. The tails end after all records from which the saved rows follow.
     """
 
     summary: SnapshotSummary
@@ -115,6 +119,7 @@ class Snapshot:
     logs: Mapping[str, Log]
     checkpoints: Sequence[SavedCheckpoint]
     saved_views: Mapping[str, SavedView] = field(default_factory=dict)
+    read_tails: Callable[[], Tails] = field(default=Tails, compare=False)
 
     @cached_property
     def tables(self) -> dict[TablePartition, ListedTable]:

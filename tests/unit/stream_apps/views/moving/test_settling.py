@@ -5,12 +5,14 @@ from dataclasses import replace
 
 import pytest
 
+from fluvial.stream_apps.views.moving.cuts import cut_tails
+from fluvial.stream_apps.views.moving.later_tables import follow_tables
 from fluvial.stream_apps.views.moving.restarting import copy_views, restart_stage
 from fluvial.stream_apps.views.moving.settling import Settler
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.transport.messages import columns_of
-from support.dataflows import START, random_records, use_tiny_thresholds
+from support.dataflows import START, assert_same_rows, declare, random_records, use_tiny_thresholds
 from support.expiring import MINUTE_MS, RETENTION_MS, START_MS, ExpiringCluster, declare_expiring
 from support.seeds import split_seeds
 
@@ -92,3 +94,69 @@ def test_views_settle_and_continue_after_expiry(seed, monkeypatch):
     for step in (4, 5):
         send(step)
         cluster.check_rows()
+
+
+def load_stages(cluster):
+    stages = {place: cluster._new_stage(*place) for place in cluster._stages}
+    for place, stage in stages.items():
+        stage.restore(cluster._stages[place].state())
+    return stages
+
+
+def test_tails_lose_what_follows_from_a_record_beyond_their_ends():
+    cluster = ExpiringCluster(declare(VIEWS[0][0], **SITES))
+    cluster.publish_events("readings", [{"meter": "a", "site": "1", "t": START}])
+    cluster.run()
+    stages = load_stages(cluster)
+    cluster.publish_events("readings", [{"meter": "b", "site": "2", "t": START}])
+    cluster.run()
+    tails = [columns_of(*place, log[stages[place].next_offset :], len(log)) for place, log in cluster._logs.items()]
+    shuffled = [records for records in tails if records.topic == cluster.deployment.catalog.shuffle_topic]
+
+    assert list(map(len, cut_tails(stages, tails))) == list(map(len, tails))
+    assert all(map(len, shuffled))
+    assert not any(map(len, cut_tails(stages, shuffled)))
+
+
+def test_no_change_has_the_version_of_the_first_rows():
+    cluster = ExpiringCluster(declare(METERS["meters"]))
+    cluster.publish_events("readings", [{"meter": "a", "t": START}])
+    cluster.run()
+    settled = load_stages(cluster)
+    cluster._logs = {place: [] for place in cluster._logs}
+    restart(cluster, settled)
+    outputs = []
+    cluster._write_rows = outputs.append
+
+    cluster.erase("meter", "a")
+    cluster.run()
+
+    assert [changes.offset for output in outputs for changes in output.changes] == [1]
+
+
+FOLLOWING_VIEWS = [
+    ("SELECT site, max(power) AS peak, sum(amount) AS total FROM readings JOIN orders USING (meter) GROUP BY site", {}),
+    ("SELECT meter, date_trunc('hour', t) AS hour, min(power) AS low, count(*) AS n FROM readings GROUP BY ALL", {}),
+    *VIEWS[:3],
+]
+
+
+@pytest.mark.parametrize("seed", split_seeds(range(5), default=1, unit=0))
+def test_views_follow_the_difference_of_their_tables(seed, monkeypatch):
+    """The later tables have more rows, other versions and fewer events. With odd seeds, their logs have diverged too."""
+    use_tiny_thresholds(monkeypatch)
+    select, earlier = FOLLOWING_VIEWS[seed]
+    former, later = (ExpiringCluster(declare(select, **earlier)) for _ in range(2))
+    for table, rows in random_records(random.Random(seed), 45).items():
+        former.publish_events(table, rows[:25])
+        later.publish_events(table, rows[:15] + rows[15 + 5 * (seed % 2) :])
+    later.erase("meter", "a")
+    former.run()
+    expected = later.run().tables["v"]
+    settler = Settler(load_stages(former), former.deployment.writers, lambda _, output: former._write_rows(output))
+    tables = {place: one.table for place, stage in later._stages.items() for one in stage.operators_of(TableOperator)}
+
+    follow_tables(settler, tables)
+
+    assert expected
+    assert_same_rows(*([tuple(row.values()) for row in rows] for rows in (former._views["v"].list_rows(), expected)))

@@ -1,0 +1,231 @@
+"""Finds the views whose state a restore can take from a snapshot, and replays the snapshot's tails with them."""
+
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+from fluvial.errors import FluvialError, StorageUnavailableError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import DatumWriter, SchemaSource, StaticSchemas, load_schema
+from fluvial.operations.files.undo import list_other_declarations
+from fluvial.operations.rebuild.continued_rows import ContinuedRows
+from fluvial.operations.snapshots.model import SavedCheckpoint, Snapshot, list_stored_files
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import TopicPlan
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.snapshots import StoredFile
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable, with_segments
+from fluvial.stream_apps.encoding import TopicEncoders
+from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
+from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.views.moving.cuts import cut_tails
+from fluvial.stream_apps.views.moving.settling import Settler
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.readable import can_read_output
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.views.storage.segments import cache_segment
+from fluvial.transport.deployment import DeploymentRecord
+
+# That of the shuffled records which stay in memory. No registry gets so far.
+_SHUFFLE_SCHEMA_ID = (1 << 31) - 1
+
+
+class TailSchemas:
+    """The writer schemas of a snapshot's tails. Later records have those of the ``registry``."""
+
+    def __init__(self, schemas: Mapping[str, Any]) -> None:
+        self._schemas = schemas
+        self.registry: SchemaSource = StaticSchemas({})
+
+    def by_id(self, schema_id: int | UUID) -> Any:
+        """See `SchemaSource`."""
+        return self._schemas.get(str(schema_id)) or self.registry.by_id(schema_id)
+
+
+class SnapshotViews:
+    """The declared views, as one snapshot has them. Blocking.
+
+    Attributes:
+        views: those that can continue, with the plans of the snapshot.
+        obstacles: why each of the others cannot. The text follows "because".
+        tables: after `replay`, the partitions of their tables at the ends of the tails, by name.
+    """
+
+    settler: Settler
+    schemas: TailSchemas
+
+    def __init__(self, settings: Settings, catalog: Catalog, snapshot: Snapshot) -> None:
+        self._settings = settings
+        self.snapshot = snapshot
+        self._states = {
+            (one.topic, one.partition): one.state for one in snapshot.checkpoints if one.source == "checkpoint"
+        }
+        digests = {view.name: one["fingerprint"] for view in catalog.views for one in self._list_components(view.name)}
+        self._catalog = catalog.with_division(snapshot.deployment.division).with_versions(digests)
+        self._edited = set(list_other_declarations(snapshot, catalog))
+        self.views = {view.name: view for view in self._catalog.select_views(settings.worker.pipelines)}
+        self.obstacles: dict[str, str] = {}
+        self.tables = defaultdict[str, list[ListedTable]](list)
+        self.rows = ContinuedRows(settings, snapshot.saved_views)
+        self._exclude(self._find_obstacles)
+
+    def count_partitions(self) -> dict[str, int]:
+        """Return those that the topics of its views have had."""
+        topics = {topic for view in self.views.values() for topic in view.topics.values()}
+        return {topic: len(self.snapshot.logs[topic].end_offsets) for topic in topics}
+
+    def exclude_other_tables(self, tables: Mapping[str, Sequence[ListedTable]], deployment: DeploymentRecord) -> None:
+        """Keep the views whose tables have only got further records since, and so have kept the ids of their events."""
+
+        def find_obstacles(view: PlannedView) -> Iterator[str]:
+            rebuild = deployment.rebuilds.get(view.name)
+            if rebuild is not None and rebuild.snapshot == self.snapshot.summary.id:
+                return  # an interrupted run has rebuilt them from this snapshot
+            for name in view.tables:
+                former = [table for place, table in self.snapshot.tables.items() if place.name == name]
+                if len({(one.topic_id, one.component["generation"]) for one in (*former, *tables.get(name, ()))}) > 1:
+                    yield f"table {name} was rebuilt or resized after the snapshot"
+
+        self._exclude(find_obstacles)
+
+    def exclude_damaged(self, is_intact: Callable[[Iterable[StoredFile]], bool]) -> None:
+        """Keep the views that have all their files."""
+
+        def find_obstacles(view: PlannedView) -> Iterator[str]:
+            components = (one for name in _name_steps([view]) for one in self._list_components(name))
+            files = [file for component in components for file in list_stored_files(component)]
+            if saved := self.snapshot.saved_views.get(view.name):
+                files += saved.files
+            if not is_intact(files):
+                yield "a file of the snapshot is missing or damaged"
+
+        self._exclude(find_obstacles)
+
+    def replay(self) -> None:
+        """Bring the views and their tables to the ends of the tails. If that fails, none of them continues."""
+        try:
+            if self.views:
+                self._replay()
+        except StorageUnavailableError:
+            raise
+        except FluvialError as error:
+            self.obstacles |= dict.fromkeys(self.views, f"the snapshot cannot be replayed: {error.message}")
+            self.views.clear()
+            self.tables.clear()
+
+    def _exclude(self, find_obstacles: Callable[[PlannedView], Iterator[str]]) -> None:
+        for name, view in list(self.views.items()):
+            if obstacle := next(find_obstacles(view), ""):
+                self.obstacles[name] = obstacle
+                del self.views[name]
+
+    def _list_components(self, name: str) -> list[Mapping[str, Any]]:
+        components = filter(None, (state["components"].get(name) for state in self._states.values()))
+        return [one for one in components if one["generation"] == self.snapshot.deployment.generation(name)]
+
+    def _find_obstacles(self, view: PlannedView) -> Iterator[str]:
+        snapshot = self.snapshot
+        if snapshot.summary.tail_gap:
+            yield f"the snapshot lacks the records that were in flight: {snapshot.summary.tail_gap}"
+        for name in sorted(self._edited & {f"view {view.name}", *(f"table {table}" for table in view.tables)}):
+            yield f"the snapshot has another declaration of {name}, or one for another DuckDB"
+        if not view.has_shared_shuffle:
+            yield "it has a plan of release 0.3"
+        rebuilds = filter(None, map(snapshot.deployment.rebuilds.get, _name_steps([view])))
+        if any(rebuild.status != "done" for rebuild in rebuilds):
+            yield "it was being rebuilt when the snapshot was taken"
+        components = self._list_components(view.name)
+        if any(PAUSED in one or one.get(IS_LEFT_OUT) for one in components):
+            yield "it was paused or left out when the snapshot was taken"
+        if not components or not all(self._has_all_partitions(view, place) for place in view.topics):
+            yield "the snapshot lacks its state"
+        saved = snapshot.saved_views.get(view.name)
+        if saved is None:
+            tables = [table for place, table in snapshot.tables.items() if place.name in view.tables]
+            has_horizon = any(table.component["history"].get("horizon_ms") for table in tables)
+            if has_horizon or not can_read_output(view):
+                yield "the snapshot lacks its rows"
+        elif view.name in snapshot.summary.unsaved_views:
+            yield "the snapshot lacks its newest rows"
+        elif (saved.rows.layout, saved.rows.generation) != (view.layout, snapshot.deployment.generation(view.name)):
+            yield "the snapshot has its rows with other columns or options"
+
+    def _has_all_partitions(self, view: PlannedView, place: str) -> bool:
+        """A partition without a checkpoint is empty, unless it has begun with a seed. Its tail is its whole log."""
+        topic = view.topics[place]
+        deployment = self.snapshot.deployment
+        if (log := self.snapshot.logs.get(topic)) is None:
+            return False
+        names = [view.name, *([TABLE_PREFIX + place] if place in view.tables else [])]
+        states = [state for (name, _), state in self._states.items() if name == topic]
+        for state in states:
+            generations = [state["components"].get(name, {}).get("generation") for name in names]
+            has_same_log = (state.get("topic_id"), state.get("partitions")) == (log.topic_id, len(log.end_offsets))
+            if not has_same_log or generations != list(map(deployment.generation, names)):
+                return False
+        inputs = (one for name in names if name in deployment.rebuilds for one in deployment.rebuilds[name].tables)
+        return len(states) == len(log.end_offsets) or not any(one.seed for one in inputs if one.topic == topic)
+
+    def _replay(self) -> None:
+        catalog = self._catalog
+        deployment = self.snapshot.deployment
+        tails = self.snapshot.read_tails()
+        shuffle_schema = next(iter(self.views.values())).shuffle_schema
+        self.schemas = TailSchemas({**tails.schemas, str(_SHUFFLE_SCHEMA_ID): shuffle_schema})
+        plans = select_plans(catalog, self.views.values())
+        settings = self._settings.worker.model_copy(
+            update={
+                "generation": deployment.worker_generation,
+                "dead_letter_ratio": float("inf"),
+                "dead_letter_run": sys.maxsize,
+            }
+        )
+        decoders = {topic: Decoder(catalog.schema_of(topic), self.schemas) for topic in plans}
+        factory = StageFactory(settings, plans, decoders, self.count_partitions(), deployment)
+        places = [(topic, number) for topic, count in factory.partitions.items() for number in range(count)]
+        stages = {place: factory.new_stage(*place) for place in places}
+        keep = partial(cache_segment, settings)
+        for place in stages.keys() & self._states.keys():
+            state = self._states[place]
+            components = {name: with_segments(component, keep) for name, component in state["components"].items()}
+            stages[place].restore({**state, "components": components})
+        encoders = {catalog.shuffle_topic: Encoder(shuffle_schema, _SHUFFLE_SCHEMA_ID)}
+        writers = TopicEncoders(encoders, DatumWriter(load_schema("fluvial.DeadLetter"), 0))
+        self.settler = Settler(stages, writers, self.rows.add_output)
+        for records in cut_tails(stages, tails.batches):
+            self.settler.replay(records)
+        self._collect_tables()
+
+    def _collect_tables(self) -> None:
+        for (topic, number), stage in self.settler.stages.items():
+            if not stage.plan.tables:
+                continue
+            stage.join_views()
+            log = self.snapshot.logs[topic]
+            state = stage.state() | {"topic_id": log.topic_id, "partitions": len(log.end_offsets)}
+            for table in SavedCheckpoint(topic, number, "checkpoint", state).list_tables():
+                self.tables[table.name].append(table)
+            for view in stage.operators_of(ViewOperator):
+                if not view.shares:
+                    self.views.pop(view.name, None)
+                    self.obstacles[view.name] = "it had other rows than its table"
+
+
+def select_plans(catalog: Catalog, views: Iterable[PlannedView]) -> dict[str, TopicPlan]:
+    """Return the plans that run only some views and their tables, by topic."""
+    names = _name_steps(views)
+    plans = {
+        topic: replace(plan, steps=tuple(step for step in plan.steps if step.name in names))
+        for topic, plan in catalog.plans().items()
+    }
+    return {topic: plan for topic, plan in plans.items() if plan.steps}
+
+
+def _name_steps(views: Iterable[PlannedView]) -> set[str]:
+    return {name for view in views for name in (view.name, *(TABLE_PREFIX + table for table in view.tables))}

@@ -1,0 +1,228 @@
+"""A restore continues the state of views whose results no rebuild could compute, because their events have expired."""
+
+import asyncio
+import random
+from dataclasses import replace
+from unittest import mock
+
+import pyarrow as pa
+import pytest
+
+from fluvial.operations.files.backup import Backup, open_backup
+from fluvial.operations.files.restore import open_own_storage
+from fluvial.operations.rebuild.changes import PlanOptions
+from fluvial.operations.rebuild.plan import plan_changes
+from fluvial.operations.rebuild.restoring import Restore
+from fluvial.operations.snapshots.folder import SnapshotFolder
+from fluvial.operations.stores.losses import StoreLostError
+from fluvial.run.applying import Application
+from fluvial.stream_apps.checkpoints.table_lists import read_list
+from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
+from fluvial.stream_apps.views.messages import expiry_marks
+from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
+from fluvial.stream_apps.views.scheduling import expiry_pacing
+from fluvial.testing.loop import NO_PROCESS, current_process
+from fluvial.testing.simulation import CHECKPOINTS
+from fluvial.testing.view_checks import decode_rows
+from fluvial.transport.gaps import MissingOffsetsError
+from support.expiring import START_MS
+from support.simulated.sql_deployments import SqlDeployment
+from support.simulated.stored_tables import _draw_plan
+from support.simulated.view_operations import declare
+from support.sql import query
+
+pytestmark = pytest.mark.extended
+
+RETENTION_SECONDS = 300
+STEP_SECONDS = 50
+BACKUP = "/simulated-backups/shop"
+CUSTOMERS = ("anna", "boris", "chloe", "dario")
+SELECTS = {
+    "by_region": "SELECT region, sum(cents)::BIGINT AS cents FROM orders JOIN customers USING (customer) GROUP BY ALL",
+    "balances": "SELECT id, placed, sum(cents) OVER (PARTITION BY shop ORDER BY placed)::BIGINT AS balance FROM orders",
+    "residents": "SELECT region, count(*) AS people FROM customers GROUP BY ALL",
+}
+SQL = f"""
+CREATE TABLE customers (customer VARCHAR PRIMARY KEY, region VARCHAR NOT NULL);
+CREATE TABLE orders (id BIGINT NOT NULL, customer VARCHAR NOT NULL, shop INT, placed TIMESTAMPTZ NOT NULL, cents BIGINT)
+WITH (key = 'customer', time = 'placed', identity = 'id', retention = '{RETENTION_SECONDS} seconds');
+""" + "".join(f"CREATE MATERIALIZED VIEW {name} AS {select};" for name, select in SELECTS.items())
+
+
+class RestoredShop(SqlDeployment):
+    """It is backed up under traffic, and suffers a loss. The first restore is killed while it publishes rows."""
+
+    def __init__(self, seed, loss):
+        super().__init__(
+            replace(_draw_plan(seed, 1), faults=(), failpoint_probability=0), declare(SQL).catalog, START_MS
+        )
+        self._choices = random.Random(seed)
+        self._loss = loss
+        self._orders = []
+        self._customers = {}
+        self._may_serve = asyncio.Event()
+        self._may_serve.set()
+        self._snapshot = None
+        self.restore_plans = []
+
+    async def read_tables(self):
+        """Do nothing: rows go back to older versions here."""
+
+    async def _serve(self, service, build_apps):
+        await self._may_serve.wait()
+        await super()._serve(service, build_apps)
+
+    def is_justified(self, error):
+        return isinstance(error, StoreLostError | MissingOffsetsError) or super().is_justified(error)
+
+    async def operate(self):
+        await asyncio.gather(*map(self._move, CUSTOMERS), *(self._order(40 * age) for age in range(16)))
+        await self._wait_until_none(self._find_differences)
+        with mock.patch.object(expiry_pacing, "IMPORT_PAUSE_MS", 0):
+            await self._wait_until_none(lambda: {"balances"} - list_views_with_horizon(read_manifests(self.settings)))
+            await self._wait_for_checkpoints(())
+            await self.run_command("backup", self._back_up)
+            await self._delete_processed_records()
+            await asyncio.gather(self._send_traffic(), self.run_command("backup", self._back_up))
+            await getattr(self, f"_{self._loss}")()
+            await asyncio.gather(self._send_traffic(), self.run_command("restore", self._restore))
+            await self._wait_until_none(self._find_differences)
+            await self._send_traffic()
+            await self._wait_until_none(self._find_differences)
+
+    # --- traffic
+
+    async def _send_traffic(self):
+        await self._wait_until_none(lambda: [] if self._may_serve.is_set() else ["the services are stopped"])
+        for _ in range(3):
+            await asyncio.gather(self._order(self._choices.randrange(60)), self._move(self._choices.choice(CUSTOMERS)))
+            await asyncio.sleep(self._choices.uniform(0, 6))
+
+    async def _order(self, age_seconds):
+        order = {
+            "id": len(self._orders),
+            "customer": self._choices.choice(CUSTOMERS),
+            "shop": self._choices.randrange(2),
+            "placed": self.kafka.now_ms - 1_000 * age_seconds,
+            "cents": self._choices.randint(1, 1_000),
+        }
+        self._orders.append(order)
+        await self._send([self._encode("orders", order)])
+
+    async def _move(self, name):
+        self._customers[name] = {"customer": name, "region": self._choices.choice(["north", "south", "west"])}
+        await self._send([self._encode("customers", self._customers[name])])
+
+    # --- losses
+
+    async def _lose_everything(self):
+        """The last orders are only in the tails."""
+        await self._stop_services()
+        await asyncio.gather(self._order(0), self._move("anna"))
+        await self.run_command("backup", self._back_up)
+        self._delete_storage()
+        self._delete_topics(self.brokers.topic_ids)
+        self.cassandra._tombstones.clear()
+        for rows in (rows for replica in self.cassandra.replicas for rows in replica.rows.values()):
+            rows.clear()
+
+    async def _lose_kafka(self):
+        """The lists are newer than the snapshot."""
+        await self._advance_lists()
+        self._delete_topics(self.brokers.topic_ids)
+
+    async def _set_kafka_back(self):
+        logs = [(log, list(log.records), log.end) for topic in self.kafka.topics.values() for log in topic]
+        commits = [(group, dict(group.committed)) for group in self._groups.values()]
+        await self._advance_lists()
+        for log, records, end in logs:
+            log.records, log.end = records, end
+        for group, committed in commits:
+            group.committed = committed
+
+    async def _lose_checkpoints(self):
+        """An order arrives and expires after the snapshot, so only the log has it."""
+        await self._order(RETENTION_SECONDS - 10)
+        await self._advance_lists()
+        self._delete_topics([CHECKPOINTS])
+
+    async def _make_mistake(self):
+        self._install(declare(SQL.replace("cents BIGINT)", "cents BIGINT CHECK (cents < 300))")))
+        await self._run_apply(PlanOptions(incomplete=True, rebuild=("balances",)))
+        self._install(declare(SQL))
+        await self._order(0)
+        folder = SnapshotFolder(open_backup(BACKUP))
+        self._snapshot = folder.read(folder.list_ids()[-1])
+
+    async def _advance_lists(self):
+        await self._send_traffic()
+        await asyncio.sleep(STEP_SECONDS + 15)
+        topics = {name: table.task_topic for name, table in self.deployment.catalog.tables.items()}
+        ends = {(name, at): log.end for name in topics for at, log in enumerate(self.kafka.topics[topics[name]])}
+        storage = open_own_storage(self.settings)
+
+        def list_outdated():
+            lists = {place: read_list(storage, storage.table_folder(*place)) for place in ends}
+            return [str(place) for place, listed in lists.items() if listed.component["next_offset"] < ends[place]]
+
+        await self._wait_until_none(list_outdated)
+        await self._stop_services()
+
+    async def _stop_services(self):
+        await self._wait_until_none(self._find_differences)
+        await self._wait_for_checkpoints(())
+        self._may_serve.clear()
+        for service in self.services:
+            service.process.kill()
+        await self._wait_until_none(lambda: [member for group in self._groups.values() for member in group.members])
+
+    def _delete_topics(self, topics):
+        for topic in list(topics):
+            self.brokers.delete(topic)
+
+    def _delete_storage(self):
+        for path in [path for path in self.store.files if not path.startswith("shop/")]:
+            del self.store.files[path]
+
+    # --- commands
+
+    def _back_up(self):
+        list(Backup(self.settings, open_backup(BACKUP)).run())
+
+    def _restore(self):
+        restore = Restore(self.settings, self.catalog, open_backup(BACKUP), self._snapshot)
+        restore.prepare()
+        plan = plan_changes(self.settings, self.catalog, restore.extend_options(PlanOptions()))
+        self.trace.note("\n".join(map(str, plan.changes)))
+        self.restore_plans.append(plan)
+        process = current_process()
+
+        def report(step):
+            if len(self.restore_plans) == 1 and "publishing the rows" in str(step):
+                self.loop.call_soon(process.kill, context=NO_PROCESS)
+                self.loop.call_soon(self._may_serve.set, context=NO_PROCESS)
+
+        application = Application(self.settings, self.catalog, plan, report)
+        application.start()
+        application.finish()
+
+    def _find_differences(self):
+        orders = "WITH orders AS (SELECT * REPLACE (epoch_ms(placed)::TIMESTAMPTZ AS placed) FROM sent)"
+        for view in self.catalog.views:
+            rows = query(f"{orders} {SELECTS[view.name]}", sent=self._orders, customers=list(self._customers.values()))
+            stored = decode_rows(view, self.cassandra.read(view.name, self.cassandra.replicas))
+            if difference := compare_rows(list_rows(pa.Table.from_pylist(rows)), stored):
+                yield f"{view.name} differs from SQL: {difference}"
+
+
+@pytest.mark.parametrize(
+    "loss", ["lose_everything", "lose_kafka", "set_kafka_back", "lose_checkpoints", "make_mistake"]
+)
+def test_views_equal_sql_over_expired_events_after_a_restore(loss, monkeypatch):
+    monkeypatch.setattr(expiry_marks, "STEPS_PER_RETENTION", RETENTION_SECONDS // STEP_SECONDS)
+    deployment = RestoredShop(1, loss)
+    deployment.run()
+    print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")
+
+    assert deployment._list_failures() == []
+    assert ["balances" in plan.continuations for plan in deployment.restore_plans] == [True, True]
