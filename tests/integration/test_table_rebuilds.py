@@ -81,7 +81,7 @@ def test_rows_follow_their_keys_into_added_partitions_and_outlive_their_topics(s
     shop.sell()
     shop.views.add_partition(shop.topics)
     shop.sell()
-    shop.run("apply", 1, **{failpoints.VARIABLE: "apply.after-alterations=raise"})
+    shop.run("apply", 1, **{failpoints.VARIABLE: "resize.after-seals=raise"})
     shop.sell()
     shop.run("apply")
     assert shop.views.differences() == {}

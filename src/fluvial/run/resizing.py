@@ -21,7 +21,7 @@ from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import find_free_number
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.deployed import read_deployed
-from fluvial.operations.rebuild.progress import RebuildProgress
+from fluvial.operations.rebuild.progress import AwaitedStep, RebuildProgress
 from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.resize.former_tasks import AGAIN_HINT, FormerTasks, Settled
 from fluvial.operations.resize.growth import count_former_partitions, find_growth_time
@@ -29,6 +29,7 @@ from fluvial.operations.resize.last_output import LAST_OUTPUT, pack_output
 from fluvial.operations.resize.switching import TOPICS, LostSeedError, States, install_seeds, locate_seed, write_states
 from fluvial.operations.snapshots.schema_ids import record_schemas
 from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import plan_topics
 from fluvial.run.waiting import Services
 from fluvial.run.worker import build_factory, topic_encoders
 from fluvial.settings import Settings
@@ -83,13 +84,16 @@ class Resize:
         catalog = settle_versions(settings, catalog, self.deployment)
         with Registry(settings.registry) as registry:
             move = _Move(settings, catalog, self.deployment, registry, tasks)
-            if not move.has_grown:  # or no worker can run
-                names = settings.worker.pipelines
-                steps = [*map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
-                self._services.wait_for_workers(RebuildProgress(settings, self.deployment, steps), "resize")
+            if not move.grown_topics:  # or no worker can run
+                self._wait_for_workers(catalog)
             with lease_files(settings):
                 asyncio.run(self._move_and_switch(move))
         self._wait_for_services()
+        # The views may have waited for long. But no worker runs until the next plan has rebuilt the pipelines of these topics.
+        if move.grown_topics and move.grown_topics.isdisjoint(plan_topics(catalog.select(settings.worker.pipelines))):
+            self._wait_for_workers(catalog.with_division(self.deployment.division))
+            views = catalog.select_views(settings.worker.pipelines)
+            self._services.wait_for_sinks([view.result_topic for view in views])
 
     async def _move_and_switch(self, move: "_Move") -> None:
         async with Publisher(self._settings.kafka) as publisher, move.former.reader:
@@ -136,6 +140,11 @@ class Resize:
         self.deployment = replace(deployment, recorded_generation=self._settings.worker.generation)
         store_deployment(self._settings, self.deployment)
 
+    def _wait_for_workers(self, catalog: Catalog) -> None:
+        names = self._settings.worker.pipelines
+        steps: list[AwaitedStep] = [*map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
+        self._services.wait_for_workers(RebuildProgress(self._settings, self.deployment, steps), "resize")
+
     def _wait_for_services(self) -> None:
         self._services.wait_until_reloaded(self._services.members(), self.deployment.revision)
         self._report(ProgressStep("resize", "ready: the workers continue"))
@@ -146,7 +155,7 @@ class _Move:
 
     Attributes:
         seal: the number of its seals and seeds.
-        has_grown: whether a topic has more partitions than the state.
+        grown_topics: those that have more partitions than the state.
     """
 
     def __init__(
@@ -160,7 +169,9 @@ class _Move:
         plans = catalog.plans_with((), settings.worker.pipelines)
         deployed = read_deployed(settings, plans)
         self._counts = {topic: count_former_partitions(deployed, topic) for topic in plans}
-        self.has_grown = self._counts != self._admin.find_partition_counts(plans)
+        self.grown_topics = {
+            topic for topic, _ in self._admin.find_partition_counts(plans).items() - self._counts.items()
+        }
         factory = build_factory(settings, catalog, registry, plans, self._counts, deployment)
         self.former = FormerTasks(settings, factory, topic_encoders(plans, set(), catalog, registry), registry)
         self._division = Division(find_free_number(self._admin, catalog, deployment.division.number), tasks)
@@ -183,7 +194,7 @@ class _Move:
         await self.former.seal(publisher, self.seal)
         failpoints.hit("resize.after-seals")
         grown_at_ms = None
-        if self.has_grown:
+        if self.grown_topics:
             grown_at_ms = find_growth_time(settings, self._catalog, read_deployed(settings, self._counts))
         else:
             await self.former.wait_until_stopped()
