@@ -16,7 +16,7 @@ SUITE ?= default
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows serving/query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.sql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade debezium faults faults-of-servers faults-report containers fuzz ledger bench bench-pipelines bench-peers bench-parts bench-nexmark bench-costs bench-views bench-many-keys bench-scale bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade debezium faults faults-of-servers faults-report containers fuzz ledger bench bench-pipelines bench-peers bench-parts bench-nexmark bench-costs bench-views bench-many-keys bench-scale-out bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -167,6 +167,9 @@ bench-views: $(VENV)/.wheel ## benchmark of SQL views: throughput, latency, grow
 
 bench-many-keys: $(VENV)/.wheel ## a social feed and a fleet with millions of keys; needs 40 GB of disk
 	$(BIN)/python tests/bench/run.py --suite many-keys
+
+bench-scale-out: $(VENV)/.wheel ## views with many partitions, with eight workers, and during a resize
+	$(BIN)/python tests/bench/scale_out.py
 
 bench-scale: $(VENV)/.wheel ## rebalances and a kill of three workers with two million sensors; needs 16 GB of memory
 	$(BIN)/python tests/bench/scale.py

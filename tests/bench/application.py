@@ -18,7 +18,7 @@ import processes
 import pyarrow as pa
 import pyarrow.parquet as pq
 from application_input import ApplicationInput, History, RowsByTable
-from application_live import BATCHES_PER_SECOND, LiveRun, LiveTraffic, Probes, Traffic
+from application_live import BATCHES_PER_SECOND, EVENTS_PER_SECOND, LiveRun, LiveTraffic, Probes, Traffic
 from bench import Bench, change_settings
 from buildings_input import BuildingsInput
 from deployments import Deployment, compile_kernels, new_deployment
@@ -33,6 +33,7 @@ from fluvial.transport.publisher import Publisher
 
 ROWS_PER_FILE = 500_000
 DISK_SAMPLE_SECONDS = 1.0
+STEP_SECONDS = 0.5
 # 2026-06-01.
 KEPT_END_SECONDS = 1_780_272_000
 # The check reads views of millions of rows.
@@ -54,14 +55,14 @@ class Application:
         self._probes = 0
         self._folder = folder
         self._cache = Path(deployment.settings.worker.view_cache_dir)
-        self._catalog = load_catalog(deployment.settings)
+        self.catalog = load_catalog(deployment.settings)
         self._file_numbers = count()
 
     def publish(self, table: str, rows: pa.Table) -> None:
         """Publish rows, and wait until Kafka has them."""
         self._keep_copy(table, rows)
         settings = self.deployment.settings
-        topic = self._catalog.tables[table].topic
+        topic = self.catalog.tables[table].topic
         records = self._prepare_encoder(table)(rows)
 
         async def publish() -> None:
@@ -76,8 +77,8 @@ class Application:
         )
 
     def _prepare_encoder(self, table: str) -> Callable[[pa.Table], Any]:
-        topic = self._catalog.tables[table].topic
-        schema = self._catalog.schema_of(topic)
+        topic = self.catalog.tables[table].topic
+        schema = self.catalog.schema_of(topic)
         with Registry(self.deployment.settings.registry) as registry:
             schema_id = registry.schema_id(f"{topic}-value", schema)
         return lambda rows: encode_table_rows(rows, schema, schema_id)
@@ -107,7 +108,23 @@ class Application:
         for table in batches[0]:
             self._keep_copy(table, pa.concat_tables(batch[table] for batch in batches))
         encoders = {table: self._prepare_encoder(table) for table in batches[0]}
-        return LiveTraffic(self.deployment, self._catalog, encoders, probes).measure(traffic, batches)
+        return LiveTraffic(self.deployment, self.catalog, encoders, probes).measure(traffic, batches)
+
+    async def send_traffic(self, should_stop: Callable[[], bool]) -> None:
+        """Publish the usual traffic, with a probe in each step, for as long as some other work takes."""
+        encoders = {table: self._prepare_encoder(table) for table in self.catalog.tables}
+        step_events = round(EVENTS_PER_SECOND * STEP_SECONDS)
+        due_at = time.monotonic()
+        async with Publisher(self.deployment.settings.kafka) as publisher:
+            while not should_stop():
+                probes = self._draw_probes(1)
+                batches = [*self._draw_until(self.events + step_events, step_events), {probes.table: probes.rows}]
+                for table, rows in _list_filled(batches):
+                    self._keep_copy(table, rows)
+                    records = encoders[table](rows.combine_chunks())
+                    await publisher.publish(self.catalog.tables[table].topic, records.keys, records.values)
+                due_at += STEP_SECONDS
+                await asyncio.sleep(due_at - time.monotonic())
 
     def publish_until(self, end: int) -> None:
         """Publish the next events, until there are so many."""
@@ -116,7 +133,7 @@ class Application:
 
     def provide_history(self, events: int) -> None:
         """Publish the initial rows and so many events, unless an earlier run has left these in Kafka."""
-        topic = self._catalog.tables[self.input.event_table].topic
+        topic = self.catalog.tables[self.input.event_table].topic
         provide = self._keep_copy if load.records_in(self.deployment.settings.kafka, topic) else self.publish
         for table, rows in _list_filled(
             chain([self.input.list_initial_rows()], self._draw_until(events, ROWS_PER_FILE))
@@ -127,7 +144,7 @@ class Application:
         """Add a view to the declarations, without applying them."""
         with Path(self.deployment.settings.worker.declarations).open("a") as file:
             file.write(statement)
-        self._catalog = load_catalog(self.deployment.settings)
+        self.catalog = load_catalog(self.deployment.settings)
 
     def catch_up(self) -> processes.Usage:
         """Process the log in a new process, and watch the size of its cache."""
@@ -157,15 +174,15 @@ class Application:
         with duckdb.connect(config={"memory_limit": "8GB", "temp_directory": str(self._folder / "spill")}) as database:
             database.execute("SET TimeZone = 'UTC'")
             began = time.perf_counter()
-            for table, declared in self._catalog.tables.items():
+            for table, declared in self.catalog.tables.items():
                 files = str(self._folder / f"{table}-*.parquet")
                 database.execute(f"CREATE TABLE {table} AS {_select_current_rows(declared.primary_key)}", [files])
             self.duckdb_seconds = {LOADING: time.perf_counter() - began}
-            for view in self._catalog.views:
+            for view in self.catalog.views:
                 began = time.perf_counter()
                 database.execute(f"CREATE TABLE {view.name} AS {view.declared.select}")
                 self.duckdb_seconds[view.name] = time.perf_counter() - began
-            return {view.name: database.table(view.name).to_arrow_table() for view in self._catalog.views}
+            return {view.name: database.table(view.name).to_arrow_table() for view in self.catalog.views}
 
     def time_over_files(self, select: str) -> float:
         """Return the seconds in which DuckDB computes a query of the events straight from Parquet."""
@@ -216,6 +233,7 @@ class Setup:
         is_kept: its history has a fixed end, and stays in Kafka for the next run. Any other ends now.
         worker: further settings of this section.
         partitions: those of each topic, unless they are the default.
+        kafka: further settings of this section.
     """
 
     events: int
@@ -223,6 +241,7 @@ class Setup:
     is_kept: bool = False
     worker: Mapping[str, object] = field(default_factory=dict)
     partitions: int | None = None
+    kafka: Mapping[str, object] = field(default_factory=dict)
     input: ApplicationInput = field(default_factory=BuildingsInput)
 
 
@@ -246,7 +265,7 @@ def open_application(bench: Bench, setup: Setup) -> Iterator[Application]:
             f"{name}-{setup.events}-{setup.partitions or 'default'}" if setup.is_kept else name,
             kept_inputs=sizes if setup.is_kept else None,
             worker={**worker, **setup.worker},
-            kafka={"topic_partitions": f"*={setup.partitions}"} if setup.partitions else {},
+            kafka={**setup.kafka, **({"topic_partitions": f"*={setup.partitions}"} if setup.partitions else {})},
             storage={"url": str(folder / "storage")},
         ) as deployment:
             compile_kernels(bench, deployment, name)

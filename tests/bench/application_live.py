@@ -3,7 +3,8 @@
 import asyncio
 import statistics
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
@@ -15,6 +16,7 @@ from deployments import Deployment
 
 from fluvial.plan.graph import Catalog
 from fluvial.storage.cassandra import connected
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.publisher import Publisher
 
 EVENTS_PER_SECOND = 200
@@ -95,6 +97,28 @@ class Probes:
     counters: Mapping[str, str]
 
 
+@contextmanager
+def open_counters(
+    deployment: Deployment, catalog: Catalog, counters: Mapping[str, str]
+) -> Iterator[dict[str, Callable[[], float]]]:
+    """Yield functions that read how many probes each view has. It must have the first."""
+    cassandra = deployment.settings.cassandra
+    with connected(cassandra, "read", keyspace=cassandra.keyspace) as session:
+        views = [view for view in catalog.views if view.name in counters]
+        yield {view.name: _prepare_counter(session, view, counters[view.name]) for view in views}
+
+
+def _prepare_counter(session: Any, view: PlannedView, counter: str) -> Callable[[], float]:
+    name = view.name
+    columns = view.layout.partition_key
+    keys = session.execute(f"SELECT DISTINCT {', '.join(columns)} FROM {name}") if columns[1:] else [(PROBE,)]
+    [key] = (row for row in keys if row[0] == PROBE)
+    condition = " AND ".join(f"{column} = ?" for column in columns)
+    # While a row is replaced, both of its versions can be visible. A sum would take that for many probes.
+    statement = session.prepare(f"SELECT max({counter}) FROM {name} WHERE {condition}")
+    return lambda: session.execute(statement, key).one()[0] or 0
+
+
 class LiveTraffic:
     """``encoders`` return the records of each table's rows. The views must have the earlier probes."""
 
@@ -112,22 +136,11 @@ class LiveTraffic:
 
     def measure(self, traffic: Traffic, batches: Sequence[RowsByTable]) -> LiveRun:
         """Run the services, and send `BATCHES_PER_SECOND` with the probes."""
-        cassandra = self._deployment.settings.cassandra
-        with connected(cassandra, "read", keyspace=cassandra.keyspace) as session:
-            names = [view.name for view in self._catalog.views if view.name in self._probes.counters]
-            counters = {name: self._prepare_counter(session, name) for name in names}
-            with self._deployment.start("run") as service:
-                return asyncio.run(self._measure(service, counters, traffic, batches))
-
-    def _prepare_counter(self, session: Any, name: str) -> Callable[[], float]:
-        [view] = self._catalog.select_views(name)
-        columns = view.layout.partition_key
-        keys = session.execute(f"SELECT DISTINCT {', '.join(columns)} FROM {name}") if columns[1:] else [(PROBE,)]
-        [key] = (row for row in keys if row[0] == PROBE)
-        condition = " AND ".join(f"{column} = ?" for column in columns)
-        # While a row is replaced, both of its versions can be visible. A sum would take that for many probes.
-        statement = session.prepare(f"SELECT max({self._probes.counters[name]}) FROM {name} WHERE {condition}")
-        return lambda: session.execute(statement, key).one()[0] or 0
+        with (
+            open_counters(self._deployment, self._catalog, self._probes.counters) as counters,
+            self._deployment.start("run") as service,
+        ):
+            return asyncio.run(self._measure(service, counters, traffic, batches))
 
     async def _measure(
         self,
