@@ -57,8 +57,9 @@ def new_deployment(
     if not bench.release.can_bulk_load:
         servers = without_bulk_load(servers)
     settings = change_settings(servers, sections)
-    # Commands add the prefix when they load the settings. This process must find the same checkpoints.
+    # Commands add the prefix when they load the settings. This process must find the same checkpoints and commits.
     settings = change_settings(settings, {"worker": {"group": settings.kafka.id(settings.worker.group)}})
+    settings = change_settings(settings, {"sink": {"group": settings.kafka.id(settings.sink.group)}})
     deployment = Deployment(settings, bench.release, bench.log(f"{name}-{run_id}"))
     _delete_topics(settings.kafka, kept_inputs or {})  # of a run that was killed
     try:

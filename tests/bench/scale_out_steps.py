@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 
 from application import Application
@@ -14,14 +14,15 @@ from application_live import POLL_SECONDS, open_counters
 from bench import change_settings
 from processes import MeasuredFailedError, Service
 
-from fluvial.errors import StaleViewError
-from fluvial.serving.freshness import wait_for_views
+from fluvial.serving.freshness import FreshnessObserver
 from fluvial.transport.admin import KafkaAdmin
 
 # Suspended services must stay in their groups while the events are published.
 SESSION_SECONDS = 60
 PATIENCE_SECONDS = 1_800
-LIVENESS_SECONDS = 30
+REPORT_SECONDS = 30
+# The observer shares the cores with the measured processes.
+OBSERVE_SECONDS = 0.3
 # A resize is watched for so long after its views have continued, because cold caches can cause a second pause.
 AFTERMATH_SECONDS = 5
 
@@ -130,26 +131,30 @@ class _PauseWatch:
 
 
 def _wait_for_rows(application: Application, services: Sequence[Service]) -> None:
-    catalog = application.catalog
+    views = application.catalog.views
+    observer = FreshnessObserver(application.deployment.settings, application.catalog, views)
+    reported_at = time.monotonic()
 
     def are_complete() -> bool:
-        with suppress(StaleViewError):
-            names = [view.name for view in catalog.views]
-            wait_for_views(application.deployment.settings, catalog, names, LIVENESS_SECONDS)
-            return True
-        return False
+        nonlocal reported_at
+        observer.observe()
+        stale_view = observer.find_stale([view.name for view in views], 0)
+        if stale_view and time.monotonic() > reported_at + REPORT_SECONDS:
+            reported_at = time.monotonic()
+            print(f"  {stale_view} waits for {observer.describe(stale_view).waiting_for}", flush=True)
+        return stale_view is None
 
-    _wait_until(are_complete, services)
+    _wait_until(are_complete, services, OBSERVE_SECONDS)
 
 
-def _wait_until(is_done: Callable[[], bool], services: Sequence[Service]) -> None:
+def _wait_until(is_done: Callable[[], bool], services: Sequence[Service], poll_seconds: float = POLL_SECONDS) -> None:
     deadline = time.monotonic() + PATIENCE_SECONDS
     while not is_done():
         for service in services:
             service.require_running()
         if time.monotonic() > deadline:
             raise MeasuredFailedError(f"no end after {PATIENCE_SECONDS} s; see {services[0].log}")
-        time.sleep(POLL_SECONDS)
+        time.sleep(poll_seconds)
 
 
 @contextmanager

@@ -32,17 +32,21 @@ def is_ready(url):
 def test_processes_share_the_views_and_stop_together(cluster_settings, tmp_path):
     port = free_port()
     url = f"http://127.0.0.1:{port}"
-    with deployed_views(cluster_settings, tmp_path, SQL, partitions=DEFAULT_PARTITIONS) as views:
+    with deployed_views(cluster_settings, tmp_path, SQL, partitions=DEFAULT_PARTITIONS, parallelism=2) as views:
+        admin = KafkaAdmin.connect(views.settings.kafka)
+        result_topic = views.catalog.views[0].result_topic
+        assert admin.find_partition_counts([result_topic]) == {result_topic: 2}
         publish_orders(views, range(200))
         output = views.commands.run("run", "--until-caught-up", "--processes=2")
         assert "continuing in one process" not in output.err
         assert views.differences() == {}
 
+        views.add_partition([result_topic])
         with views.commands.started("run", "--processes=2", f"--http-port={port}") as service:
             until(lambda: is_ready(url), 300)
-            publish_orders(views, range(100, 400))
+            publish_orders(views, range(200, 400))
             until(lambda: not views.differences(), 180)
             metrics = httpx.get(f"{url}/metrics", timeout=30).text
             assert set(re.findall(r'fluvial_worker_records_total\{.*process="(\d)"', metrics)) == {"0", "1"}
             stop(service)
-        assert not KafkaAdmin.connect(views.settings.kafka).describe_group(views.settings.worker.group).members
+        assert not admin.describe_group(views.settings.worker.group).members

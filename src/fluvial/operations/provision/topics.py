@@ -136,7 +136,7 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
 
 
 def _fit_division(spec: TopicSpec, catalog: Catalog) -> TopicSpec:
-    """The task topics and shuffle topics of a routed division have a partition for each task."""
+    """The task topics, shuffle topics and new result topics of a routed division have a partition for each task."""
     if not catalog.division.is_routed:
         return spec
     if spec.name in catalog.routed_tables:
@@ -144,6 +144,8 @@ def _fit_division(spec: TopicSpec, catalog: Catalog) -> TopicSpec:
         return replace(spec, partitions=catalog.division.tasks, config=config)
     if any(spec.name == view.shuffle_topic for view in catalog.views):
         return replace(spec, partitions=catalog.division.tasks, accepts_any_partitions=False)
+    if spec.accepts_any_partitions and any(spec.name == view.result_topic for view in catalog.views):
+        return replace(spec, partitions=catalog.division.tasks)  # so that as many sinks can share it
     is_only_routed = spec.name in catalog.event_topics and spec.name not in catalog.plans()
     return replace(spec, accepts_any_partitions=True) if is_only_routed else spec
 
