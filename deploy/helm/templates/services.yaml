@@ -90,6 +90,7 @@ spec:
         bootstrapServers: {{ $.Values.settings.kafka.brokers | quote }}
         consumerGroup: {{ include "fluvial.group" $service | quote }}
         lagThreshold: {{ $own.autoscale.lag | toJson | quote }}
+        excludePersistentLag: "true" # after a resize, the group keeps offsets of topics that it no longer reads
       {{- with $own.autoscale.authentication }}
       authenticationRef: {name: {{ . }}}
       {{- end }}

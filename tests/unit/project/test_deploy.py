@@ -99,6 +99,7 @@ def test_chart_scales_up_to_the_number_of_partitions(tmp_path: Path) -> None:
     assert (scaled["minReplicaCount"], scaled["maxReplicaCount"]) == (2, 12)
     [trigger] = scaled["triggers"]
     assert (trigger["metadata"]["consumerGroup"], trigger["metadata"]["lagThreshold"]) == ("mine", "2000000")
+    assert trigger["metadata"]["excludePersistentLag"] == "true"
     assert trigger["authenticationRef"] == {"name": "kafka-login"}
 
 
