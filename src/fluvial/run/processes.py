@@ -132,7 +132,10 @@ class Supervisor:
             with other_end:
                 # In a session of its own, it gets no Ctrl-C from the terminal.
                 process = await asyncio.create_subprocess_exec(
-                    *self._command, stdin=other_end, env=os.environ | self._variables[number], start_new_session=True
+                    *self._command,
+                    stdin=other_end.fileno(),
+                    env=os.environ | self._variables[number],
+                    start_new_session=True,
                 )
             self._processes.append(process)
             log.info("process %d has the id %d", number, process.pid)
