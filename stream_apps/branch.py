@@ -29,6 +29,7 @@ class Branch:
         repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
         saved: the suspended branch of its last snapshot, to which it goes back if it fails.
         pause: its failure, until it has got past that.
+        moved: how many of its records are from the logs before a resize.
     """
 
     step: Step
@@ -42,6 +43,7 @@ class Branch:
     skipped: int = 0
     saved: "Branch | None" = None
     pause: Pause | None = None
+    moved: int = 0
 
     @property
     def is_suspended(self) -> bool:

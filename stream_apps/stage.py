@@ -405,6 +405,7 @@ class PartitionStage:
                     **outcomes,
                     "dead_lettered": branch.dead_lettered,
                     "skipped": branch.skipped,
+                    **({"moved": branch.moved} if branch.moved else {}),
                     **({} if branch.head.repairs is None else branch.head.repairs.counts),
                 }
         return ledger

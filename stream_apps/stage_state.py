@@ -41,6 +41,7 @@ class BranchCodec:
                 "records": branch.records,
                 "dead_lettered": branch.dead_lettered,
                 "skipped": branch.skipped,
+                **({"moved": branch.moved} if branch.moved else {}),
                 "owner": self._rebuilds.owner(operator.name),
                 "head": branch.step.name,
                 "arrays": operator.state(buffer),
@@ -99,6 +100,7 @@ class BranchCodec:
         branch.records = int(head["records"])
         branch.dead_lettered = int(head["dead_lettered"])
         branch.skipped = int(head["skipped"])
+        branch.moved = int(head.get("moved", 0))
         missing = []
         for follower in list(branch.followers):
             stored = components.get(follower.name)

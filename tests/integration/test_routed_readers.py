@@ -4,12 +4,20 @@ from contextlib import closing
 
 import pytest
 
+from fluvial.errors import DeletionError
+from fluvial.operations.erase import Erasure
+from fluvial.operations.erase.deletion import EventDeletion
+from fluvial.operations.erase.id_fields import ErasureError
 from fluvial.operations.monitoring.doctor import examine
 from fluvial.operations.monitoring.pipeline import PipelineObserver
+from fluvial.operations.monitoring.servers import kafka_status
 from fluvial.operations.stores.losses import find_losses
 from fluvial.run.following import require_stored
-from fluvial.serving.freshness import FreshnessObserver
+from fluvial.serving.freshness import FreshnessObserver, now_ms
+from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.transport.deployment import read_deployment
 from fluvial.transport.messages import write_records
+from support.deletions import select_events
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 
@@ -19,7 +27,10 @@ SQL = """
 CREATE TABLE orders (id BIGINT NOT NULL, customer VARCHAR NOT NULL, amount VARCHAR) WITH (key = 'customer', identity = 'id');
 CREATE MATERIALIZED VIEW total AS SELECT count(*) AS n FROM orders;
 """
-AMOUNTS = "CREATE MATERIALIZED VIEW amounts AS SELECT id, amount::INTEGER AS cents FROM orders;"
+AMOUNTS = """
+CREATE MATERIALIZED VIEW amounts AS SELECT id, amount::INTEGER AS cents FROM orders;
+CREATE MATERIALIZED VIEW greatest AS SELECT max(amount)::INTEGER AS cents FROM orders;
+"""
 
 
 def publish_orders(views: ViewDeployment, ids: range, amount: str = "1") -> None:
@@ -41,10 +52,10 @@ def test_commands_reach_routed_and_unrouted_records(cluster_settings, tmp_path):
         write_records(settings.kafka, topic, {"c5": b"no event"})
         assert count_orders(views) == 50
         views.catch_up()
-        assert [one.waiting_for for one in freshness.observe()] == [None, None]
+        assert [one.waiting_for for one in freshness.observe()] == [None] * 3
         require_stored(settings, views.catalog.tables.values())
         audit = run("audit", "--recompute").out
-        assert "51 rows of views are equal" in audit
+        assert "52 rows of views are equal" in audit
         assert "instead of the log" not in audit
 
         views.add_partition([topic])
@@ -60,14 +71,72 @@ def test_commands_reach_routed_and_unrouted_records(cluster_settings, tmp_path):
         assert run("sql", "DELETE FROM orders WHERE id IN (0, 50)").out == "2 rows deleted from orders\n"
 
         # The reports of these rows lack the customer.
-        publish_orders(views, range(61, 62), amount="erased text")
         publish_orders(views, range(62, 63), amount="other text")
+        publish_orders(views, range(61, 62), amount="erased text")
         assert f"{topic}.1.tasks" in run("erase", "--key", "customer=c1", "--yes").out
         assert views.read("total")["n"].to_pylist() == [count_orders(views)] == [53]
         assert "instead of the log" in run("audit", "total", "--recompute").out
         letters = run("dead-letters", "list", "--format", "json").out
         assert "other text" in letters
+        assert "all-views.1.shuffle" in letters
         assert "erased text" not in letters
         run("dead-letters", "discard", "--all", "--yes", "--reason", "known")
         assert "other text" not in run("dead-letters", "list", "--state", "open", "--format", "json").out
         assert [one for one in examine(settings, views.catalog) if one.level == "error"] == []
+
+
+def resize(views: ViewDeployment, tasks: int) -> None:
+    views.commands.environment = {**views.commands.environment, "FLUVIAL_WORKER__PARALLELISM": str(tasks)}
+    views.commands.run("apply", "--yes")
+    assert read_deployment(views.settings).division.tasks == tasks
+
+
+def test_readers_follow_resizes(cluster_settings, tmp_path):
+    def check(rows: int) -> None:
+        asked_ms = now_ms()
+        assert sum(partition.table.count_rows() for partition in reader.read().values()) == rows
+        until(lambda: freshness.observe() and not freshness.find_stale(["total"], asked_ms), 300)
+        assert views.read("total")["n"].to_pylist() == [rows]
+
+    def select_before_a_resize(tables, _):
+        selected = select_events(tables, "true")
+        resize(views, 3)
+        return selected
+
+    with (
+        deployed_views(cluster_settings, tmp_path, SQL) as views,
+        TableReader(views.settings, views.catalog, "orders") as reader,
+        closing(PipelineObserver(views.settings, views.catalog)) as observer,
+        views.commands.started("run", FLUVIAL_WORKER__CHECKPOINT_SECONDS="1"),
+    ):
+        run = views.commands.run
+        settings = views.settings
+        topic = views.catalog.tables["orders"].topic
+        freshness = FreshnessObserver(settings, views.catalog, views.catalog.views)
+        publish_orders(views, range(50))
+        check(50)
+        observer.observe()
+
+        # The events of both partitions meet in one task, with equal numbers.
+        resize(views, 1)
+        check(50)
+        publish_orders(views, range(45, 60))
+        assert run("sql", "DELETE FROM orders WHERE id IN (0, 50)").out == "2 rows deleted from orders\n"
+        check(58)
+
+        erasure = Erasure(settings, views.catalog, "customer", "c1")
+        erasure.find()
+        with pytest.raises(DeletionError, match="resize meanwhile, so nothing was deleted"):
+            EventDeletion(settings, views.catalog, "orders").run(select_before_a_resize)
+        with pytest.raises(ErasureError, match="has begun a resize"):
+            erasure.erase()
+        check(58)
+        assert count_orders(views, "customer = 'c1'") == 6
+        assert "files of table" not in run("erase", "--key", "customer=c1", "--yes").out
+        check(52)
+
+        assert "are equal" in run("audit", "--recompute").out
+        until(lambda: [table.rows for table in observer.observe().stored_tables] == [52], 120)
+        groups = [group.group for group in kafka_status(settings.kafka).groups if group.topic == topic]
+        assert groups == [f"{settings.worker.group}.router.{topic}.2.tasks"]
+        assert [one for one in examine(settings, views.catalog) if one.area in ("stores", "views", "partitions")] == []

@@ -28,14 +28,9 @@ PACK_SCHEMA: dict[str, Any] = {
 }
 
 
-def name_origin_topic(topic: str) -> str:
-    """Undo `Division.name_task_topic`. Other names stay."""
-    return _TASK_SUFFIX.sub("", topic)
-
-
 def is_task_topic(topic: str) -> bool:
     """Return whether a name is that of a task topic in any routed division."""
-    return name_origin_topic(topic) != topic
+    return _TASK_SUFFIX.search(topic) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,5 +72,5 @@ class Division:
 
 
 def remove_division_number(topic: str) -> str:
-    """Undo `Division.name_shuffle_topic`. The dead letters of views have that name, so that they outlive a resize."""
-    return re.sub(r"(fluvial\.[\w-]+)\.\d+(\.shuffle)$", r"\1\2", topic)
+    """Return the name of a task or shuffle topic in division 0. Its dead letters have that, so that they outlive a resize."""
+    return re.sub(r"(fluvial\.[\w-]+)\.\d+(\.shuffle)$", r"\1\2", _TASK_SUFFIX.sub("", topic))

@@ -10,7 +10,7 @@ import numpy as np
 
 from fluvial.errors import DeadLetterLimitError
 from fluvial.formats.columnar.records import I64, RecordColumns, RowError
-from fluvial.formats.division import name_origin_topic
+from fluvial.formats.division import remove_division_number
 from fluvial.transport.record_batches import all_headers
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def report_left_out_row(
     ``record`` is the topic, partition, offset and timestamp of the event, or of the refresh.
     """
     topic, partition, offset, timestamp = record
-    letter_topic = f"{name_origin_topic(topic)}.dead-letter"
+    letter_topic = f"{remove_division_number(topic)}.dead-letter"
     payload = json.dumps(values, ensure_ascii=False)
     message = name_pipelines(f"{reason}, for {payload}", [view])
     fields = {

@@ -52,7 +52,7 @@ from fluvial.stream_apps.views.erase.stored_rows import StoredRows, remove_forme
 from fluvial.stream_apps.views.erase.tables import SubjectView
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.saved.folder import list_saved_views
 from fluvial.transport.admin import KafkaAdmin
@@ -167,8 +167,8 @@ class ViewErasure:
         kafka = self._settings.kafka
         # Expressions can put the id into any column, and into the reports of their failures.
         topics = [topic for view in self._affected for topic in (view.result_topic, *_list_side_topics(view))]
-        # It also has the records of dropped views.
-        topics += [self._catalog.shuffle_topic] if self._marked else []
+        # It also has the records of dropped views. That of division 0 outlives a resize if other worker groups use it.
+        topics += [self._catalog.shuffle_topic, kafka.topic(SHARED_SHUFFLE_TOPIC)] if self._marked else []
         topics += [kafka.topic(ALERTS_TOPIC) for view in self._affected if view.declared.alert]
         positions = GroupProgress(kafka).positions(self._settings.worker.group, set(topics)) if topics else []
         used_topics = sorted({position.topic for position in positions if position.end})

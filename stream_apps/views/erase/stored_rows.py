@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fluvial.formats.avro.registry import Registry
+from fluvial.formats.division import remove_division_number
 from fluvial.operations.erase.remaining import UNTIL_APPLIED, UNTIL_DECLARED, UNTIL_INCLUDED, Remaining
 from fluvial.operations.erase.topics import Subject
 from fluvial.plan.graph import Catalog
@@ -75,7 +76,7 @@ class StoredRows:
         topic = checkpoints.place.topic
         for newest in checkpoints.complete()[:1]:
             if topic.endswith(seed_name("")):
-                self._seeded_topics.add(topic.partition("@")[0])
+                self._seeded_topics.add(remove_division_number(topic.partition("@")[0]))
                 continue
             for name, component in newest.manifest.values["components"].items():
                 self._components[name, topic].append(component)
@@ -117,8 +118,13 @@ class StoredRows:
         """Yield what remains of a marked table when it and some views have passed the mark."""
         if until := self.find_obstacle(table):
             yield Remaining(f"table {table.name}", until)
-        if table.task_topic in self._seeded_topics:
+        if table.topic in self._seeded_topics:
             yield Remaining(f"files of table {table.name} with which a rebuild begins", UNTIL_APPLIED)
+        if any(
+            name == TABLE_PREFIX + table.name and _is_of_other_division(topic, table)
+            for name, topic in self._components
+        ):
+            yield Remaining(f"files of table {table.name} from before a resize", UNTIL_APPLIED)
         awaited_names = {view.name for view in awaited_views}
         for (name, topic), components in self._components.items():
             is_view = any(SHARES in component or SOURCE_HISTORY in component for component in components)
@@ -153,17 +159,17 @@ class StoredRows:
 
     def list_undeclared(self) -> list[Remaining]:
         """Return the stored tables with the field that no worker reads any more."""
-        declared = {
-            (TABLE_PREFIX + table.name, topic)
-            for table in self._catalog.tables.values()
-            for topic in (table.topic, table.task_topic)
-        }
+        declared = {(TABLE_PREFIX + table.name, table.topic) for table in self._catalog.tables.values()}
         return [
             Remaining(f"table {name.removeprefix(TABLE_PREFIX)}, which is not declared", UNTIL_DECLARED)
             for (name, topic), components in self._components.items()
-            if name.startswith(TABLE_PREFIX) and (name, topic) not in declared
+            if name.startswith(TABLE_PREFIX) and (name, remove_division_number(topic)) not in declared
             if any(self._field in component["history"]["types"] for component in components)
         ]
+
+
+def _is_of_other_division(topic: str, table: SqlTable) -> bool:
+    return topic != table.task_topic and remove_division_number(topic) == table.topic
 
 
 def _count_matches(table: "StoredTable", mark: ErasureMark) -> int:

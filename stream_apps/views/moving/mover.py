@@ -264,6 +264,7 @@ def _add_counts(source: PartitionStage, heir: PartitionStage) -> None:
     for branch in heir.branches:
         former = former_branches[branch.head.name]
         branch.records += former.records
+        branch.moved += former.records
         branch.dead_lettered += former.dead_lettered
         branch.skipped += former.skipped
         if isinstance(branch.head, ViewOperator) and isinstance(former.head, ViewOperator):

@@ -62,6 +62,8 @@ class LedgerLine:
     forgets_until: int = 0
     # Of a view: the rows and groups that it leaves out because they exceed a limit.
     oversized: int = 0
+    # The records of former tasks, whose counts it has taken over in a resize. They are not in its log.
+    moved: int = 0
 
     @property
     def adds_up(self) -> bool:
@@ -194,7 +196,7 @@ def check_account(
     problems += _check_side_topic(late, ledger.late, "late events")
     # A dead letter cannot be traced to its task without the pack.
     problems += _check_side_topic(
-        replace(dead, cut=True) if log.uncountable else dead, ledger.dead_lettered, "dead letters"
+        replace(dead, cut=True) if log.uncountable or ledger.moved else dead, ledger.dead_lettered, "dead letters"
     )
     notes = []
     if log.begin and log.covered >= log.begin:
@@ -204,6 +206,8 @@ def check_account(
     if log.seeded:
         origin = "after" if ledger.topic.endswith(SHUFFLE_SUFFIX) else "with the stored table, instead of"
         notes.append(f"{ledger.pipeline} has begun {origin} {log.seeded:,} records of the log")
+    if ledger.moved:
+        notes.append(f"{ledger.pipeline} has read {ledger.moved:,} of its records before a resize")
     if ledger.skipped:
         notes.append(f"{ledger.skipped:,} offsets were deleted before they were read, and skipped as configured")
     notes.extend(f"{kept.topic} has lost its oldest records to retention" for kept in (late, dead) if kept.cut)
@@ -226,7 +230,7 @@ def _check_log(ledger: LedgerLine, log: LogAccount) -> Iterable[str]:
         return
     if log.covered < log.begin:
         yield f"{log.begin - log.covered:,} offsets were deleted from the log before they were read"
-    counted = ledger.records + log.seeded
+    counted = ledger.records - ledger.moved + log.seeded
     uncountable = min(log.begin, log.covered) if log.uncountable is None else log.uncountable
     if counted < log.present:
         yield f"{log.present - counted:,} of the log's {log.present:,} records were not counted"

@@ -10,7 +10,7 @@ from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.errors import FluvialError, SchemaError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import DatumReader, load_schema
-from fluvial.formats.division import name_origin_topic
+from fluvial.formats.division import remove_division_number
 from fluvial.formats.versions import DEAD_LETTER_MARK
 from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.plan.graph import DEAD_LETTER
@@ -103,7 +103,7 @@ class StoredDeadLetter:
     def cause(self) -> str:
         """The error message without record and topic."""
         text = self.error_message.removeprefix(f"cannot {'compute' if self.is_report else self.stage} {self.record}: ")
-        return text.removesuffix(f"; kept in {name_origin_topic(self.record.topic)}{SUFFIX}")
+        return text.removesuffix(f"; kept in {remove_division_number(self.record.topic)}{SUFFIX}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,7 +318,7 @@ class DeadLetterLog:
         known = self._admin.metadata().topics
         own = [name for name in sorted(known) if name.startswith(self._kafka.topic_prefix) and name.endswith(SUFFIX)]
         counts = {name.removesuffix(SUFFIX): len(known[name].partitions) for name in own}
-        names = [name_origin_topic(self._kafka.topic(n.removesuffix(SUFFIX))) for n in only]
+        names = [remove_division_number(self._kafka.topic(n.removesuffix(SUFFIX))) for n in only]
         for name in names:
             if name not in counts:
                 hint = f"topics with dead letters: {', '.join(counts)}" if counts else "run `fluvial init`"
@@ -381,7 +381,9 @@ class DeadLetterLog:
         names = set(topics)
         handled = ControlTopic[Any](self._kafka, self._kafka.topic(HANDLED_DEAD_LETTERS_TOPIC), mark_value, parse_mark)
         marks = ((record_of_key(key.encode()), mark) for key, mark in handled.read_all())
-        return {record: mark for record, mark in marks if record and mark and name_origin_topic(record.topic) in names}
+        return {
+            record: mark for record, mark in marks if record and mark and remove_division_number(record.topic) in names
+        }
 
     def _parse_letter(self, record: PlainRecord, location: str) -> StoredDeadLetter | None:
         if record.value is None:

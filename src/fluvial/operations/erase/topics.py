@@ -26,7 +26,7 @@ from fluvial.formats.columnar.records import (
     StringLists,
     take,
 )
-from fluvial.formats.division import name_origin_topic
+from fluvial.formats.division import remove_division_number
 from fluvial.plan.graph import Catalog
 from fluvial.plan.results import ResultTable
 from fluvial.producers.convert.privacy import DELETIONS
@@ -167,9 +167,8 @@ def searched_topics(catalog: Catalog, field: str, column_types: Mapping[str, str
 
 
 def list_report_topics(view: PlannedView) -> list[str]:
-    """Return the dead-letter topics in which a view reports the rows that it leaves out. Tasks use that of their table."""
-    topics = view.topics | {name: table.topic for name, table in view.tables.items()}
-    return [topic + DEAD_LETTER_SUFFIX for topic in topics.values()]
+    """Return the dead-letter topics in which a view reports the rows that it leaves out."""
+    return [remove_division_number(topic) + DEAD_LETTER_SUFFIX for topic in view.topics.values()]
 
 
 def _with_field(schema: Mapping[str, Any], name: str, sql_type: str) -> Mapping[str, Any]:
@@ -290,7 +289,7 @@ class RecordMatcher:
         payloads = letters.spans("payload").take(np.flatnonzero(matches)).tolist()
         matches[np.flatnonzero(matches)] = [self._subject.owns_report(payload or b"") for payload in payloads]
         for (topic, partition), offsets in self._event_offsets.items():
-            if name_origin_topic(topic) + DEAD_LETTER_SUFFIX == self.topic.name:
+            if remove_division_number(topic) + DEAD_LETTER_SUFFIX == self.topic.name:
                 is_in_partition = letters.longs("partition").values == partition
                 is_in_partition &= has_id(letters.spans("topic"), [topic.encode()])
                 matches |= is_in_partition & np.isin(letters.longs("offset").values, offsets)

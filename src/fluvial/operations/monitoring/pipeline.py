@@ -17,6 +17,7 @@ from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError, TransportError
+from fluvial.formats.division import remove_division_number
 from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.operations.audit.ledger import LedgerLine
 from fluvial.operations.monitoring.paused_views import PausedView, find_paused_views
@@ -369,7 +370,7 @@ class PipelineObserver:
             for topic in view.topics.values()
         )
         self._checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
-        origin_topics = dict.fromkeys(plan.origin_topic for plan in self._plans.values())
+        origin_topics = dict.fromkeys(map(remove_division_number, self._plans))
         own_topics = {*self._plans, *origin_topics, *(w.result_topic for w in self._routes)}
         own_topics |= {f"{t}{suffix}" for t in own_topics for suffix in (".late", ".dead-letter")}
         self._roles: dict[str, str] = {

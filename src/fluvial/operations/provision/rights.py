@@ -127,8 +127,6 @@ def _list_division_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple
             routing,
         ),
         "sink": (prefixed(tasks + shuffles, "Describe"),),
-        "archive": (prefixed(shuffles, "Read"),),
-        "dead-letters": (prefixed(shuffles, "Read", "DescribeConfigs"),),
         "erase": (*observing, prefixed(tasks, "Write"), routing),
     }
 
