@@ -41,8 +41,10 @@ from fluvial.stream_apps.views.rebuild.deletions import require_no_new_deletions
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
 from fluvial.stream_apps.views.rebuild.frozen_seeds import FrozenSeeds
-from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
-from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows, continue_partition
+from fluvial.stream_apps.views.rebuild.routed_inputs import choose_inputs_class
+from fluvial.stream_apps.views.rebuild.routed_rows import RoutedRows, choose_rows_class
+from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
+from fluvial.stream_apps.views.rebuild.table_rows import LogListener, continue_partition
 from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
@@ -128,11 +130,15 @@ class _PlanSeeding:
             topic = step.table.task_topic
             checkpoints = FormerCheckpoints(self.settings, self.recorded)
             former = FormerTable(checkpoints, catalog.plans()[topic], step, self.registry, recipe.restored)
-            if recipe.log in ("truncated", "recreated"):
+            if not recipe.keeps_rows:
+                former.discard_rows()
+            if recipe.log in ("truncated", "recreated") or recipe.has_lost_task_log:
                 former.prefer_newer_lists()
             former.prefer_replayed(recipe.replayed)
             last_rebuild = former.last_rebuild
-            inputs = TableInputs(self.settings, self.registry, catalog.schema_of(topic), former, last_rebuild, recipe)
+            inputs = choose_inputs_class(step.table)(
+                self.settings, self.registry, catalog.schema_of(topic), former, last_rebuild, recipe
+            )
             seeding = TableSeeding(catalog, plan.deployment, inputs, running, self.report)
             for name, seeded in seeding.store(number).items():
                 tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].tables)
@@ -223,10 +229,13 @@ class TableSeeding:
         self._topic = topic = self._step.table.task_topic
         self._plan = catalog.plans()[topic]
         self._partition_count = len(self._former.log.end_offsets)
-        if self._recipe.log == "copied":
+        self._gets_new_log = self._recipe.log == "copied" and not self._plan.is_routed
+        if self._gets_new_log:
             specs = topic_specs(catalog, settings.kafka, settings.worker.group)
             self._partition_count = next(spec.partitions for spec in specs if spec.name == topic)
-        self._rows = TableRows(inputs, self._plan, deployment.generation(self._step.name), report)
+        self._rows = choose_rows_class(self._step.table)(
+            inputs, self._plan, deployment.generation(self._step.name), report
+        )
         self._factory = StageFactory(
             settings.worker,
             {},
@@ -241,24 +250,27 @@ class TableSeeding:
     def store(self, number: int) -> dict[str, RebuildInput]:
         """Store the seeds under a number. Return the input of each rebuild that begins with them."""
         recipe = self._recipe
-        if self._inputs.skipped_records and not (recipe.accepts_losses and recipe.is_rebuilt):
+        has_new_gap = self._inputs.skipped_records and not recipe.accepts_losses
+        if has_new_gap or (not recipe.is_rebuilt and self._inputs.find_obstacle()):
             raise ChangeError(f"Kafka has deleted records of {self._topic} since the plan was made", hint=APPLY_HINT)
-        partitions = list(map(self._fill, self._inputs.partitions))
-        if recipe.redistributes or recipe.log != "same":
+        partitions = self._rows.fill_all(self._listen)
+        if isinstance(self._rows, RoutedRows) and recipe.is_rebuilt:
+            partitions = self._hand_over(self._rows, partitions)
+        elif recipe.redistributes or recipe.log != "same":
             partitions = self._renumber(partitions)
         else:
             self._require_planned([partition.table for partition in partitions])
         self.partitions = partitions
         self.expired.horizon_ms = max((one.table.history.horizon_ms for one in partitions), default=0)
         forks = {view.name: self._inputs.choose_forks(view) for view in recipe.views}
-        shape = TopicShape("" if recipe.log == "copied" else self._former.log.topic_id, self._partition_count)
+        shape = TopicShape("" if self._gets_new_log else self._former.log.topic_id, self._partition_count)
         stages = (self._begin_views(partition, forks) for partition in partitions)
         offsets = _write_seeds(self._settings, number, shape, stages)
         self._report(ProgressStep(self._step.name, "ready: the workers can begin with its rows"))
         names = [*forks, *([self._step.name] if recipe.is_recorded else [])]
         ends = self._former.log.end_offsets
         return {
-            name: RebuildInput(self._topic, () if recipe.log == "copied" else tuple(offsets[name]), ends, number)
+            name: RebuildInput(self._topic, () if self._gets_new_log else tuple(offsets[name]), ends, number)
             for name in names
         }
 
@@ -278,20 +290,23 @@ class TableSeeding:
 
     # --- the rows
 
-    def _fill(self, source: PartitionInput) -> TablePartition:
-        former = source.former
+    def _listen(self, former: FormerPartition) -> LogListener:
         read_offset = max(former.next_offset, self._former.find_read_offset(former.number))
         if self._former.is_undone:  # the undone declaration may have accepted them
             read_offset = former.next_offset
-        listener = LogListener(self._frozen.observe(former), partial(self._publish_letters, read_offset))
-        return self._rows.fill(source, listener)
+        read_offsets = {former.number: read_offset}
+        if self._plan.is_routed:
+            read_offsets = dict(enumerate(former.history.origin_offsets))
+        return LogListener(self._frozen.observe(former), partial(self._publish_letters, read_offsets))
 
     def _read_again(self, partition: TablePartition, end: int, observe: ObserveUpdate) -> None:
         self._rows.read_log(partition, end, LogListener(observe))
 
-    async def _publish_letters(self, read_offset: int, letters: Sequence[DeadLetter]) -> None:
+    async def _publish_letters(self, read_offsets: Mapping[int, int], letters: Sequence[DeadLetter]) -> None:
         """Publish those of the records that no worker has read."""
-        new_letters = [letter for letter in letters if letter.fields["offset"] >= read_offset]
+        new_letters = [
+            letter for letter in letters if letter.fields["offset"] >= read_offsets.get(letter.fields["partition"], 0)
+        ]
         if not new_letters:
             return
         plan = replace(self._plan, steps=(self._step,))
@@ -321,13 +336,42 @@ class TableSeeding:
                 table.history = table.history.on_new_log(table.number_at(former.next_offset))
             sources[0].history = sources[0].history.with_missing(self._inputs.skipped_records)
             return [TablePartition(table, self._find_next_offset(table.partition, partitions)) for table in sources]
-        if self._recipe.kept_until_ms is not None:
-            for table in sources:
-                rewriting.drop_events_after(table, self._recipe.kept_until_ms)
+        self._drop_copied_events(sources)
         targets, choose = self._rows.redistribute(sources, self._partition_count)
         self._require_planned(targets)
         self._frozen.move(targets, choose)
         return [TablePartition(table, self._find_next_offset(table.partition, partitions)) for table in targets]
+
+    def _drop_copied_events(self, tables: Sequence[StoredTable]) -> None:
+        if self._recipe.kept_until_ms is not None:
+            for table in tables:
+                rewriting.drop_events_after(table, self._recipe.kept_until_ms)
+
+    def _hand_over(self, rows: RoutedRows, partitions: Sequence[TablePartition]) -> list[TablePartition]:
+        """Like `_renumber`, for the tasks of a routed table. Their events keep their ids unless they move."""
+        tables = [partition.table for partition in partitions]
+        origin_offsets = self._choose_origin_offsets(tables)
+        self._drop_copied_events(tables)
+        if self._recipe.redistributes:
+            tables, choose = rows.redistribute(tables, self._partition_count)
+            self._require_planned(tables)
+            self._frozen.move(tables, choose)
+        else:
+            self._require_planned(tables)
+        return rows.hand_over(partitions, tables, origin_offsets)
+
+    def _choose_origin_offsets(self, tables: Sequence[StoredTable]) -> Sequence[int]:
+        """Like `_find_next_offset`. The marks of deletions are not in that topic, so its old records would undo these."""
+        log = self._former.origin_log
+        fate = self._recipe.log
+        if fate == "copied":
+            return (0,)
+        if fate == "recreated":
+            return log.first_offsets
+        if fate == "truncated" and self._step.table.identity and not any(table.history.deletions for table in tables):
+            bounds = enumerate(zip(log.first_offsets, log.end_offsets, strict=True))
+            return [max(first, min(end, self._skip_erased_records(number))) for number, (first, end) in bounds]
+        return log.end_offsets
 
     def _find_next_offset(self, number: int, former: Sequence[TablePartition]) -> int:
         log = self._former.log
@@ -348,9 +392,9 @@ class TableSeeding:
         erased_ms = read_folder_erasure(open_storage(self._settings, admin))
         if not erased_ms:
             return 0
-        place = (self._topic, number)
+        place = (self._step.table.topic, number)
         later_record = admin.first_since({place: erased_ms}).get(place)
-        return later_record[0] if later_record else self._former.log.end_offsets[number]
+        return later_record[0] if later_record else self._former.origin_log.end_offsets[number]
 
     # --- the seeds
 

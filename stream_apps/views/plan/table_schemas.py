@@ -39,6 +39,7 @@ _SQL_TYPES = {
 }
 _TIME_TYPES = {"timestamp": TIMESTAMPTZ, "local-timestamp": "TIMESTAMP", "time": "TIME"}
 _PER_SECOND = {"millis": 1_000, "micros": 1_000_000, "nanos": 1_000_000_000}
+NARROW_INTEGERS = ("TINYINT", "SMALLINT", "INTEGER", "UTINYINT", "USMALLINT", "UINTEGER")
 
 
 def table_schema(table: SqlTable) -> dict[str, Any]:
@@ -142,6 +143,18 @@ def find_event_time(table: SqlTable) -> str | None:
     """
     times = (column.name for column in table.columns if column.name == table.time and column.type in TIMESTAMPS)
     return None if table.primary_key else next(times, None)
+
+
+def describe_routing(table: SqlTable) -> dict[str, str]:
+    """Return all that decides the task of a record: the columns of its record key, and their types. Integers hash alike."""
+    types = {column.name: _describe_hashed_type(column) for column in table.columns}
+    return {name: types[name] for name in list_record_key_columns(table)}
+
+
+def _describe_hashed_type(column: SqlColumn) -> str:
+    if column.type in NARROW_INTEGERS:
+        return "BIGINT"
+    return column.type if column.time_digits is None else f"{column.type}({column.time_digits})"
 
 
 def list_record_key_columns(table: SqlTable) -> list[str]:

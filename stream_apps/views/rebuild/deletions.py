@@ -27,9 +27,10 @@ def require_no_new_deletions(inputs: TableInputs) -> None:
     """Raise a `ChangeError` if a deletion has arrived while rows were moved or converted: it may not find them. Blocking."""
     recipe = inputs.recipe
     table = recipe.step.table
-    if recipe.log != "same" or not (recipe.redistributes or recipe.converts):
+    is_routed_again = table.division.is_routed and recipe.is_rebuilt
+    if recipe.log != "same" or not (recipe.redistributes or recipe.converts or is_routed_again):
         return
-    ends = read_logs(inputs.settings, [table.topic])[table.topic].end_offsets
+    ends = read_logs(inputs.settings, [table.task_topic])[table.task_topic].end_offsets
 
     async def has_deletion(number: int, first: int) -> bool:
         batches = inputs.read(number, first, ends[number])

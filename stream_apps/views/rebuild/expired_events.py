@@ -145,6 +145,8 @@ class ExpiredEvents:
         count = self._former.partition_count
         if not self._horizons or not 0 < len(self._former.log.end_offsets) < count:
             return ""
+        if self._recipe.step.table.division.is_routed:
+            return f"at least the former {count} tasks. First run `fluvial apply` with worker.parallelism={count}"
         return f"the former {count} partitions of topic {self._recipe.step.table.topic}. Add them with Kafka's tools"
 
     def _list_candidates(self) -> Iterator[FrozenSource]:

@@ -126,6 +126,7 @@ class FormerTable:
     Attributes:
         snapshots: those with the table's own state, by partition.
         is_out_of_reach: whether one of them is not among the checkpoints and seeds of this ``worker.generation``.
+        origin_log: the table's own topic. Unless it is routed, that is its ``log``.
         restored: the rows that take the place of the present ones.
         is_undone: whether these return it to a snapshot.
     """
@@ -150,6 +151,9 @@ class FormerTable:
         self.snapshots = {} if restored else checkpoints.load_component(plan.topic, step.name)
         # After the checkpoints, so that none of them covers more than the log has.
         self.log = read_logs(settings, [plan.topic]).get(plan.topic, Log())
+        self.origin_log = self.log
+        if plan.is_routed:
+            self.origin_log = read_logs(settings, [step.table.topic]).get(step.table.topic, Log())
         if restored is None:
             self._add_listed_partitions()
         else:
@@ -202,6 +206,42 @@ class FormerTable:
         return bool(ids) and (ids != {self.log.topic_id} or not self.log.end_offsets)
 
     @property
+    def has_other_origin(self) -> bool:
+        """The same for the own topic of a routed table."""
+        log = self.origin_log
+        histories = [partition.history for partition in self.partitions]
+        if not log.end_offsets:
+            return any(history.origin_offsets for history in histories)
+        return any(history.origin_id not in ("", log.topic_id) for history in histories)
+
+    @property
+    def was_unrouted(self) -> bool:
+        """Whether a routed table gets rows that were stored in division 0."""
+        histories = [TableHistory.from_json(component["history"]) for component in self.own_components]
+        has_origin_offsets = any(history.origin_offsets for history in histories)
+        has_rows = any(history.periods for history in histories)
+        return self._plan.is_routed and self.has_other_topic and has_rows and not has_origin_offsets
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a rebuild has followed its rows."""
+        generation = self._checkpoints.deployment.generation(self.step.name)
+        return self.restored is not None and any(one["generation"] < generation for one in self.own_components)
+
+    @property
+    def keyed_table(self) -> SqlTable:
+        """The former declaration, with the record key by which its rows are divided."""
+        table = self.edit.former
+        if "record key" not in self.description:
+            return table
+        name = self.description["record key"][1:-1]
+        return replace(table, key=next((column.name for column in table.columns if name in column.names), None))
+
+    def discard_rows(self) -> None:
+        """Let it begin empty. Call it before anything else."""
+        self.snapshots = {}
+
+    @property
     def partition_count(self) -> int:
         """Among how many partitions its rows are distributed."""
         present = len(self.log.end_offsets)
@@ -243,7 +283,23 @@ class FormerTable:
             if own is None or not self.has_other_topic:
                 own = begin_table(self._list_sources(number), own)
             partitions.append(FormerPartition(number, own))
-        return partitions
+        return self._add_origin_offsets(partitions) if self.was_unrouted else partitions
+
+    def _add_origin_offsets(self, partitions: Sequence[FormerPartition]) -> list[FormerPartition]:
+        """Return the partitions of division 0 as tasks."""
+        origin_offsets = tuple(one.next_offset if one.number in self.snapshots else 0 for one in partitions)
+        tasks = []
+        for partition in partitions:
+            # Its numbers go on from its offset, although that now counts packs.
+            shift = partition.next_offset - (partition.next_offset << self.step.table.division.slot_bits)
+            history = replace(
+                partition.history,
+                event_base=partition.history.event_base + shift,
+                origin_offsets=origin_offsets,
+                origin_id=self._shapes[0].get("topic_id", ""),
+            )
+            tasks.append(replace(partition, component={**partition.component, "history": history.to_json()}))
+        return tasks
 
     def list_forks(self, view: str) -> list[FormerPartition]:
         """Return the rows that a view has of its own, where the log is shortened but continues them."""
@@ -285,6 +341,8 @@ class FormerTable:
         """Return the rows of a partition without converting them, by default under the present declaration."""
         table = open_table(declared or self.step.table, self.workspace, partition.number)
         table.restore(partition.component["arrays"])
+        if self.was_unrouted:
+            table.history = replace(partition.history, types=table.history.types)
         return table
 
     def open_unedited(self, partition: FormerPartition) -> StoredTable:
@@ -296,7 +354,7 @@ class FormerTable:
     def _add_listed_partitions(self) -> None:
         deployment = self._checkpoints.deployment
         generation = deployment.recorded_generation + deployment.raised_by(self.step.name)
-        count = max(len(self.log.end_offsets), self._checkpoints.settings.kafka.partitions)
+        count = max(len(self.log.end_offsets), self._checkpoints.settings.kafka.partitions, deployment.division.tasks)
         number = 0
         while number < max((one.get("partitions", count) for one in self.snapshots.values()), default=count):
             if number not in self.snapshots:
@@ -320,6 +378,8 @@ class FormerTable:
         )
 
     def _load_copies(self, number: int) -> Snapshot | None:
+        if self._plan.is_routed:  # 0.3 had no routers
+            return None
         if self.restored or self._checkpoints.deployment.raised_by(self.step.name):
             return None  # they may be of a table that was replaced or dropped
         manifests = self._checkpoints.list_manifests(self._plan.topic)

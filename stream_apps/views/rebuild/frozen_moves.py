@@ -12,6 +12,7 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.frozen_states import rank_completeness
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
+from fluvial.stream_apps.views.nodes.homes import Homes
 from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
 from fluvial.stream_apps.views.plan.nodes import ID, SCOPE
@@ -25,6 +26,11 @@ _FIRST_EXPIRED_ID = -(3 << 61)
 _NO_SCOPES = np.zeros(0, np.int64)
 
 
+def open_frozen_state(step: FirstStep, workspace: Workspace, table: StoredTable) -> FrozenState:
+    """Return the empty state of a step, for a view that begins with a partition of a table."""
+    return FrozenState(step, workspace, table.partition, Homes() if table.declared.division.is_routed else None)
+
+
 class FrozenMove:
     """Fills a new state for each of some tables.
 
@@ -36,7 +42,7 @@ class FrozenMove:
     def __init__(
         self, step: FirstStep, workspace: Workspace, tables: Sequence[StoredTable], choose: ChoosePartitions
     ) -> None:
-        self.states = [FrozenState(step, workspace, table.partition) for table in tables]
+        self.states = [open_frozen_state(step, workspace, table) for table in tables]
         self.split_scopes = 0
         self._step = step
         self._table = tables[0]

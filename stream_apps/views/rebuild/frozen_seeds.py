@@ -14,7 +14,7 @@ from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
 from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
-from fluvial.stream_apps.views.rebuild.frozen_moves import FrozenMove
+from fluvial.stream_apps.views.rebuild.frozen_moves import FrozenMove, open_frozen_state
 from fluvial.stream_apps.views.rebuild.rewriting import ChoosePartitions
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate
@@ -43,7 +43,7 @@ class FrozenSeeds:
 
     def _load(self, step: FirstStep, former: FormerPartition) -> FrozenState:
         table = open_table(self._recipe.step.table, self._workspace, former.number)
-        state = FrozenState(step, self._workspace, former.number)
+        state = open_frozen_state(step, self._workspace, table)
         if not former.history.horizon_ms:
             return state
         source, component = self._expired.load_source(step, former.number)

@@ -335,10 +335,12 @@ class ViewPlanner:
         return max(self._generation, max(used) + 1)
 
     def _find_gaps(self, damage: Damage, tables: "Sequence[TablePlanner]") -> Iterator[AcceptedLoss]:
-        has_input = any(table.has_rows or any(table.plan_input().end_offsets) for table in tables)
+        has_input = any(
+            table.has_rows or any(self._deployed.log(table.step.table.topic).end_offsets) for table in tables
+        )
         for table in tables:
             topic = table.step.table.topic
-            if (table.step.table.task_topic in damage.emptied and not table.has_state) or (
+            if (topic in damage.emptied and not table.has_state) or (
                 self._generation_of_rows is not None and not has_input
             ):
                 yield AcceptedLoss(

@@ -25,7 +25,7 @@ from fluvial.stream_apps.views.rebuild.edits.conversion import RowConversion
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import positions_of
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.tables.events import FIRST_RENUMBERED_OFFSET, offset_of_event
+from fluvial.stream_apps.views.tables.events import FIRST_RENUMBERED_OFFSET, EventTable, offset_of_event
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, StoredTable, match_names
 from fluvial.transport.partitioner import partition_for
@@ -51,6 +51,13 @@ class TableWriter:
         if len(rows):
             self.table.apply(match_names(rows, self._schema), offsets)
 
+    def copy_events(self, events: pa.Table) -> None:
+        """Add events with their ids. After a resize, those of several former partitions have equal numbers."""
+        if isinstance(self.table, EventTable):
+            self.table.add_with_ids(match_names(events, self._schema), numbers_of(events, ID))
+        else:
+            self.add(events)
+
 
 def copy_events_before(parts: Iterable[pa.Table], target: StoredTable, first: int, end: int) -> int:
     """Copy the events that the records from offset ``first`` to ``end`` do not replace. Return where to read these.
@@ -60,16 +67,17 @@ def copy_events_before(parts: Iterable[pa.Table], target: StoredTable, first: in
     writer = TableWriter(target)
     last_offset = 0
     for events in parts:
-        offsets = offset_of_event(numbers_of(events, ID))
-        count = int(offsets.searchsorted(first))
-        writer.add(events[:count], offsets[:count])
+        numbers = offset_of_event(numbers_of(events, ID))
+        count = int(numbers.searchsorted(target.number_at(first)))
         if count:
-            last_offset = int(offsets[count - 1])
+            writer.copy_events(events[:count])
+            last_offset = target.offset_of(int(numbers[count - 1]))
         if count < len(events):
-            end = int(offsets[count])
+            end = target.offset_of(int(numbers[count]))
             break
     _shorten_periods(target)
-    return max(first, end) if last_offset < 0 and first else first
+    may_have_renumbered = last_offset < 0 and first and not target.declared.division.is_routed
+    return max(first, end) if may_have_renumbered else first
 
 
 def copy_versions(source: StoredTable, target: StoredTable) -> None:

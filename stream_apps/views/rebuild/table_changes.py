@@ -22,6 +22,8 @@ class TableRecipe:
         is_recorded: whether the table has a new `Rebuild`, so that workers take it from the seeds too.
         is_rebuilt: whether that has a new generation. Only then may its rows differ from the stored ones.
         rereads: whether the records that log and archive have replace the rows that follow from them.
+        keeps_rows: False if only a new copy counts. A routed table needs seeds even then.
+        has_lost_task_log: whether its task topic has lost its newest records, even if it has grown again.
         redistributes: whether rows move to the partitions of their record keys.
         kept_until_ms: later events are dropped, because a new copy has them.
         accepts_losses: the user has given ``--incomplete``.
@@ -39,6 +41,8 @@ class TableRecipe:
     is_rebuilt: bool = False
     log: LogFate = "same"
     rereads: bool = False
+    keeps_rows: bool = True
+    has_lost_task_log: bool = False
     redistributes: bool = False
     kept_until_ms: int | None = None
     accepts_losses: bool = False

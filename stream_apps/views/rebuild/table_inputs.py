@@ -10,6 +10,7 @@ from typing import Any
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.columnar.records import RecordColumns, before_offset
 from fluvial.settings import Settings
+from fluvial.storage.log.bounds import Log
 from fluvial.storage.log.sources import ArchiveSource, TopicSource, archived_ranges
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition, FormerTable
@@ -44,12 +45,19 @@ class TableInputs:
         """Whether the offsets of the stored rows are those of the present log."""
         return self.recipe.log in ("same", "copied") and not self.former.has_other_topic
 
+    @property
+    def has_former_origin(self) -> bool:
+        """The same for the table's own topic. Only a routed table has another log."""
+        return self.has_former_log
+
     @cached_property
     def available_offsets(self) -> list[int]:
         """The first offset of each partition that the log or the archive has."""
-        log = self.former.log
+        return self._find_available_offsets(self.former.log)
+
+    def _find_available_offsets(self, log: Log) -> list[int]:
         archive = self.settings.worker.archive
-        uses_archive = archive and self.recipe.is_rebuilt and self.has_former_log and any(log.first_offsets)
+        uses_archive = archive and self.recipe.is_rebuilt and self.has_former_origin and any(log.first_offsets)
         archived = archived_ranges(str(archive), self.recipe.step.table.topic, log) if uses_archive else {}
         return [archived[number][0] if number in archived else first for number, first in enumerate(log.first_offsets)]
 
@@ -69,10 +77,13 @@ class TableInputs:
 
     def find_lacks(self, view: PlannedView | None = None) -> TableLacks:
         """Return what the table lacks afterwards, or the rows with which a view begins."""
+        of_new_log = TableHistory(missing_records=0 if self.has_former_log else self.skipped_records)
+        return self._find_lacks([*self._list_histories(view), of_new_log])
+
+    def _list_histories(self, view: PlannedView | None) -> list[TableHistory]:
         histories = {one.former.number: one.history for one in self.partitions}
         histories |= {number: fork.history for number, fork in self.choose_forks(view).items()} if view else {}
-        of_new_log = TableHistory(missing_records=0 if self.has_former_log else self.skipped_records)
-        return self._find_lacks([*histories.values(), of_new_log])
+        return list(histories.values())
 
     def choose_forks(self, view: PlannedView) -> dict[int, FormerPartition]:
         """Return a view's own rows, for the partitions in which these lack less than the table's."""
@@ -94,18 +105,24 @@ class TableInputs:
         forks = self.former.list_forks(view.name)
         return {fork.number: fork for fork in forks if count_lacks(fork.history) < of_table[fork.number]}
 
-    async def read(self, number: int, first: int, end: int) -> AsyncGenerator[RecordColumns, None]:
-        """Yield records of a partition; those that Kafka has deleted from the archive. The first batch may begin earlier."""
+    def find_obstacle(self) -> str:
+        """Return why workers cannot continue the table, if they cannot."""
         topic = self.recipe.step.table.topic
-        log_start = min(max(self.former.log.first_offsets[number], first), end)
-        if first < log_start:
-            archive = ArchiveSource(str(self.settings.worker.archive), topic)
-            async for batch in archive.read({number: (first, log_start)}):
-                yield before_offset(batch.columns(), log_start)
-        if log_start < end:
-            async with TopicSource(self.settings.kafka, topic) as source:
-                async for batch in source.read({number: (log_start, end)}):
-                    yield before_offset(batch.columns(), end)
+        return f"Kafka has deleted records of {topic} that it has not stored" if self.skipped_records else ""
+
+    def may_miss_deletions(self) -> bool:
+        """Return whether the mark of a deletion may be gone, although the records around it are not."""
+        return False
+
+    def list_origin_starts(self) -> list[int] | None:
+        """Return from which offsets the table's own topic is read, if it continues the stored rows."""
+        return [one.first_offset for one in self.partitions] if self.has_former_log else None
+
+    def read(self, number: int, first: int, end: int) -> AsyncGenerator[RecordColumns, None]:
+        """Yield the records of a partition; see `read_with_archive`."""
+        return read_with_archive(
+            self.settings, self.recipe.step.table.task_topic, self.former.log, number, (first, end)
+        )
 
     def skip_deletions(self, former: FormerPartition, first: int) -> int:
         """Return the first offset at or after another from which the records bring no deleted event back."""
@@ -135,13 +152,16 @@ class TableInputs:
             return PartitionInput(former, first, history.with_missing(first - former.next_offset))
         has_rows_of_lost_log = bool(self.last_rebuild.keeps_below)
         if not first and not has_rows_of_lost_log:
-            return PartitionInput(former, 0, TableHistory(horizon_ms=history.horizon_ms))
-        first_ms = asyncio.run(self._read_first_timestamp(former.number, first, former.next_offset))
-        later_periods = [period for period in history.periods[1:] if (period.first_ms or 0) < first_ms]
-        history = replace(history, periods=(*history.periods[:1], *later_periods))
+            return PartitionInput(former, 0, TableHistory(horizon_ms=history.horizon_ms, event_base=history.event_base))
+        history = self._drop_later_periods(history, former, first)
         if not has_rows_of_lost_log and not self.last_rebuild.combines_partitions:
             history = replace(history, missing_records=min(history.missing_records, first))
         return PartitionInput(former, first, history)
+
+    def _drop_later_periods(self, history: TableHistory, former: FormerPartition, first: int) -> TableHistory:
+        first_ms = asyncio.run(self._read_first_timestamp(former.number, first, former.next_offset))
+        later_periods = [period for period in history.periods[1:] if (period.first_ms or 0) < first_ms]
+        return replace(history, periods=(*history.periods[:1], *later_periods))
 
     def _find_least_offset(self, former: FormerPartition) -> int:
         """Return from where the records of a partition can replace stored rows."""
@@ -167,3 +187,19 @@ class TableInputs:
                 if len(timestamps := records.timestamp[records.offset >= first]):
                     return int(timestamps[0])
         return float("inf")
+
+
+async def read_with_archive(
+    settings: Settings, topic: str, log: Log, number: int, bounds: tuple[int, int]
+) -> AsyncGenerator[RecordColumns, None]:
+    """Yield records of a partition; those that Kafka has deleted from the archive. The first batch may begin earlier."""
+    first, end = bounds
+    log_start = min(max(log.first_offsets[number], first), end)
+    if first < log_start:
+        archive = ArchiveSource(str(settings.worker.archive), topic)
+        async for batch in archive.read({number: (first, log_start)}):
+            yield before_offset(batch.columns(), log_start)
+    if log_start < end:
+        async with TopicSource(settings.kafka, topic) as source:
+            async for batch in source.read({number: (log_start, end)}):
+                yield before_offset(batch.columns(), end)

@@ -30,6 +30,7 @@ from fluvial.stream_apps.views.rebuild.deletions import require_fitting_deletion
 from fluvial.stream_apps.views.rebuild.edits.conversion import RowConversion
 from fluvial.stream_apps.views.rebuild.edits.counts import EditCounts, count_conversion, count_differences
 from fluvial.stream_apps.views.rebuild.edits.replay import EditReplay, record_edit
+from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs
 from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import open_table
@@ -111,13 +112,17 @@ class TableRows:
         """The recorded edits of the table, and then the present one."""
         edits = self._inputs.last_rebuild.edits
         if self._recipe.converts and SQL_TABLE in self._inputs.schema:
-            return *edits, record_edit(self._former.edit, self._former.log.end_offsets)
+            return *edits, record_edit(self._former.edit, self._former.origin_log.end_offsets)
         return edits
 
     def preview(self) -> list[StoredTable]:
         """Return the partitions after the change."""
-        tables = [self.fill(source, LogListener()).table for source in self._inputs.partitions]
+        tables = [partition.table for partition in self.fill_all(lambda _: LogListener())]
         return self.redistribute(tables, len(tables))[0] if self._recipe.redistributes else tables
+
+    def fill_all(self, listen: Callable[[FormerPartition], LogListener]) -> list[TablePartition]:
+        """Return all former partitions; see `fill`."""
+        return [self.fill(source, listen(source.former)) for source in self._inputs.partitions]
 
     def fill(self, source: PartitionInput, listener: LogListener) -> TablePartition:
         """Return a former partition under the declared rules, with the records that workers will not read."""
@@ -125,9 +130,7 @@ class TableRows:
         partition = self._keep_rows(source, invalid_ids)
         if self._recipe.is_rebuilt and self._inputs.has_former_log:
             partition = self.read_log(partition, self._choose_end(source), listener)
-        if invalid_ids:
-            ids = np.concatenate(invalid_ids)
-            partition.table.erase(lambda events: np.isin(numbers_of(events, ID), ids))
+        erase_events(partition.table, invalid_ids)
         return partition
 
     def _choose_end(self, source: PartitionInput) -> int:
@@ -148,9 +151,7 @@ class TableRows:
         for number, edit in enumerate(self.edits):
             edit_offset = min(dict(enumerate(edit.end_offsets)).get(table.partition, 0), end)
             if partition.next_offset < edit_offset:
-                stage = self._open_stage(partition, replay.declare_for_decoding(number))
-                [operator] = stage.operators_of(TableOperator)
-                operator.read_events = partial(replay.read_events, number)
+                stage = self._open_before_edit(partition, replay, number)
                 asyncio.run(self._process(stage, edit_offset, listener))
                 partition = TablePartition(table, edit_offset)
             replay.remove_invalid_events(number, table)
@@ -230,8 +231,17 @@ class TableRows:
     def erased_offsets(self) -> Mapping[str, ErasedOffsets]:
         """The records that the table skips, as `StageFactory` takes them."""
         return read_skipped_by_views(
-            self._inputs.settings.kafka, [self._plan.topic], {self._step.name: self._generation}
+            self._inputs.settings.kafka, [self._plan.origin_topic], {self._step.name: self._generation}
         )
+
+    def _open_before_edit(self, partition: TablePartition, replay: EditReplay, number: int) -> PartitionStage:
+        """Return a stage for the records just before one of `edits`, or for those after the last."""
+        if number == len(self.edits):
+            return self._open_stage(partition)
+        stage = self._open_stage(partition, replay.declare_for_decoding(number))
+        [operator] = stage.operators_of(TableOperator)
+        operator.read_events = partial(replay.read_events, number)
+        return stage
 
     def _open_stage(self, partition: TablePartition, former: SqlTable | None = None) -> PartitionStage:
         """Return a stage that continues a partition. It decodes records with the present declaration, or a former one."""
@@ -281,6 +291,13 @@ class TableRows:
 
 def _drop_records(records: RecordColumns, offsets: Sequence[int]) -> RecordColumns:
     return select_records(records, np.flatnonzero(~np.isin(records.offset, offsets))) if offsets else records
+
+
+def erase_events(table: StoredTable, id_parts: Sequence[I64]) -> None:
+    """Remove the events with some ids."""
+    if id_parts:
+        ids = np.concatenate(id_parts)
+        table.erase(lambda events: np.isin(numbers_of(events, ID), ids))
 
 
 def continue_partition(factory: StageFactory, partition: TablePartition) -> PartitionStage:

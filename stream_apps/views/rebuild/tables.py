@@ -9,12 +9,14 @@ from fluvial.errors import LostFileError
 from fluvial.formats.avro.sql_types import SQL_TABLE
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.table_subjects import list_endangered_columns
+from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import Change, PlanOptions
 from fluvial.operations.rebuild.compare import describe_changes, missed_records
 from fluvial.operations.rebuild.copies import NewCopy, PlanSources
 from fluvial.operations.rebuild.rebuilds import EARLIER_DIGESTS
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.plan.table_schemas import describe_routing
 from fluvial.stream_apps.views.rebuild.edits.counts import EditCounts
 from fluvial.stream_apps.views.rebuild.edits.declarations import rename_words
 from fluvial.stream_apps.views.rebuild.edits.defaults import describe_replaced_defaults, list_replaced_defaults
@@ -22,6 +24,8 @@ from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerTable
 from fluvial.stream_apps.views.rebuild.plan import ALL_RECORDS, Damage
 from fluvial.stream_apps.views.rebuild.retentions import plan_retention
+from fluvial.stream_apps.views.rebuild.routed_inputs import choose_inputs_class, count_between
+from fluvial.stream_apps.views.rebuild.routed_rows import choose_rows_class
 from fluvial.stream_apps.views.rebuild.table_changes import LogFate, TableRecipe
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.stream_apps.views.rebuild.table_rows import TableRows
@@ -54,6 +58,7 @@ class TablePlanner:
         self.loses_view_state = False
         self._table = step.table
         self._topic = step.table.topic
+        self._is_routed = step.table.division.is_routed
         self._sources = sources
         self._options = options
         self._damage = damage
@@ -70,6 +75,7 @@ class TablePlanner:
         self._last = self._former.last_rebuild
         self._edit = self._former.edit
         self._is_named = not {step.name, step.table.name}.isdisjoint(options.rebuild)
+        self._require_own_division()
         self._fate = self._find_fate()
         self._moves = list(self._find_moves())
         unchanged = TableRecipe(step, is_rebuilt=True, log=self._fate)
@@ -84,8 +90,8 @@ class TablePlanner:
         """Add a reason if log or archive has what the table lacks for some views that begin with it."""
         if not views and not self._options.fills_tables:
             return
-        if not self.reasons and self._inputs.skipped_records:
-            self.reasons.append(f"Kafka has deleted records of {self._topic} that it has not stored")
+        if not self.reasons and (obstacle := self._inputs.find_obstacle()):
+            self.reasons.append(obstacle)
             self._inputs = self._choose_inputs(TableRecipe(self.step, is_rebuilt=True))
         fields = {name for view in views for name in view.fields_of(self._table.name)}
         columns = None if self._options.fills_tables else fields
@@ -181,15 +187,21 @@ class TablePlanner:
     def plan_recipe(self, views: Sequence[PlannedView], continued_topics: Collection[str]) -> TableRecipe | None:
         """Return how to make the seeds of the table and of some views; None if they all begin with the first record."""
         is_recorded = self._is_recorded()
-        if not (views or is_recorded) or not self._keeps_rows:
+        if not (views or is_recorded) or not (self._keeps_rows or self._is_routed):
             return None
         has_edited_records = bool(self._edit_reasons or self._last.edits) and self._has_input
         has_first_state = self.has_rows or self._restored or self._table.task_topic in continued_topics
-        has_first_state = has_first_state or (self._table.division.is_routed and self._last.differs_from_log)
+        has_first_state = has_first_state or (self._is_routed and (is_recorded or self._last.differs_from_log))
         if not (has_first_state or self.redistributes or has_edited_records or any(self._former.log.first_offsets)):
             return None
         alters_rows = self._counts.changes_rows or self._has_lost_files
-        return replace(self._inputs.recipe, views=tuple(views), is_recorded=is_recorded, alters_rows=alters_rows)
+        return replace(
+            self._inputs.recipe,
+            views=tuple(views),
+            is_recorded=is_recorded,
+            alters_rows=alters_rows,
+            keeps_rows=self._keeps_rows,
+        )
 
     def plan_input(self) -> RebuildInput:
         """Return what a rebuild reads of the topic if it has no seed. The offsets of a new copy are not known yet."""
@@ -231,6 +243,10 @@ class TablePlanner:
             combines_partitions=self._fate in ("same", "truncated")
             and (self.redistributes or last.combines_partitions),
         )
+        if self._is_routed:
+            # Until its first offsets are recorded, the new copy is incomplete.
+            copies = [RebuildInput(self._topic, (), self._former.origin_log.end_offsets)] if self._new_copy else []
+            rebuild = replace(rebuild, combines_partitions=True, tables=(*rebuild.tables, *copies))
         losses = dict(self._list_losses())
         needs = () if self._options.incomplete else tuple(filter(None, losses.values()))
         effects = tuple(self._list_effects())
@@ -242,7 +258,7 @@ class TablePlanner:
 
     @property
     def _has_input(self) -> bool:
-        return any(self._former.log.end_offsets) or self.has_rows
+        return any(self._former.origin_log.end_offsets) or self.has_rows
 
     def _find_edit_reasons(self) -> Iterator[str]:
         """Yield why its rows must be converted. That includes the records that no worker has stored yet."""
@@ -266,19 +282,49 @@ class TablePlanner:
         former = self._former
         if self._new_copy is not None:
             return "copied"
-        if former.has_other_topic:
+        if former.has_other_origin if self._is_routed else former.has_other_topic:
             return "recreated"
+        is_truncated = self._is_origin_truncated() if self._is_routed else self._is_log_truncated()
+        return "truncated" if is_truncated else "same"
+
+    def _is_origin_truncated(self) -> bool:
+        ends = self._former.origin_log.end_offsets
+        is_ahead = any(count_between(ends, one.history.origin_offsets) for one in self._former.partitions)
+        is_ahead |= self._restored is not None and self._restored.is_log_truncated
+        return is_ahead or self._topic in self._damage.emptied
+
+    def _is_log_truncated(self) -> bool:
+        former = self._former
         ends = dict(enumerate(former.log.end_offsets))
         offsets = zip(former.snapshots, former.own_components, strict=True)
         is_ahead = any(component["next_offset"] > ends.get(number, 0) for number, component in offsets)
         is_ahead |= self._restored is not None and self._restored.is_log_truncated
-        return "truncated" if is_ahead or (self._table.task_topic in self._damage.emptied and self.has_rows) else "same"
+        return is_ahead or (self._table.task_topic in self._damage.emptied and self.has_rows)
+
+    def _require_own_division(self) -> None:
+        former = self._former
+        tasks = self._table.division.tasks
+        if self._is_routed and len(former.log.end_offsets) not in (0, tasks):
+            raise ChangeError(
+                f"topic {self._table.task_topic} has {len(former.log.end_offsets)} partitions, but there are {tasks} tasks",
+                hint="delete that topic, and run `fluvial apply`. Only worker.parallelism changes the number of tasks",
+            )
+        if not self._is_routed and any("origin_offsets" in one["history"] for one in former.own_components):
+            raise ChangeError(
+                f"table {self._table.name} is stored in {former.partition_count} tasks, which the deployment does not have",
+                hint="stop the workers, and run `fluvial storage restore`",
+            )
 
     def _find_moves(self) -> Iterator[str]:
         """Yield why rows are not in the partitions of their record keys."""
         former = self._former
         count = len(former.log.end_offsets)
-        if count and (former.partition_count != count or self._table.task_topic in self._damage.widened):
+        if self._is_routed:
+            if former.was_unrouted or former.partition_count not in (0, self._table.division.tasks):
+                yield "its rows are from before a resize"
+            if list(describe_routing(former.keyed_table).values()) != list(describe_routing(self._table).values()):
+                yield "the types of its record key change"
+        elif count and (former.partition_count != count or self._table.task_topic in self._damage.widened):
             yield f"topic {self._table.task_topic} has {count} partitions now"
         record_key = self.step.describe()["record key"]
         former_key = former.record_key or self._read_registered_key() or record_key
@@ -289,7 +335,7 @@ class TablePlanner:
             yield "some keys have rows in several partitions"
 
     def _read_registered_key(self) -> str | None:
-        if not any(self._former.log.end_offsets):
+        if not any(self._former.origin_log.end_offsets):
             return None
         schema = self._sources.catalog.schema_of(self._topic)
         comparison = self._sources.registry.compare_with_latest(f"{self._topic}-value", schema)
@@ -310,6 +356,8 @@ class TablePlanner:
             yield f"it is restored from {self._restored.origin}"
             yield from self._edit_reasons
             return
+        if self._is_routed and (former.has_other_topic or self._is_log_truncated()):
+            yield f"{self._table.task_topic} was lost, or has lost records"
         if last.status == "removed":
             yield "it is declared again"
         elif not self._edit_reasons and last.digest not in ("", self.step.digest):
@@ -355,7 +403,7 @@ class TablePlanner:
             log=self._fate,
             rereads=rereads,
             converts=converts,
-            redistributes=bool(self._moves) or (recipe.is_rebuilt and last.combines_partitions),
+            redistributes=bool(self._moves) or (recipe.is_rebuilt and last.combines_partitions and not self._is_routed),
             kept_until_ms=cut.deleted_until if cut and not last.keeps_below else None,
             accepts_losses=self._options.incomplete,
             forgets_gaps=self.forgets_gaps,
@@ -370,11 +418,14 @@ class TablePlanner:
     def _open_inputs(self, recipe: TableRecipe) -> TableInputs:
         sources = self._sources
         schema = sources.catalog.schema_of(self._topic)
-        return TableInputs(sources.settings, sources.registry, schema, self._former, self._last, recipe)
+        recipe = replace(recipe, has_lost_task_log=self._is_routed and self._is_log_truncated())
+        return choose_inputs_class(self._table)(
+            sources.settings, sources.registry, schema, self._former, self._last, recipe
+        )
 
     def _open_rows(self, inputs: TableInputs) -> TableRows:
         plan = self._sources.catalog.plans()[self._table.task_topic]
-        return TableRows(inputs, plan, self._deployment.generation(self.step.name) + 1)
+        return choose_rows_class(self._table)(inputs, plan, self._deployment.generation(self.step.name) + 1)
 
     def _count_conversion(self) -> EditCounts:
         try:
@@ -401,7 +452,7 @@ class TablePlanner:
             yield "store the records of the new copy"
             return
         inputs = self._inputs
-        log = self._former.log
+        log = self._former.origin_log
         if any(one.history.periods for one in inputs.partitions):
             rows = "the restored rows" if self._restored else "its stored rows"
             yield f"convert {rows}" if self._counts.changes_rows else f"keep {rows}"
@@ -411,14 +462,15 @@ class TablePlanner:
             yield f"take back the DELETE of {count_of(deletion.events, 'event')} at {iso_from_ms(deletion.time_ms)}"
         if self._counts.new_rows:
             yield f"get rows or versions that it does not have now: {self._counts.new_rows:,}"
-        if inputs.has_former_log:
-            offsets = [one.first_offset for one in inputs.partitions]
+        if (offsets := inputs.list_origin_starts()) is not None:
             is_archived = any(offset < first for offset, first in zip(offsets, log.first_offsets, strict=False))
             archive = f", beginning with the archive in {self._sources.settings.worker.archive}" if is_archived else ""
             yield f"read {max(sum(log.end_offsets) - sum(offsets), 0):,} records of {self._topic}{archive}"
         elif not self._table.identity and not self._table.primary_key and self.has_rows:
             yield "count events twice if you publish them again, because it has no identity"
-        if self.redistributes:
+        if self.redistributes and self._is_routed:
+            yield "move its rows to the tasks of their record keys"
+        elif self.redistributes:
             yield "move its rows to the partitions of their record keys; all producers must use these from then on"
         yield from (f"lack {lack}" for lack in inputs.find_lacks().describe())
 
@@ -442,6 +494,8 @@ class TablePlanner:
         if count := self._inputs.skipped_records:
             when = "since the restored rows" if self._restored else "before they were stored"
             yield f"up to {count:,} records that Kafka has deleted {when}", ALL_RECORDS
+        if self._inputs.may_miss_deletions():
+            yield "the effect of any DELETE that is newer than its stored rows; repeat these afterwards", ""
         if self._former.is_undone:
             schema = self._sources.catalog.schema_of(self._topic)
             if columns := list_endangered_columns(self._sources.registry, f"{self._topic}-value", schema):
@@ -451,6 +505,12 @@ class TablePlanner:
                 )
         if self._fate == "truncated" and self.has_rows and not self._table.identity:
             yield "any records that were published since at the offsets of lost ones, because it has no identity", ""
+        elif (
+            self._fate == "truncated"
+            and self._is_routed
+            and any(one.history.deletions for one in self._former.partitions)
+        ):
+            yield "any records that were published since at the offsets of lost ones; publish them again", ""
         if self._fate in ("recreated", "truncated") and self.has_rows:
             newest_ms = max(period.newest_ms or 0 for one in self._former.partitions for period in one.history.periods)
             yield f"any lost records that it had not stored yet; its newest row is of {iso_from_ms(newest_ms)}", ""

@@ -23,11 +23,10 @@ from fluvial.formats.columnar.columns import doubles, longs, spans_from_strings
 from fluvial.formats.columnar.keys import record_keys
 from fluvial.formats.columnar.records import I64, Column, Doubles, RecordColumns
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
-from fluvial.stream_apps.views.plan.table_schemas import list_record_key_columns, table_schema
+from fluvial.stream_apps.views.plan.table_schemas import NARROW_INTEGERS, list_record_key_columns, table_schema
 from fluvial.transport.partitioner import partition_for
 
 _TOPIC_KEY_TYPES = ("VARCHAR", "BLOB", "BIGINT")
-_NARROW_INTEGERS = ("TINYINT", "SMALLINT", "INTEGER", "UTINYINT", "USMALLINT", "UINTEGER")
 
 
 class TaskChooser:
@@ -120,7 +119,7 @@ def _as_decoded(values: pa.Array, column: SqlColumn) -> Column:
 
 def _derive_key_schema(table: SqlTable, names: list[str]) -> dict[str, Any]:
     columns = tuple(
-        replace(column, is_nullable=True, type="BIGINT" if column.type in _NARROW_INTEGERS else column.type)
+        replace(column, is_nullable=True, type="BIGINT" if column.type in NARROW_INTEGERS else column.type)
         for column in table.columns
     )
     schema = table_schema(replace(table, columns=columns, checks=()))

@@ -173,6 +173,7 @@ class Router:
         log_starts = np.array([at.begin for at in positions], np.int64)
         commits = [at.committed if at.revision == generation else -1 for at in positions]
         known: list[Sequence[int]] = [self.position, commits if max(commits, default=-1) >= 0 else []]
+        known.append(route.history.router_start)
         task_places = partitions_of({route.table.task_topic: route.table.division.tasks})
         if not any(self._admin.end_offsets(task_places).values()) and not route.history.origin_offsets:
             known = []  # the commits may be those for a former topic of that name

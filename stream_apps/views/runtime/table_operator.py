@@ -1,10 +1,14 @@
 """The operator of a table: stores the rows of one partition, and hands their changes to the views that are at its offset."""
 
+import json
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Self
 
+import numpy as np
+
 from fluvial.diagnostics import metrics
+from fluvial.errors import CheckpointError
 from fluvial.formats.avro.change_fields import describe_doubt
 from fluvial.formats.versions import FORMAT_FIELD
 from fluvial.plan.digests import Fingerprint
@@ -13,6 +17,7 @@ from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, par
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.plan.table_schemas import describe_routing
 from fluvial.stream_apps.views.runtime.schedule import BatchSlice
 from fluvial.stream_apps.views.runtime.table_updates import (
     ReadEvents,
@@ -25,11 +30,14 @@ from fluvial.stream_apps.views.runtime.table_updates import (
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.lost_files import naming_lost_files
 from fluvial.stream_apps.views.storage.workspace import open_workspace
+from fluvial.transport.deployment import APPLY_HINT
 
 log = logging.getLogger(__name__)
 
 # An earlier release would bring deleted events back in a rebuild, or give new events the ids of stored ones.
 DELETIONS_CHECKPOINT_FORMAT = 6
+# The array with the JSON of `describe_routing`.
+ROUTING = "routing"
 
 # Takes an update, and the offset of its last record.
 ObserveUpdate = Callable[[TableUpdate, int], None]
@@ -91,7 +99,10 @@ class TableOperator(Operator):
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return the state. Its files never change, so they are not copied."""
-        return self.table.state() | with_prefix(FROZEN, self.rescued_states)
+        state = self.table.state() | with_prefix(FROZEN, self.rescued_states)
+        if self.table.declared.division.is_routed:
+            state[ROUTING] = np.frombuffer(json.dumps(describe_routing(self.table.declared)).encode(), np.uint8)
+        return state
 
     def summarize(self) -> dict[str, Any]:
         summary: dict[str, Any] = {"history": self.table.history.to_json(), "rows": self.table.count_rows()}
@@ -105,8 +116,20 @@ class TableOperator(Operator):
         return summary
 
     def restore(self, arrays: Arrays) -> None:
+        if ROUTING in arrays:
+            self._require_routing(json.loads(arrays[ROUTING].tobytes()))
         self.table.restore(arrays)
         self.rescued_states = part_of(FROZEN, arrays)
+
+    def _require_routing(self, stored: dict[str, str]) -> None:
+        """Routers with different keys would lose and double records."""
+        table = self.table.declared
+        renamed = {table.new_names.get(name, name): sql_type for name, sql_type in stored.items()}
+        if describe_routing(table) not in (stored, renamed):
+            raise CheckpointError(
+                f"the record key of table {table.name} has changed since the last checkpoint",
+                hint=f"use the current declarations, or {APPLY_HINT}",
+            )
 
     def gauges(self) -> dict[metrics.MetricSpec, float]:
         return {metrics.TABLE_BYTES: sum(store.size_bytes for store in self.table.stores.values())}

@@ -68,16 +68,20 @@ class EventTable(StoredTable):
         return stores
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
-        events = self._add(records, offsets, self.stores.get(IDENTITIES, self.store))
+        events = self.add_with_ids(records, offsets << _PARTITION_BITS | self.partition)
         return with_columns(events, {RECORD_OFFSET: offset_of_event(numbers_of(events, ID))})
 
     def add_distinct(self, records: pa.Table, offsets: I64) -> None:
         """Store events that repeat no stored one. Looking up a whole history would read the index again for each part."""
-        self._add(records, offsets, None)
+        self._add(records, offsets << _PARTITION_BITS | self.partition, None)
 
-    def _add(self, records: pa.Table, offsets: I64, searched_index: Store | None) -> pa.Table:
+    def add_with_ids(self, records: pa.Table, ids: I64) -> pa.Table:
+        """Store events with some ascending ids, and return those that are no repetitions."""
+        return self._add(records, ids, self.stores.get(IDENTITIES, self.store))
+
+    def _add(self, records: pa.Table, ids: I64, searched_index: Store | None) -> pa.Table:
         self.note_keys(records)
-        events = with_sign(with_columns(records, {ID: offsets << _PARTITION_BITS | self.partition}), ADDED)
+        events = with_sign(with_columns(records, {ID: ids}), ADDED)
         index = self.stores.get(IDENTITIES, self.store)
         if self.declared.identity:
             events = self._index_new_events(events, index, searched_index)

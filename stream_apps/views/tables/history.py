@@ -61,6 +61,7 @@ class TableHistory:
         origin_id: Kafka's id of that topic, once it is known.
         repeated_before: no pack from this offset on has had repetitions. Like 0, it needs no ``origin_offsets`` to begin at.
         router_generation: it ignores the packs of other routers.
+        router_start: the origin offsets at which these have begun, if a rebuild has chosen them.
     """
 
     types: Mapping[str, str] = field(default_factory=dict)
@@ -75,6 +76,7 @@ class TableHistory:
     origin_id: str = ""
     repeated_before: int = 0
     router_generation: int = 0
+    router_start: tuple[int, ...] = ()
 
     def on_new_log(self, event_base: int, origin_offsets: Iterable[int] = ()) -> Self:
         """Return the history of a table that continues at offset 0 of another log, which lacks its deletion marks."""
@@ -86,6 +88,7 @@ class TableHistory:
             origin_id="",
             repeated_before=0,
             router_generation=0,
+            router_start=(),
         )
 
     def with_records(self, period: Period) -> Self:
@@ -122,7 +125,7 @@ class TableHistory:
 
     def to_json(self) -> dict[str, Any]:
         """Return the stored form."""
-        optional = (*_EXPIRY_FIELDS, *_LOG_FIELDS, "deletions", "origin_offsets")
+        optional = (*_EXPIRY_FIELDS, *_LOG_FIELDS, "deletions", "origin_offsets", "router_start")
         return {name: value for name, value in asdict(self).items() if value or name not in optional}
 
     @classmethod
@@ -134,6 +137,7 @@ class TableHistory:
             history,
             deletions=tuple(DeletionSpan(**span) for span in stored.get("deletions", ())),
             origin_offsets=tuple(stored.get("origin_offsets", ())),
+            router_start=tuple(stored.get("router_start", ())),
             **{name: stored[name] for name in _LOG_FIELDS if name in stored},
         )
 

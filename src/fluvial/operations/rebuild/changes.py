@@ -113,7 +113,7 @@ class ChangePlan:
         copies: what happens to the changed external topics.
         recipes: how to make the seeds of stored tables and their views. Until then, ``deployment`` lacks their offsets.
         incomplete_tables: what each stored table lacks afterwards, if anything.
-        dropped_topics: those of the views among ``dropped_tables``.
+        dropped_topics: those of the views among ``dropped_tables``, and the task topics of dropped tables.
         left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
         tables_to_validate: those that get a NOT NULL without a rebuild; see `views.rebuild.edits.required_columns`.
         continued_topics: those of the running views with whose states new readers begin.

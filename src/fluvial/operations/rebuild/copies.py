@@ -13,6 +13,7 @@ from fluvial.formats.avro.decode_kernel import FRAME
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.header_ids import schema_id_of
 from fluvial.formats.avro.registry import Registry
+from fluvial.formats.division import Division
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.compare import describe_changes
@@ -228,7 +229,8 @@ class CopyPlanner:
         """Return what is known of the events that retention has deleted from the copy."""
         sources = self._sources
         former = self._history.declarations[-1]
-        plan = replace(sources.catalog.plans()[self._topic.name], event_time=former.event_time)
+        plans = sources.catalog.with_division(Division()).plans()  # no stage reads the own topic of a routed table
+        plan = replace(plans[self._topic.name], event_time=former.event_time)
         decoder = Decoder(dict(former.schema), sources.registry)
         finder = ReachFinder(self._settings, plan, decoder, sources.deployed, sources.catalog.changing_topics)
         return asyncio.run(finder.find_reach("", partial(sources.rows.newest_deleted, plan.pipelines))).cut

@@ -257,7 +257,10 @@ class _ChangePlanner:
             tuple(self._copies),
             tuple(filter(None, recipes)),
             {name: lacks for name, table in tables.items() if (lacks := table.describe_lacks())},
-            tuple(topic for name in dropped for topic in self._list_view_topics(name)),
+            (
+                *(topic for name in dropped for topic in self._list_view_topics(name)),
+                *self._list_task_topics(discarded),
+            ),
             left_out_tables,
             tuple(name for name, table in tables.items() if table.needs_validation),
             tuple(sorted(continued_topics)),
@@ -417,10 +420,13 @@ class _ChangePlanner:
             if topic in self._running_plans and topic not in self._emptied:
                 self._lost_topics.append(topic)
                 self._note_lost_topic(topic, "Kafka was set back", self._emptied)
+        origins = {table.topic for table in self._catalog.routed_tables.values()}
         for loss in self._store_losses:
             self._lost_generations[loss.pipeline] = loss.generation
             if loss.kind == "table lost" and loss.pipeline in self._lost_tables:
                 continue  # it may need no rebuild
+            if loss.kind != "partitions added" and loss.topic in origins:
+                self._emptied.add(loss.topic)
             # Other views may have begun in the shared topic after the loss.
             if loss.topic not in self._running_plans or loss.topic == self._catalog.shuffle_topic:
                 self._add_reason(loss.pipeline, loss.reason)
@@ -632,6 +638,14 @@ class _ChangePlanner:
         names = sorted({*removed, *earlier} - {one.name for one in self._catalog.select_results()})
         names = [name for name in names if not name.startswith(TABLE_PREFIX)]
         return [name for name in names if self._rows.has_table(name)] if self._options.drop_removed else []
+
+    def _list_task_topics(self, steps: Sequence[str]) -> list[str]:
+        """Return those that only some dropped tables have used. No erasure would reach their records any more."""
+        if not self._catalog.division.is_routed:
+            return []
+        states = (state for name in steps if name.startswith(TABLE_PREFIX) for state in self._deployed.stored(name))
+        topics = {state.topic for state in states} - self._catalog.routed_tables.keys()
+        return sorted(topic for topic in topics if topic.endswith(self._catalog.division.name_task_topic("")))
 
     def _list_view_topics(self, name: str) -> list[str]:
         """Its dead letters stay until they expire, like the notes of which ones were handled."""

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import zip_longest
 from typing import NamedTuple
 
@@ -17,10 +17,13 @@ from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, plan_steps
 from fluvial.stream_apps.usage import count_changed_rows
+from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.groups import GroupProgress
 
 AwaitedStep = Step | TableStep | PlannedView
 
@@ -70,6 +73,12 @@ class RebuildProgress:
         self._settings = settings
         self._deployment = deployment
         self._rounds = _list_rounds(steps)
+        tables = [step.table for step in steps if isinstance(step, TableStep)]
+        tables += [table for step in steps if isinstance(step, PlannedView) for table in step.tables.values()]
+        # By task topic, until their routers have passed the present ends.
+        self._routed_tables = {table.task_topic: table for table in tables if table.division.is_routed}
+        origins = [table.topic for table in self._routed_tables.values()]
+        self._origin_logs = read_logs(settings, origins) if origins else {}
         # As of the start of the first round.
         self._logs: Mapping[str, Log] = {}
         topics = {awaited.topic for operators in self._rounds for awaited in operators}
@@ -91,6 +100,8 @@ class RebuildProgress:
         """
         deployed = Deployed(self._deployment, {}, self._follower.poll())
         while self._rounds:
+            if (unrouted := self._poll_routers(deployed)) is not None:
+                return unrouted
             if not self._logs:  # only now is the output of the earlier rounds complete
                 self._logs = read_logs(self._settings, sorted({awaited.topic for awaited in self._rounds[0]}))
             backlog = self._backlog(deployed, *self._rounds[0][0])
@@ -105,9 +116,41 @@ class RebuildProgress:
         if not self._rounds[0]:
             del self._rounds[0]
             self._logs = {}
+        self._forget_operator()
+
+    def _forget_operator(self) -> None:
         self._stretches = None
         self._late_events = None
         self._complete = set()
+
+    def _poll_routers(self, deployed: Deployed) -> Backlog | None:
+        """Return the backlog of an operator in the next round whose input is not all in its task topic yet."""
+        for awaited in (one for one in self._rounds[0] if one.topic in self._routed_tables):
+            if not (unrouted := self._count_unrouted(deployed, self._routed_tables[awaited.topic])):
+                del self._routed_tables[awaited.topic]
+                continue
+            self._logs = read_logs(self._settings, [awaited.topic])
+            backlog = self._backlog(deployed, *awaited)
+            self._logs = {}
+            self._forget_operator()
+            return replace(backlog, total=backlog.total + unrouted)
+        return None
+
+    def _count_unrouted(self, deployed: Deployed, table: SqlTable) -> int:
+        """The commits of the routers from before a rebuild don't count."""
+        name = TableStep(table).name
+        ends = self._origin_logs.get(table.topic, Log()).end_offsets
+        components = (
+            manifest.values["components"].get(name) for manifest in deployed.checkpoints_of(table.task_topic).values()
+        )
+        generations = {
+            component["history"].get("router_generation", 0)
+            for component in components
+            if component is not None and component["generation"] == self._deployment.generation(name)
+        }
+        positions = GroupProgress(self._settings.kafka).positions(router_group(self._settings, table), [table.topic])
+        offsets = {at.partition: at.next_offset for at in positions if at.revision in generations}
+        return sum(max(end - offsets.get(partition, 0), 0) for partition, end in enumerate(ends))
 
     def _backlog(self, deployed: Deployed, name: str, operator: str, topic: str) -> Backlog:
         if self._stretches is None:

@@ -170,7 +170,7 @@ class RunningViews:
         elif offset < stored["next_offset"] and _is_plain_copy(component, history):
             plan = self._plans[view.topics[table]]
             generations = view_generations([plan], self._deployment)
-            erased = read_skipped_by_views(self._settings.kafka, [plan.topic], generations)
+            erased = read_skipped_by_views(self._settings.kafka, [plan.origin_topic], generations)
             rebuilds = StageRebuilds(plan, number, self._deployment, skipped_by_views=erased)
             if rebuilds.skip_same_events(TABLE_PREFIX + table, view.name, 0):
                 return part_of(SOURCE, component["arrays"])

@@ -10,9 +10,9 @@ from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.rebuild.edits.counts import EditCounts
 from fluvial.stream_apps.views.rebuild.edits.declarations import TableEdit
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerTable
+from fluvial.stream_apps.views.rebuild.routed_inputs import choose_inputs_class
+from fluvial.stream_apps.views.rebuild.routed_rows import choose_rows_class
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
-from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
-from fluvial.stream_apps.views.rebuild.table_rows import TableRows
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
 
 
@@ -29,8 +29,12 @@ def recount_edit(
     plan = catalog.plans()[table.task_topic]
     former = FormerTable(FormerCheckpoints(settings, deployment), plan, step, registry)
     last_rebuild = deployment.rebuilds.get(step.name, Rebuild("", 0))
-    inputs = TableInputs(settings, registry, catalog.schema_of(table.topic), former, last_rebuild, TableRecipe(step))
+    inputs = choose_inputs_class(table)(
+        settings, registry, catalog.schema_of(table.topic), former, last_rebuild, TableRecipe(step)
+    )
     try:
-        return former.edit, TableRows(inputs, plan, deployment.generation(step.name) + 1).count_conversion()
+        return former.edit, choose_rows_class(table)(
+            inputs, plan, deployment.generation(step.name) + 1
+        ).count_conversion()
     except LostFileError as error:
         raise ChangeError(f"cannot check the edit of table {table.name}: {error.message}", hint=APPLY_HINT) from None

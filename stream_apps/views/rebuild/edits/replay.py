@@ -110,9 +110,9 @@ class EditReplay:
 
     def remove_invalid_events(self, edit_number: int, table: StoredTable) -> None:
         """Must follow the last record before an edit."""
-        offsets = self._removed_offsets[edit_number]
-        if len(offsets) and not table.declared.primary_key:
-            table.erase(lambda events: np.isin(offset_of_event(numbers_of(events, ID)), offsets))
+        numbers = table.history.event_base + self._removed_offsets[edit_number]
+        if len(numbers) and not table.declared.primary_key:
+            table.erase(lambda events: np.isin(offset_of_event(numbers_of(events, ID)), numbers))
 
     def _find_valid(self, records: pa.Table, record_types: Mapping[str, str], former: SqlTable) -> Mask:
         unchecked = open_table(replace(former, checks=()), self._workspace, 0)
