@@ -8,6 +8,7 @@ pytestmark = pytest.mark.extended
 
 FIXED_SEEDS = (1,)
 SEED_COST = 1_000
+ROUTED_CASES = ("all-lost",)
 STEPS = {
     "edited-table": [("undo_edit", "check"), ("undo_edit", "retention"), ("rebuild_table",)],
     "edited-view": [("undo_edit", "dropped column"), ("undo_edit", "dropped view")],
@@ -19,9 +20,19 @@ STEPS = {
 }
 
 
-@pytest.mark.parametrize("case", STEPS)
-def test_views_equal_sql_after_each_recovery(case, seed):
-    deployment = Recovery(seed, STEPS[case])
+class RoutedRecovery(Recovery):
+    parallelism = 3
+
+
+@pytest.mark.parametrize(
+    ("kind", "case"),
+    [
+        *((Recovery, case) for case in STEPS),
+        *(pytest.param(RoutedRecovery, case, marks=() if case in ROUTED_CASES else pytest.mark.soak) for case in STEPS),
+    ],
+)
+def test_views_equal_sql_after_each_recovery(kind, case, seed):
+    deployment = kind(seed, STEPS[case])
     try:
         deployment.run()
     finally:

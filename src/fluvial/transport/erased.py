@@ -305,11 +305,6 @@ def read_deletions(kafka: KafkaSettings) -> list[AnnouncedDeletion]:
     return [AnnouncedDeletion(**entry["deletion"]) for entry in entries if "deletion" in entry]
 
 
-def has_announced_deletions(kafka: KafkaSettings, topics: Sequence[str]) -> bool:
-    """Return whether `announce_deletions` was called for any of some topics. Blocking; raises like `read_erased`."""
-    return any("has_deletions" in entry and entry["topic"] in topics for _, entry in erased_list(kafka).read_all())
-
-
 def _entry(topic: str, partition: int, generation: int, offsets: I64) -> dict[str, Any]:
     return {"topic": topic, "partition": partition, "generation": generation, "offsets": _packed(offsets)}
 

@@ -5,10 +5,9 @@ own topic, the *origin*. A tail only adds marks, and records that the origin has
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import cached_property
-from itertools import zip_longest
 
 import numpy as np
 
@@ -24,28 +23,14 @@ from fluvial.stream_apps.views.routing.merging import Merge, Merged
 from fluvial.stream_apps.views.routing.reading import read_merged
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.history import TableHistory
-from fluvial.transport.erased import has_announced_deletions
+from fluvial.stream_apps.views.tables.origin_offsets import count_between, find_greatest_offsets, find_least_offsets
+from fluvial.transport.erased import read_deletions
 from fluvial.transport.messages import columns_of
 
 
 def choose_inputs_class(table: SqlTable) -> type[TableInputs]:
     """Return the class for the division of a table."""
     return RoutedInputs if table.division.is_routed else TableInputs
-
-
-def find_least_offsets(positions: Iterable[Sequence[int]]) -> tuple[int, ...]:
-    """Return the least offset of each partition. One that a position lacks counts as 0."""
-    return tuple(map(min, zip_longest(*positions, fillvalue=0)))
-
-
-def find_greatest_offsets(positions: Iterable[Sequence[int]]) -> tuple[int, ...]:
-    """Return the greatest offset of each partition."""
-    return tuple(map(max, zip_longest(*positions, fillvalue=0)))
-
-
-def count_between(first_offsets: Sequence[int], end_offsets: Sequence[int]) -> int:
-    """Return how many offsets lie between two positions."""
-    return sum(max(end - first, 0) for first, end in zip_longest(first_offsets, end_offsets, fillvalue=0))
 
 
 class RoutedInputs(TableInputs):
@@ -106,9 +91,10 @@ class RoutedInputs(TableInputs):
 
     def may_miss_deletions(self) -> bool:
         former = self.former
-        table = self.recipe.step.table
         has_all_marks = all(map(self.has_tail, former.partitions)) and not former.is_replaced
-        return not has_all_marks and has_announced_deletions(self.settings.kafka, [table.topic, table.task_topic])
+        if has_all_marks or former.is_undone:
+            return False
+        return any(deletion.table == self.recipe.step.table.name for deletion in read_deletions(self.settings.kafka))
 
     def find_lacks(self, view: PlannedView | None = None) -> TableLacks:
         return self._find_lacks([*self._list_histories(view), TableHistory(missing_records=self.skipped_records)])

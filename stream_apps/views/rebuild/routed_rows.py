@@ -22,18 +22,14 @@ from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.rebuild import rewriting
 from fluvial.stream_apps.views.rebuild.edits.replay import EditReplay
 from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
-from fluvial.stream_apps.views.rebuild.routed_inputs import (
-    RoutedInputs,
-    count_between,
-    find_greatest_offsets,
-    find_least_offsets,
-)
+from fluvial.stream_apps.views.rebuild.routed_inputs import RoutedInputs
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput
 from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows, erase_events
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.stream_apps.views.tables.origin_offsets import count_between, find_greatest_offsets, find_least_offsets
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.publisher import ProducerRecord

@@ -18,18 +18,19 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.plan.table_schemas import describe_routing
 from fluvial.stream_apps.views.rebuild.edits.counts import EditCounts
-from fluvial.stream_apps.views.rebuild.edits.declarations import rename_words
+from fluvial.stream_apps.views.rebuild.edits.declarations import rename_columns, rename_words
 from fluvial.stream_apps.views.rebuild.edits.defaults import describe_replaced_defaults, list_replaced_defaults
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerTable
 from fluvial.stream_apps.views.rebuild.plan import ALL_RECORDS, Damage
 from fluvial.stream_apps.views.rebuild.retentions import plan_retention
-from fluvial.stream_apps.views.rebuild.routed_inputs import choose_inputs_class, count_between
+from fluvial.stream_apps.views.rebuild.routed_inputs import choose_inputs_class
 from fluvial.stream_apps.views.rebuild.routed_rows import choose_rows_class
 from fluvial.stream_apps.views.rebuild.table_changes import LogFate, TableRecipe
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.stream_apps.views.rebuild.table_rows import TableRows
 from fluvial.stream_apps.views.tables.history import Period, TableHistory
+from fluvial.stream_apps.views.tables.origin_offsets import count_between
 from fluvial.stream_apps.views.tables.widening import find_type_conflicts
 from fluvial.transport.deployment import AcceptedLoss, Rebuild, RebuildInput
 
@@ -291,7 +292,9 @@ class TablePlanner:
         ends = self._former.origin_log.end_offsets
         is_ahead = any(count_between(ends, one.history.origin_offsets) for one in self._former.partitions)
         is_ahead |= self._restored is not None and self._restored.is_log_truncated
-        return is_ahead or self._topic in self._damage.emptied
+        # If the task topic was set back, all of Kafka may have been.
+        is_set_back = not self._former.has_other_topic and self._is_log_truncated()
+        return is_ahead or is_set_back or self._topic in self._damage.emptied
 
     def _is_log_truncated(self) -> bool:
         former = self._former
@@ -322,7 +325,9 @@ class TablePlanner:
         if self._is_routed:
             if former.was_unrouted or former.partition_count not in (0, self._table.division.tasks):
                 yield "its rows are from before a resize"
-            if list(describe_routing(former.keyed_table).values()) != list(describe_routing(self._table).values()):
+            before = describe_routing(rename_columns(former.keyed_table, self._edit.new_names))
+            after = describe_routing(self._table)
+            if any(before[name] != after[name] for name in before.keys() & after.keys()):
                 yield "the types of its record key change"
         elif count and (former.partition_count != count or self._table.task_topic in self._damage.widened):
             yield f"topic {self._table.task_topic} has {count} partitions now"

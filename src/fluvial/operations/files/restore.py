@@ -106,7 +106,10 @@ class Survey:
         self.deployment = read_deployment(settings)
         self._checkpoints = load_checkpoints(settings, self._store, self.deployment) if self._store else []
         self.present = choose_tables(self._checkpoints, self.deployment)
-        self.logs = read_logs(settings, [table.topic for table in catalog.tables.values()])
+        tables = catalog.with_division(self.deployment.division).tables.values()
+        self.logs = read_logs(
+            settings, list(dict.fromkeys(topic for one in tables for topic in (one.topic, one.task_topic)))
+        )
 
     @property
     def has_lost_checkpoints(self) -> bool:
@@ -432,7 +435,8 @@ class Survey:
         return generation, -missing_records, next_offset
 
     def _find_log(self, table: ListedTable) -> Log:
-        return self.logs.get(self._catalog.tables[table.name].topic, Log())
+        topic = self.deployment.division.name_task_topic(self._catalog.tables[table.name].topic)
+        return self.logs.get(topic, Log())
 
     def _is_ahead_of_checkpoint(self, candidate: _Candidate) -> bool:
         table = candidate.table

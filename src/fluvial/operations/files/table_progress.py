@@ -6,11 +6,14 @@ Neither lists nor checkpoints show by themselves that they are stale: while the 
 import logging
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from itertools import chain
 from operator import itemgetter
 
 from fluvial.errors import FluvialError
+from fluvial.formats.division import parse_task_topic
+from fluvial.operations.snapshots.capture import changes_rows
 from fluvial.operations.snapshots.model import TablePartition
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId
@@ -19,12 +22,12 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
 from fluvial.stream_apps.loading import load_catalog_quietly
-from fluvial.stream_apps.views.messages.deletion_marks import DELETION_HEADER
+from fluvial.stream_apps.views.routing.positions import ROUTER_INFIX
+from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress
 from fluvial.transport.ranges import read_range
-from fluvial.transport.record_batches import TICK_HEADER
 
 log = logging.getLogger(__name__)
 
@@ -63,8 +66,17 @@ class TableProgress:
         topics = _list_declared_topics(settings)
         topics |= {table.name: table.topic for table in listed_tables}
         topics |= {partition.name: place.topic for partition, place in places.items()}
-        self.positions = self._read_positions(topics)
-        self._topic_ids = self._admin.topic_ids({position.topic for position in self.positions.values()})
+        division = self._deployment.division
+        origins = {name: parse_task_topic(topic)[0] for name, topic in topics.items()}
+        # Before the tasks, whose logs then have all that the routers had passed.
+        self._router_positions = {
+            name: self._read_router(origin) for name, origin in origins.items() if division.is_routed
+        }
+        self.positions = self._read_positions(
+            {name: division.name_task_topic(origin) for name, origin in origins.items()}
+        )
+        positions = chain(self.positions.values(), *self._router_positions.values())
+        self._topic_ids = self._admin.topic_ids({position.topic for position in positions})
 
     def wait_for_checkpoints(self) -> None:
         """Give running workers the time to store what they had processed."""
@@ -91,7 +103,28 @@ class TableProgress:
 
     def find_lag(self, partition: TablePartition, table: ListedTable | None) -> Lag | None:
         """Return what the state of a partition lacks, if anything. ``table`` is None if nothing is stored."""
+        history = TableHistory.from_json(table.component["history"]) if table else TableHistory()
+        lags = [self._find_task_lag(partition, table)]
+        lags += [self._find_router_lag(one, history) for one in self._router_positions.get(partition.name, ())]
+        return max(filter(None, lags), key=lambda lag: lag.is_stale, default=None)
+
+    def _read_router(self, origin: str) -> list[GroupPosition]:
+        group = self._settings.worker.group + ROUTER_INFIX + self._deployment.division.name_task_topic(origin)
+        return GroupProgress(self._settings.kafka).positions(group, [origin])
+
+    def _find_router_lag(self, position: GroupPosition, history: TableHistory) -> Lag | None:
+        """Return what a task lacks of the records that are not in the task topic yet."""
+        if history.origin_id not in ("", self._topic_ids.get(position.topic)):
+            return Lag("it was stored from a former topic, and needs `fluvial apply`")
+        if position.revision != history.router_generation:
+            position = replace(position, committed=-1)
+        stored_offset = dict(enumerate(history.origin_offsets)).get(position.partition, position.begin)
+        return self._compare_with_log(position, max(stored_offset, position.committed))
+
+    def _find_task_lag(self, partition: TablePartition, table: ListedTable | None) -> Lag | None:
         position = self.positions.get(partition)
+        if position is None and self._router_positions.get(partition.name):
+            return Lag("its task topic is lost, so it needs `fluvial apply`")
         if position is None:  # its topic is gone, so there is nothing newer
             return None
         if table is None:
@@ -113,8 +146,7 @@ class TableProgress:
         if next_offset >= end:
             return None
         for _, record in read_range(self._settings.kafka, position.topic, {position.partition: (next_offset, end)}):
-            is_mark = record.value is None and TICK_HEADER in dict(record.headers)
-            if is_mark and DELETION_HEADER not in dict(record.headers):
+            if not changes_rows(position.topic, record):
                 continue
             if record.offset < position.committed:
                 return Lag(

@@ -1,15 +1,17 @@
 """Chooses the division in which a new deployment begins. All functions block, and raise `FluvialError` if Kafka fails."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 
-from fluvial.formats.division import Division
+from fluvial.formats.division import Division, parse_task_topic
 from fluvial.operations.provision.topics import ensure_topics, topic_specs
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
-from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, select_newest
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
+from fluvial.transport.admin import KafkaAdmin, TopicShape, count_partitions
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment, store_deployment
 
 
@@ -20,11 +22,7 @@ def settle_division(settings: Settings, catalog: Catalog) -> Catalog:
     deployment = read_deployment(settings)
     division = choose_first_division(settings, catalog, deployment)
     if division != deployment.division:
-        # Before the other topics, without which no worker starts.
-        name = settings.kafka.topic(deployment_topic(settings.worker.group))
-        specs = [spec for spec in topic_specs(catalog, settings.kafka, settings.worker.group) if spec.name == name]
-        ensure_topics(KafkaAdmin.connect(settings.kafka).client, specs)
-        store_deployment(settings, replace(deployment, division=division))
+        _store_first(settings, catalog, replace(deployment, division=division))
     return catalog.with_division(division)
 
 
@@ -34,8 +32,45 @@ def begin_division(settings: Settings, catalog: Catalog) -> None:
         settle_division(settings, catalog)
 
 
+def adopt_division(settings: Settings, catalog: Catalog, partitions: Sequence[ListedTable]) -> Division:
+    """Return the division for the rows of a restore, after recording it. Those of tasks cannot return to division 0."""
+    deployment = read_deployment(settings)
+    newest = max(partitions, key=lambda one: parse_task_topic(one.topic)[1], default=None)
+    if deployment.division.is_routed or newest is None or not (number := parse_task_topic(newest.topic)[1]):
+        return deployment.division
+    admin = KafkaAdmin.connect(settings.kafka)
+    if admin.topic_shapes([newest.topic]).get(newest.topic) != TopicShape(newest.topic_id, newest.partitions):
+        number = find_free_number(admin, catalog, number - 1)
+    division = Division(number, newest.partitions)
+    _store_first(settings, catalog, replace(deployment, division=division, revision=deployment.revision + 1, reloads=0))
+    return division
+
+
+def _store_first(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
+    """It precedes the other topics, without which no worker starts."""
+    name = settings.kafka.topic(deployment_topic(settings.worker.group))
+    specs = [spec for spec in topic_specs(catalog, settings.kafka, settings.worker.group) if spec.name == name]
+    ensure_topics(KafkaAdmin.connect(settings.kafka).client, specs)
+    store_deployment(settings, deployment)
+
+
+def _find_lost_division(settings: Settings) -> Division | None:
+    """Return that of the checkpoints, if the deployment topic is lost.
+
+    Its ``version_base`` is lost too. But a resize raises the generations of the tables, so that all views are rebuilt then.
+    """
+    if count_partitions(settings.kafka, settings.kafka.topic(deployment_topic(settings.worker.group))):
+        return None
+    manifests = select_newest(read_all_checkpoints(settings)).items()
+    tasks = {parse_task_topic(place.topic)[1]: manifest.values.get("partitions", 0) for place, manifest in manifests}
+    number = max(tasks, default=0)
+    return Division(number, tasks[number]) if number else None
+
+
 def choose_first_division(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Division:
     """Return the division for ``worker.parallelism`` if no table has been provisioned yet, and otherwise the recorded one."""
+    if catalog.tables and (lost_division := _find_lost_division(settings)):
+        return lost_division
     tasks = settings.worker.parallelism
     if tasks is None or not catalog.tables or deployment.division.is_routed:
         return deployment.division

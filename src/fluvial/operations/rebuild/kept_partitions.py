@@ -5,7 +5,9 @@ With the default instead, workers could no longer share it, and frozen totals co
 
 from collections import Counter
 from collections.abc import Mapping
+from typing import Any
 
+from fluvial.formats.division import parse_task_topic
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
@@ -34,11 +36,18 @@ def with_kept_partitions(
     return settings.model_copy(update={"kafka": kafka.model_copy(update={"topic_partitions": topic_partitions})})
 
 
+def count_origin_partitions(checkpoint: Mapping[str, Any]) -> int:
+    """Return how many partitions the table's own topic had at a checkpoint. Tasks have an offset for each."""
+    histories = (component.get("history", {}) for component in checkpoint.get("components", {}).values())
+    counts = (len(history["origin_offsets"]) for history in histories if "origin_offsets" in history)
+    return max(counts, default=int(checkpoint.get("partitions", 0)))
+
+
 def _read_checkpointed_counts(settings: Settings) -> Counter[str]:
     counts = Counter[str]()
     for stored in read_all_checkpoints(settings):
         # An interrupted `fluvial apply` may have left only its seed; see `seed_name`.
-        topic = stored.place.topic.partition("@")[0]
+        topic, _ = parse_task_topic(stored.place.topic.partition("@")[0])
         for checkpoint in stored.complete():
-            counts[topic] = max(counts[topic], checkpoint.manifest.values.get("partitions", 0))
+            counts[topic] = max(counts[topic], count_origin_partitions(checkpoint.manifest.values))
     return counts

@@ -15,9 +15,10 @@ from fluvial.operations.files.backup import open_backup
 from fluvial.operations.files.restore import Survey
 from fluvial.operations.files.undo import Undo, export_declarations, list_other_declarations
 from fluvial.operations.provision.deployment import provision
+from fluvial.operations.provision.divisions import adopt_division
 from fluvial.operations.provision.table_subjects import read_table_schemas
 from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
+from fluvial.operations.rebuild.kept_partitions import count_origin_partitions, with_kept_partitions
 from fluvial.operations.rebuild.snapshot_views import SnapshotViews
 from fluvial.operations.snapshots.erasures import spread_erasure_number
 from fluvial.operations.snapshots.model import RestoredTable, Snapshot, group_by_table
@@ -29,6 +30,7 @@ from fluvial.settings import Settings
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.saved.folder import SavedView
@@ -152,10 +154,11 @@ class Restore:
         group = settings.worker.group
         if self._survey.replaces_storage and KafkaAdmin.connect(settings.kafka).describe_group(group).members:
             raise StorageError(f"workers of the group {group} are running", hint="stop them, and repeat the restore")
+        catalog = self._catalog.with_division(adopt_division(settings, self._catalog, self._list_partitions()))
         if self._empty_servers:
             of_views = self._snapshot_views.count_partitions() if self._snapshot_views else {}
             kafka = with_kept_partitions(settings, self._catalog, {**of_views, **self._count_partitions()}).kafka
-            provision(kafka, settings.registry, settings.cassandra, group, self._catalog)
+            provision(kafka, settings.registry, settings.cassandra, group, catalog)
         repaired_folders = self._survey.repair_storage()
         if self._snapshot is None or self.needs_setup:
             self._restored_views = self._survey.restore_saved_rows(self.tables)
@@ -214,14 +217,19 @@ class Restore:
     def _count_partitions(self) -> Mapping[str, int]:
         """Return how many partitions the topic of each stored table has had."""
         tables = self._catalog.tables
+        return {tables[one.name].topic: count_origin_partitions(one.as_checkpoint()) for one in self._list_partitions()}
+
+    def _list_partitions(self) -> list[ListedTable]:
+        """Return those with which the declared tables go on."""
+        present = (partition for partition in self._survey.present.values() if partition.name not in self.tables)
         restored = (partition for table in self.tables.values() for partition in table.partitions)
-        partitions = [*self._survey.present.values(), *restored]
-        return {tables[one.name].topic: one.partitions for one in partitions if one.name in tables}
+        return [partition for partition in (*present, *restored) if partition.name in self._catalog.tables]
 
     def _find_empty_servers(self) -> Iterator[str]:
         settings = self._settings
         table_topics = sorted(self._count_partitions())
         topics = {*table_topics, settings.kafka.topic(checkpoint_topic(settings.worker.group))}
+        topics.update(map(self._survey.deployment.division.name_task_topic, table_topics))
         if missing_topics := sorted(topics - existing_topics(settings.kafka)):
             yield f"Kafka lacks {', '.join(missing_topics)}. All missing topics will be created."
         with Registry(settings.registry) as registry:

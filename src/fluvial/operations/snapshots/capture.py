@@ -8,6 +8,8 @@ from typing import Any
 from fluvial.errors import LostFileError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import RegistryUnavailableError
+from fluvial.formats.division import parse_task_topic
+from fluvial.formats.packs import Pack
 from fluvial.operations.provision.table_subjects import read_table_schemas
 from fluvial.operations.snapshots.folder import format_id
 from fluvial.operations.snapshots.model import (
@@ -30,12 +32,14 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
-from fluvial.stream_apps.rebuilds import list_needed_seeds
+from fluvial.stream_apps.rebuilds import drop_moved_components, list_needed_seeds
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
 from fluvial.stream_apps.views.messages.deletion_marks import DELETION_HEADER
 from fluvial.stream_apps.views.tables.history import TableHistory, find_accepted_retention
+from fluvial.stream_apps.views.tables.origin_offsets import find_least_offsets
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.messages import PlainRecord
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.ranges import read_range
 from fluvial.transport.record_batches import TICK_HEADER
@@ -91,7 +95,7 @@ def load_checkpoints(settings: Settings, store: CheckpointStore, deployment: Dep
         place
         for place, manifest in select_newest(read_all_checkpoints(settings)).items()
         if not place.is_seed or place.topic in list_needed_seeds(deployment, place.topic.partition("@")[0])
-        if _select_sql_components(manifest.values)
+        if _select_sql_components(drop_moved_components(manifest.values, deployment))
     ]
     checkpoints = [
         SavedCheckpoint(
@@ -157,7 +161,8 @@ def _read_schemas(settings: Settings, tables: Mapping[str, Sequence[ListedTable]
     # Workers and backups need no permission for these subjects.
     with suppress(RegistryUnavailableError), Registry(settings.registry) as registry:
         for name, partitions in tables.items():
-            if schema := next(read_table_schemas(registry, f"{partitions[0].topic}-value"), None):
+            topic, _ = parse_task_topic(partitions[0].topic)
+            if schema := next(read_table_schemas(registry, f"{topic}-value"), None):
                 schemas[name] = schema
     return schemas
 
@@ -169,6 +174,36 @@ def _find_complete_time(settings: Settings, partitions: Sequence[ListedTable], l
         return None
     stored_offsets = {one.partition: one.component["next_offset"] for one in partitions}
     offsets = {number: stored_offsets.get(number, first) for number, first in enumerate(log.first_offsets)}
+    origin, division_number = parse_task_topic(topic)
+    if not division_number:
+        return _find_first_change(settings, topic, log, offsets, taken_ms)
+    histories = [TableHistory.from_json(one.component["history"]) for one in partitions]
+    origin_log = read_logs(settings, [origin]).get(origin)
+    if origin_log is None or any(history.origin_id not in ("", origin_log.topic_id) for history in histories):
+        return None
+    has_all_tasks = len(partitions) == len(log.end_offsets)
+    routed_offsets = dict(enumerate(find_least_offsets(one.origin_offsets for one in histories if has_all_tasks)))
+    origin_offsets = {number: routed_offsets.get(number, 0) for number in range(len(origin_log.end_offsets))}
+    complete_ms = _find_first_change(settings, origin, origin_log, origin_offsets, taken_ms)
+    # Only the task topic has the deletions.
+    return complete_ms and _find_first_change(settings, topic, log, offsets, complete_ms)
+
+
+def changes_rows(topic: str, record: PlainRecord) -> bool:
+    """Return whether a record in the own topic or the task topic of a table is an event or a deletion, or has events."""
+    if record.value is None:
+        return TICK_HEADER not in dict(record.headers) or DELETION_HEADER in dict(record.headers)
+    _, division_number = parse_task_topic(topic)
+    if division_number:
+        with suppress(ValueError):
+            return len(Pack.decode(record.value).entries) > 0
+    return True
+
+
+def _find_first_change(
+    settings: Settings, topic: str, log: Log, offsets: Mapping[int, int], taken_ms: int
+) -> int | None:
+    """Return the time of the first record from some offsets on that `changes_rows`, but at most ``taken_ms``."""
     if not all(log.first_offsets[number] <= offset <= log.end_offsets[number] for number, offset in offsets.items()):
         return None
     unfinished = [(topic, number) for number, offset in offsets.items() if offset < log.end_offsets[number]]
@@ -180,8 +215,7 @@ def _find_complete_time(settings: Settings, partitions: Sequence[ListedTable], l
     }
     complete_ms = taken_ms
     for number, record in read_range(settings.kafka, topic, ranges) if ranges else ():
-        is_mark = record.value is None and TICK_HEADER in dict(record.headers)
         may_precede_events = ranges[number][1] < stable_ends[topic, number]
-        if not is_mark or DELETION_HEADER in dict(record.headers) or may_precede_events:
+        if may_precede_events or changes_rows(topic, record):
             complete_ms = min(complete_ms, record.timestamp)
     return complete_ms

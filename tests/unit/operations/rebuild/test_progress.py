@@ -55,7 +55,7 @@ def test_views_under_traffic_need_one_checkpoint_for_each_topic_of_their_longest
     monkeypatch.setattr(progress, "read_logs", read_growing_logs)
     monkeypatch.setattr(progress, "CheckpointFollower", Mock())
     monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
-    views = [Mock(PlannedView, route=["readings", *["shuffle"] * (number % 3)]) for number in range(20)]
+    views = [Mock(PlannedView, tables={}, route=["readings", *["shuffle"] * (number % 3)]) for number in range(20)]
     rebuild = RebuildProgress(Settings(), Mock(rebuilds={}), views)
 
     while rebuild.poll() is not None:
@@ -78,7 +78,7 @@ def test_view_that_has_read_its_log_is_only_stuck_when_its_steps_change_no_rows(
     monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
     clock = Mock(return_value=0.0)
     monkeypatch.setattr(waiting, "time", SimpleNamespace(monotonic=clock))
-    view = Mock(PlannedView, route=["readings"])
+    view = Mock(PlannedView, tables={}, route=["readings"])
     view.name = "totals"
     rebuild = RebuildProgress(Settings(), Mock(rebuilds={}), [view])
     stall = waiting._Stall()

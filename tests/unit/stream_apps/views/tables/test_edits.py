@@ -108,6 +108,7 @@ class Deployment:
             partition_count=1,
             description=stored_step.describe(),
             log=Log(first_offsets=(self.log_start,), end_offsets=(len(self.values),)),
+            origin_log=Log(first_offsets=(self.log_start,), end_offsets=(len(self.values),)),
             has_other_topic=False,
             workspace=workspace(),
             open_unedited=open_unedited,
