@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 
 from fluvial.errors import LostFileError, StorageError
-from fluvial.formats.division import parse_task_topic
+from fluvial.formats.division import read_division_number
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
@@ -30,7 +30,7 @@ def find_set_back_topics(settings: Settings, storage: FileStorage | None, deploy
     awaited: dict[int, dict[StateId, int]] = {}
     for table in tables:
         generation, partitions, offset = map(int, table.version.split("."))
-        generation -= parse_task_topic(table.topic)[1]  # the version of a list also counts divisions
+        generation -= read_division_number(table.topic)  # the version of a list also counts divisions
         is_of_same_log = table.topic in logs and table.topic_id == logs[table.topic].topic_id
         if is_of_same_log and partitions == len(first_offsets) > 0:
             number = table.partition % partitions

@@ -1,7 +1,11 @@
 """Any mistake can be undone, and any system can be lost; see `support.simulated.recovery`."""
 
+from functools import partial
+
 import pytest
 
+from fluvial.cli import change
+from support.deployment import configured
 from support.simulated.recovery import SYSTEMS, Recovery
 
 pytestmark = pytest.mark.extended
@@ -24,11 +28,22 @@ class RoutedRecovery(Recovery):
     parallelism = 3
 
 
+class ResizedRecovery(Recovery):
+    """Each undo returns to a snapshot from before a resize."""
+
+    async def _undo(self, output):
+        self.settings = configured(self.settings, worker={"parallelism": max(self.division.tasks, 2) + 1})
+        await self._run(partial(change.apply, yes=True))
+        return await super()._undo(output)
+
+
 @pytest.mark.parametrize(
     ("kind", "case"),
     [
         *((Recovery, case) for case in STEPS),
         *(pytest.param(RoutedRecovery, case, marks=() if case in ROUTED_CASES else pytest.mark.soak) for case in STEPS),
+        (ResizedRecovery, "deletion"),
+        pytest.param(ResizedRecovery, "edited-table", marks=pytest.mark.soak),
     ],
 )
 def test_views_equal_sql_after_each_recovery(kind, case, seed):

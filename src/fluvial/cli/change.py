@@ -149,14 +149,14 @@ def apply_changes(
     review: "Callable[[ChangePlan], None] | None" = None,
 ) -> None:
     """Print the plan, and carry it out unless ``ask`` ends the command. ``review`` also sees a plan that is refused."""
-    from fluvial.operations.provision.divisions import begin_division
+    from fluvial.operations.provision.divisions import settle_division
     from fluvial.operations.rebuild import UnfinishedError
     from fluvial.operations.rebuild.protection import protect_change
     from fluvial.operations.snapshots.records import read_declaration_files, record_declarations, record_pending_restore
     from fluvial.operations.snapshots.schema_ids import record_schemas
     from fluvial.run.applying import Application
 
-    settings, catalog, changes = _plan(archive, options, begin_division)
+    settings, catalog, changes = _plan(archive, options, settle_division)
     _print_plan(changes)
     if review is not None:
         review(changes)
@@ -193,7 +193,7 @@ def apply_changes(
 
 
 def _plan(
-    archive: str | None, options: "PlanOptions", prepare: "Callable[[Settings, Catalog], None] | None" = None
+    archive: str | None, options: "PlanOptions", prepare: "Callable[[Settings, Catalog], object] | None" = None
 ) -> "tuple[Settings, Catalog, ChangePlan]":
     from fluvial.operations.rebuild.plan import plan_changes
     from fluvial.stream_apps.loading import load_catalog

@@ -28,6 +28,11 @@ PACK_SCHEMA: dict[str, Any] = {
 }
 
 
+def read_division_number(topic: str) -> int:
+    """Return the number in the name of a task topic; 0 for any other."""
+    return int(topic.split(".")[-2]) if is_task_topic(topic) else 0
+
+
 def is_task_topic(topic: str) -> bool:
     """Return whether a name is that of a task topic in any routed division."""
     return _TASK_SUFFIX.search(topic) is not None

@@ -231,6 +231,9 @@ class Backup:
         for name in snapshot.deployment.rebuilds:
             if name.startswith(TABLE_PREFIX) and snapshot.deployment.is_removed(name):
                 drop_lists(self._target, name.removeprefix(TABLE_PREFIX))
+        for name, count in {table.name: table.partitions for table in snapshot.tables.values()}.items():
+            if self.summary is not None and 0 < count == snapshot.deployment.division.tasks:
+                drop_lists(self._target, name, first_partition=count)  # a resize may have left fewer tasks
         # A concurrent run has begun its snapshot before it has copied any of these.
         paths = self._list_paths()
         for snapshot_id in self._folder.list_ids():

@@ -12,7 +12,7 @@ from itertools import chain
 from operator import itemgetter
 
 from fluvial.errors import FluvialError
-from fluvial.formats.division import parse_task_topic
+from fluvial.formats.division import remove_division_number
 from fluvial.operations.snapshots.capture import changes_rows
 from fluvial.operations.snapshots.model import TablePartition
 from fluvial.settings import Settings
@@ -67,7 +67,7 @@ class TableProgress:
         topics |= {table.name: table.topic for table in listed_tables}
         topics |= {partition.name: place.topic for partition, place in places.items()}
         division = self._deployment.division
-        origins = {name: parse_task_topic(topic)[0] for name, topic in topics.items()}
+        origins = {name: remove_division_number(topic) for name, topic in topics.items()}
         # Before the tasks, whose logs then have all that the routers had passed.
         self._router_positions = {
             name: self._read_router(origin) for name, origin in origins.items() if division.is_routed

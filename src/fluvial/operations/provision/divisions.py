@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 
-from fluvial.formats.division import Division, parse_task_topic
+from fluvial.formats.division import Division, read_division_number
 from fluvial.operations.provision.topics import ensure_topics, topic_specs
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
@@ -26,22 +26,19 @@ def settle_division(settings: Settings, catalog: Catalog) -> Catalog:
     return catalog.with_division(division)
 
 
-def begin_division(settings: Settings, catalog: Catalog) -> None:
-    """Like `settle_division`, for a caller that reads the record itself."""
-    if settings.worker.parallelism is not None:
-        settle_division(settings, catalog)
-
-
-def adopt_division(settings: Settings, catalog: Catalog, partitions: Sequence[ListedTable]) -> Division:
+def adopt_division(
+    settings: Settings, catalog: Catalog, partitions: Sequence[ListedTable], of_snapshots: Sequence[Division]
+) -> Division:
     """Return the division for the rows of a restore, after recording it. Those of tasks cannot return to division 0."""
     deployment = read_deployment(settings)
-    newest = max(partitions, key=lambda one: parse_task_topic(one.topic)[1], default=None)
-    if deployment.division.is_routed or newest is None or not (number := parse_task_topic(newest.topic)[1]):
+    newest = max(partitions, key=lambda one: read_division_number(one.topic), default=None)
+    if deployment.division.is_routed or newest is None or not (number := read_division_number(newest.topic)):
         return deployment.division
     admin = KafkaAdmin.connect(settings.kafka)
     if admin.topic_shapes([newest.topic]).get(newest.topic) != TopicShape(newest.topic_id, newest.partitions):
         number = find_free_number(admin, catalog, number - 1)
-    division = Division(number, newest.partitions)
+    version_base = max((one.version_base for one in of_snapshots if one.number == number), default=0)
+    division = Division(number, newest.partitions, version_base)
     _store_first(settings, catalog, replace(deployment, division=division, revision=deployment.revision + 1, reloads=0))
     return division
 
@@ -62,7 +59,7 @@ def _find_lost_division(settings: Settings) -> Division | None:
     if count_partitions(settings.kafka, settings.kafka.topic(deployment_topic(settings.worker.group))):
         return None
     manifests = select_newest(read_all_checkpoints(settings)).items()
-    tasks = {parse_task_topic(place.topic)[1]: manifest.values.get("partitions", 0) for place, manifest in manifests}
+    tasks = {read_division_number(place.topic): manifest.values.get("partitions", 0) for place, manifest in manifests}
     number = max(tasks, default=0)
     return Division(number, tasks[number]) if number else None
 

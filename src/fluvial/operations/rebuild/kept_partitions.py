@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from fluvial.formats.division import parse_task_topic
+from fluvial.formats.division import remove_division_number
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints
@@ -47,7 +47,7 @@ def _read_checkpointed_counts(settings: Settings) -> Counter[str]:
     counts = Counter[str]()
     for stored in read_all_checkpoints(settings):
         # An interrupted `fluvial apply` may have left only its seed; see `seed_name`.
-        topic, _ = parse_task_topic(stored.place.topic.partition("@")[0])
+        topic = remove_division_number(stored.place.topic.partition("@")[0])
         for checkpoint in stored.complete():
             counts[topic] = max(counts[topic], count_origin_partitions(checkpoint.manifest.values))
     return counts

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from fluvial.errors import StorageUnavailableError
 from fluvial.formats.avro.registry import Registry
-from fluvial.formats.division import parse_task_topic
+from fluvial.formats.division import is_task_topic
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.alterations import TableChange, compare_table
 from fluvial.operations.rebuild.changes import Change, ChangePlan, PlanOptions, table_effects
@@ -646,7 +646,7 @@ class _ChangePlanner:
             return []
         states = (state for name in steps if name.startswith(TABLE_PREFIX) for state in self._deployed.stored(name))
         topics = {state.topic for state in states} - self._catalog.routed_tables.keys()
-        return sorted(topic for topic in topics if parse_task_topic(topic)[1])
+        return sorted(topic for topic in topics if is_task_topic(topic))
 
     def _list_view_topics(self, name: str) -> list[str]:
         """Its dead letters stay until they expire, like the notes of which ones were handled."""

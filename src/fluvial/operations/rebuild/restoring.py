@@ -154,7 +154,10 @@ class Restore:
         group = settings.worker.group
         if self._survey.replaces_storage and KafkaAdmin.connect(settings.kafka).describe_group(group).members:
             raise StorageError(f"workers of the group {group} are running", hint="stop them, and repeat the restore")
-        catalog = self._catalog.with_division(adopt_division(settings, self._catalog, self._list_partitions()))
+        divisions = [snapshot.deployment.division for _, snapshot in self._survey.snapshots]
+        catalog = self._catalog.with_division(
+            adopt_division(settings, self._catalog, self._list_partitions(), divisions)
+        )
         if self._empty_servers:
             of_views = self._snapshot_views.count_partitions() if self._snapshot_views else {}
             kafka = with_kept_partitions(settings, self._catalog, {**of_views, **self._count_partitions()}).kafka

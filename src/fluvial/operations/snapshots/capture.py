@@ -8,7 +8,7 @@ from typing import Any
 from fluvial.errors import LostFileError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import RegistryUnavailableError
-from fluvial.formats.division import parse_task_topic
+from fluvial.formats.division import is_task_topic, remove_division_number
 from fluvial.formats.packs import Pack
 from fluvial.operations.provision.table_subjects import read_table_schemas
 from fluvial.operations.snapshots.folder import format_id
@@ -161,7 +161,7 @@ def _read_schemas(settings: Settings, tables: Mapping[str, Sequence[ListedTable]
     # Workers and backups need no permission for these subjects.
     with suppress(RegistryUnavailableError), Registry(settings.registry) as registry:
         for name, partitions in tables.items():
-            topic, _ = parse_task_topic(partitions[0].topic)
+            topic = remove_division_number(partitions[0].topic)
             if schema := next(read_table_schemas(registry, f"{topic}-value"), None):
                 schemas[name] = schema
     return schemas
@@ -174,8 +174,8 @@ def _find_complete_time(settings: Settings, partitions: Sequence[ListedTable], l
         return None
     stored_offsets = {one.partition: one.component["next_offset"] for one in partitions}
     offsets = {number: stored_offsets.get(number, first) for number, first in enumerate(log.first_offsets)}
-    origin, division_number = parse_task_topic(topic)
-    if not division_number:
+    origin = remove_division_number(topic)
+    if origin == topic:
         return _find_first_change(settings, topic, log, offsets, taken_ms)
     histories = [TableHistory.from_json(one.component["history"]) for one in partitions]
     origin_log = read_logs(settings, [origin]).get(origin)
@@ -193,8 +193,7 @@ def changes_rows(topic: str, record: PlainRecord) -> bool:
     """Return whether a record in the own topic or the task topic of a table is an event or a deletion, or has events."""
     if record.value is None:
         return TICK_HEADER not in dict(record.headers) or DELETION_HEADER in dict(record.headers)
-    _, division_number = parse_task_topic(topic)
-    if division_number:
+    if is_task_topic(topic):
         with suppress(ValueError):
             return len(Pack.decode(record.value).entries) > 0
     return True

@@ -104,6 +104,7 @@ class Deployment:
         former = SimpleNamespace(
             edit=edit,
             is_undone=False,
+            undone_statements=[],
             partitions=[FormerPartition(0, component)],
             partition_count=1,
             description=stored_step.describe(),

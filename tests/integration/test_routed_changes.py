@@ -1,0 +1,99 @@
+"""Changes, gaps, backups and losses after a resize, when the task topic lacks the earlier records."""
+
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from fluvial.operations.provision.topics import delete_topics
+from fluvial.operations.snapshots.capture import capture_snapshot
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints
+from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.plan.nodes import ID
+from fluvial.transport.admin import admin_client
+from fluvial.transport.deployment import deployment_topic
+from support.commands import Commands, environment
+from support.view_deployments import ViewDeployment, deployed_views
+
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+# Without an identity, a record that is read twice counts twice.
+SQL = """
+CREATE TABLE sales (buyer VARCHAR NOT NULL, pieces INTEGER NOT NULL) WITH (key = 'buyer');
+CREATE MATERIALIZED VIEW counts AS SELECT buyer, count(*) AS n FROM sales GROUP BY ALL;
+"""
+SALES = [{"buyer": buyer, "pieces": pieces} for buyer in "abcdefg" for pieces in range(5)]
+
+
+def resize(views: ViewDeployment, tasks: int) -> None:
+    variables = environment(views.settings, FLUVIAL_WORKER__PARALLELISM=str(tasks))
+    Commands(variables, views.commands.folder).run("apply")
+
+
+def declare(views: ViewDeployment, sql: str) -> None:
+    (views.commands.folder / "views.sql").write_text(sql)
+
+
+@pytest.fixture
+def views(cluster_settings, tmp_path) -> Iterator[ViewDeployment]:
+    with deployed_views(cluster_settings, tmp_path, SQL) as views:
+        views.publish("sales", SALES)
+        views.catch_up()
+        resize(views, 3)
+        yield views
+
+
+def test_an_archive_fills_a_gap_and_edits_keep_each_event_once(views):
+    topic = views.catalog.tables["sales"].topic
+    assert "No changes" in views.commands.run("plan").out
+    views.expire([topic])
+    views.publish("sales", SALES)
+    views.commands.run("archive", "sales", "--to", "archive")
+    views.expire([topic])
+    views.publish("sales", SALES)
+
+    declare(views, SQL.replace("INTEGER NOT NULL", "INTEGER NOT NULL CHECK (pieces < 9)"))
+    assert "up to 35 records that Kafka has deleted" in views.commands.run("apply", "--yes", code=1).out
+    views.commands.run("apply", "--archive", "archive")
+    assert views.differences() == {}
+    with TableReader(views.settings, load_catalog(views.settings), "sales") as reader:
+        parts = [part for task in reader.read().values() for part in task.table.scan()]
+    assert len({event_id for part in parts for event_id in part[ID].to_pylist()}) == 3 * len(SALES)
+
+    # Workers refuse this record. Only the task topic can replace some of the stored rows.
+    declare(views, SQL)
+    views.commands.run("init")
+    views.publish("sales", [*SALES, {"buyer": "a", "pieces": 10}])
+    declare(views, SQL.replace("INTEGER NOT NULL", "INTEGER NOT NULL CHECK (pieces < 9)"))
+    views.catch_up()
+    declare(views, SQL.replace("key = 'buyer'", "key = 'pieces'"))
+    views.commands.run("apply", "--yes")
+    views.publish("sales", SALES)
+    views.catch_up()
+    assert views.differences() == {}
+
+    declare(views, SQL)
+    refusal = views.commands.run("run", "--until-caught-up", "--pipelines", "sales", code=1)
+    assert "the record key of table sales has changed" in refusal.err
+
+
+def test_backups_notice_unrouted_records_and_a_lost_division_is_found(views, tmp_path):
+    settings = views.settings
+    backup = tmp_path / "backup"
+    views.publish("sales", SALES)
+    published_ms = 1_000 * time.time()
+    summary = capture_snapshot(settings, open_checkpoints(settings), "test").summary
+    assert summary.complete_through_ms < published_ms
+    assert "The later records are only in Kafka" in views.commands.run("storage", "backup", str(backup)).out
+
+    resize(views, 1)
+    views.catch_up()
+    assert "The backup is complete" in views.commands.run("storage", "backup", str(backup)).out
+    assert {path.parent.parent.name for path in backup.glob("tables/sales/*/_lists/*")} == {"partition=0"}
+
+    views.expire([views.catalog.tables["sales"].topic])
+    views.publish("sales", SALES)
+    delete_topics(admin_client(settings.kafka), [settings.kafka.topic(deployment_topic(settings.worker.group))])
+    views.commands.run("apply")
+    assert views.differences() == {}
