@@ -17,6 +17,7 @@ from fluvial.formats.division import Division
 from fluvial.library.publishing import EventPublisher
 from fluvial.operations.provision.topics import ensure_topics, topic_specs
 from fluvial.plan.graph import Catalog
+from fluvial.run.memory import reuse_batch_memory
 from fluvial.settings import Settings, load_settings
 from fluvial.settings.loading import settings_from
 from fluvial.storage.log.bounds import read_logs
@@ -57,6 +58,7 @@ async def measure_copy(settings: Settings, catalog: Catalog, registry: Registry,
 
 def main(servers: Settings, partitions: int = 16, events: int = 500_000) -> None:
     """Print the best of three runs of each method."""
+    reuse_batch_memory()
     worker = {"declarations": str(BuildingsInput.declarations), "shipped": False}
     servers = configured(servers, kafka={"partitions": partitions}, worker=worker)
     with separate_deployment(servers, "routing") as settings, Registry(settings.registry) as registry:

@@ -14,11 +14,14 @@ from support.view_deployments import deployed_views
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
 
-def test_views_over_a_recording_in_several_partitions_equal_postgresql(cluster_settings, tmp_path):
+@pytest.mark.parametrize("parallelism", [None, 3])
+def test_views_over_a_recording_in_several_partitions_equal_postgresql(cluster_settings, tmp_path, parallelism):
     _, before_truncation, *_, final = read_postgresql_results()
     with (
         source_topic(cluster_settings.kafka, 3) as source,
-        deployed_views(cluster_settings, tmp_path, SHOP_SQL.replace(SOURCE, source.name)) as views,
+        deployed_views(
+            cluster_settings, tmp_path, SHOP_SQL.replace(SOURCE, source.name), parallelism=parallelism
+        ) as views,
     ):
         producer = source.producer()
         # The second round repeats the first, like a connector that has lost its offsets.

@@ -6,11 +6,14 @@ from functools import partial
 import pytest
 
 from fluvial.errors import FluvialError
+from fluvial.formats.packs import Pack
 from fluvial.run.worker import build_worker
+from fluvial.stream_apps.views.messages.expiry_marks import TIME_HEADER
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.testing.kafka import Log
 from fluvial.transport.gaps import AcceptedGaps, MissingOffsetsError
+from fluvial.transport.messages import PlainRecord
 from support.simulated import deployments
 from support.simulated.view_operations import OperatedViews
 
@@ -22,6 +25,21 @@ class RoutedViews(OperatedViews):
         for table in self.catalog.tables.values():
             self.kafka.topics[table.topic].append(Log())
         await self._send_orders()
+
+    def list_overtaken_records(self) -> list[list[PlainRecord]]:
+        """Return for each forwarded mark the earlier orders that no pack before it has covered."""
+        by_mark = []
+        for task_log in self.kafka.topics["orders.1.tasks"]:
+            covered: dict[int, int] = {}
+            for record in task_log.records:
+                if record.value is not None:
+                    offsets = enumerate(Pack.decode(record.value).next_offsets.tolist())
+                    covered |= {number: max(offset, covered.get(number, 0)) for number, offset in offsets}
+                elif covered and (time_ms := dict(record.headers).get(TIME_HEADER)):
+                    logs = enumerate(self.kafka.topics["orders"])
+                    unrouted = (one for number, log in logs for one in log.read_from(covered.get(number, 0)))
+                    by_mark.append([one for one in unrouted if one.timestamp < int(time_ms)])
+        return by_mark
 
     async def _lose_positions(self) -> None:
         for process, _, _ in self._workers:
@@ -41,6 +59,7 @@ def test_routed_views_equal_sql(number: int) -> None:
     print(deployment.plan, *deployment.trace.lines, sep="\n")
     assert deployment.division.tasks == 3
     assert deployment.find_violations() == []
+    assert set(map(len, deployment.list_overtaken_records())) == {0}
 
 
 class OvertakenRouter(RoutedViews):

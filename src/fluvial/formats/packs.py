@@ -65,16 +65,16 @@ class Pack:
     def _check_bounds(self) -> None:
         """Compiled code reads the contents without checks."""
         partitions = self.entries["partition"]
-        lengths = self.entries["lengths"]
+        lengths = _list_lengths(self.entries)
         if len(self.first_offsets) != len(self.next_offsets) or len(partitions) > MAX_PACK_RECORDS:
             raise ValueError("its sizes are invalid")
         if ((partitions < 0) | (partitions >= len(self.next_offsets))).any():
             raise ValueError("a partition is invalid")
         if np.maximum(lengths, 0).sum() != len(self.contents):
             raise ValueError("its lengths do not match its contents")
-        if lengths[:, HEADERS].any():
+        if lengths[HEADERS].any():
             header_lengths = measure_headers(self.contents, _find_starts(lengths)[HEADERS])
-            if not np.array_equal(header_lengths, lengths[:, HEADERS]):
+            if not np.array_equal(header_lengths, lengths[HEADERS]):
                 raise ValueError("its headers are invalid")
 
 
@@ -108,11 +108,12 @@ def open_packs(records: RecordColumns, origin_topic: str) -> tuple[PackedRecords
             packs[int(records.offset[row])] = Pack.decode(records.value.bytes_at(row) or b"")
         except ValueError as error:
             errors.append(RowError(row, "decode", "InvalidPack", f"only routers may write to this topic: {error}"))
-    entries = np.frombuffer(b"".join(pack.entries.tobytes() for pack in packs.values()), ENTRY)
+    entries = np.frombuffer(b"".join(pack.entries.view(np.uint8).data for pack in packs.values()), ENTRY)
     contents = np.concatenate([*(pack.contents for pack in packs.values()), np.zeros(1, np.uint8)])
     slots = [(offset << SLOT_BITS) + np.arange(len(pack.entries)) for offset, pack in packs.items()]
-    starts = _find_starts(entries["lengths"])
-    lengths = np.ascontiguousarray(entries["lengths"].T, np.int64).clip(min=-1)
+    lengths = _list_lengths(entries)
+    np.maximum(lengths, -1, out=lengths)
+    starts = _find_starts(lengths)
     unpacked = RecordColumns(
         topic=origin_topic,
         partition=records.partition,
@@ -140,18 +141,18 @@ def copy_records(records: RecordColumns, partitions: I64, max_bytes: int) -> tup
     entries["offset"] = records.offset
     entries["timestamp"] = records.timestamp
     entries["partition"] = partitions
-    entries["lengths"] = lengths
+    for part in (KEY, VALUE, HEADERS):
+        entries["lengths"][:, part] = lengths[:, part]
     contents = compact_strings(Spans(buffer, starts.ravel(), lengths.ravel())).buffer
     return entries, contents, np.append(0, np.cumsum(sizes))
 
 
 def measure_headers(buffer: U8, starts: I64) -> I64:
     """Return the lengths of some header sections; 0 for a record without headers."""
-    ends = starts.copy()
-    rows = np.flatnonzero(starts >= 0)
-    rows = rows[buffer[starts[rows]] != 0]
+    rows = np.flatnonzero((starts >= 0) & (buffer[starts] != 0))
     if not len(rows):
-        return ends - starts
+        return np.zeros_like(starts)
+    ends = starts.copy()
     counts, ends[rows] = _read_varints(buffer, starts[rows])
     while (has_more := counts > 0).any():
         rows = rows[has_more]
@@ -179,9 +180,14 @@ def _read_varints(buffer: U8, starts: I64) -> tuple[I64, I64]:
     raise ValueError("a length is too long")
 
 
-def _find_starts(lengths: np.ndarray) -> I64:
-    """Return int64[3, n] for the lengths of n entries. Absent headers start at −1."""
-    sizes = np.maximum(lengths, 0, dtype=np.int64).ravel()
-    starts: I64 = (np.cumsum(sizes) - sizes).reshape(-1, 3).T.copy()
-    starts[HEADERS, lengths[:, HEADERS] <= 0] = -1
-    return starts
+def _list_lengths(entries: np.ndarray) -> I64:
+    """Return the lengths of n entries as int64[3, n]. NumPy is slow on many rows of three."""
+    return np.ascontiguousarray(entries["lengths"].T, np.int64)
+
+
+def _find_starts(lengths: I64) -> tuple[I64, I64, I64]:
+    """Return where keys, values and headers start. Absent headers start at −1."""
+    sizes = np.maximum(lengths, 0)
+    header_starts = np.cumsum(sizes.sum(axis=0)) - sizes[HEADERS]
+    value_starts = header_starts - sizes[VALUE]
+    return value_starts - sizes[KEY], value_starts, np.where(sizes[HEADERS] > 0, header_starts, -1)

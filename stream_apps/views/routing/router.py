@@ -73,7 +73,7 @@ class Router:
         self._packer.max_pack_bytes = min(route.settings.kafka.max_request_bytes, MAX_PACK_BYTES)
         self._new_marks: list[ForwardedMark] = []
         # Each with the ends that were read after it was fetched.
-        self._waiting_marks = deque[tuple[ForwardedMark, I64]]()
+        self._waiting_marks = deque[tuple[ForwardedMark, list[int]]]()
         self.position: list[int] = []
         self.has_advanced = asyncio.Event()
         self.is_urgent = asyncio.Event()
@@ -125,7 +125,7 @@ class Router:
     async def _read_to_ends(self, reader: MergeReader) -> None:
         ends = await asyncio.to_thread(self._read_ends)
         reader.merge.set_ends(ends)
-        self._waiting_marks.extend((mark, np.array(ends)) for mark in self._new_marks)
+        self._waiting_marks.extend((mark, ends) for mark in self._new_marks)
         self._new_marks.clear()
         await reader.fill()
 

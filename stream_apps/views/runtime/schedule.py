@@ -9,6 +9,7 @@ from itertools import pairwise
 import numpy as np
 
 from fluvial.formats.columnar.records import EARLIEST_MS, I64
+from fluvial.formats.packs import VALUE
 from fluvial.storage.log.versions import OFFSET_BITS
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED
 from fluvial.stream_apps.operators.protocol import Flow
@@ -106,6 +107,16 @@ def list_refreshes(flow: Flow, schedule: RefreshSchedule, pieces: Sequence[Piece
     return {batch_slice.last_record: cause for batch_slice in slices for cause in batch_slice.refreshes.values()}
 
 
+def _measure_table_records(flow: Flow) -> I64:
+    """Return the bytes that count for each record. A pack counts like its records, so routing adds no refreshes."""
+    sizes: I64 = flow.records.value.length + RECORD_OVERHEAD_BYTES
+    if flow.batch.unpacked is not None:
+        packs = flow.batch.unpacked.packed.packs
+        for row, pack in zip(flow.records.offset.searchsorted(list(packs)), packs.values(), strict=True):
+            sizes[row] = pack.entries["lengths"][:, VALUE].clip(min=0).sum() + RECORD_OVERHEAD_BYTES * len(pack.entries)
+    return sizes
+
+
 def cut_batch(
     flow: Flow, schedules: Sequence[RefreshSchedule], pieces: Sequence[Piece] | None = None
 ) -> list[BatchSlice]:
@@ -159,7 +170,7 @@ def cut_batch(
 
 def _measure_records(flow: Flow, pieces: Sequence[Piece] | None) -> I64:
     if pieces is None:
-        return flow.records.value.length + RECORD_OVERHEAD_BYTES
+        return _measure_table_records(flow)
     sizes = np.zeros(len(flow.records), np.int64)
     for piece in pieces:
         sizes[piece.row] += piece.size_bytes + RECORD_OVERHEAD_BYTES

@@ -40,6 +40,7 @@ from fluvial.stream_apps.checkpoints.index import StoredRecord
 from fluvial.stream_apps.checkpoints.registration import require_same_storage
 from fluvial.stream_apps.checkpoints.table_lists import select_listed
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import _read_messages
+from fluvial.stream_apps.validation import decode_and_validate
 from fluvial.stream_apps.views.freshness.positions import decode_positions, decode_table_digest
 from fluvial.stream_apps.views.messages.bundles import route_bundles
 from fluvial.stream_apps.views.messages.shuffle import Sender, decode_message
@@ -66,6 +67,11 @@ def make_mark(header, value):
 
 def process_mark():
     Stages(Declaration.from_sql(TABLE)).new("orders").process(make_mark("fluvial-format", b"99"))
+
+
+def receive_pack():
+    records = columns_of("orders.1.tasks", 0, [PlainRecord(7, 0, None, b"", [("fluvial-format", b"99")])], 8)
+    decode_and_validate(records, Mock(), Mock(is_routed=True), max_ahead_ms=0, upstream_partitions=0)
 
 
 def receive_bundle():
@@ -122,6 +128,7 @@ READERS = [
     ("dead letter mark", lambda: parse_mark(NEWER)),
     ("feed cursor", lambda: _unpack_cursor(NEWER)),
     ("mark", process_mark),
+    ("pack", receive_pack),
     ("alert correction", lambda: list(_read_messages(make_mark("fluvial-alert-correction", NEWER), np.arange(1), 0))),
     ("shuffle message", lambda: decode_message(bytes(32), Sender(1))),
     ("shuffle message", receive_bundle),

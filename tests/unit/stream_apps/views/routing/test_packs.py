@@ -25,7 +25,9 @@ from fluvial.stream_apps.views.messages.marks import mark_record
 from fluvial.stream_apps.views.plan.nodes import ID
 from fluvial.stream_apps.views.routing import packing
 from fluvial.stream_apps.views.routing.keys import TaskChooser
+from fluvial.stream_apps.views.routing.merging import Merged
 from fluvial.stream_apps.views.routing.packing import Packer
+from fluvial.stream_apps.views.runtime.schedule import RECORD_OVERHEAD_BYTES
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.inputs import encode_rows
@@ -237,6 +239,19 @@ def test_failing_expression_is_reported_at_its_pack():
     [letter] = tasks.letters
     assert letter["error_message"].startswith("cannot compute t.1.tasks[0]@1:")
     assert letter["error_message"].endswith("kept in t.dead-letter")
+
+
+def test_backlog_before_the_router_is_one_of_its_tasks():
+    tasks = Tasks(tasks=1)
+    log = tasks.encode([{"k": "a" * 100, "n": n} for n in range(3)])
+    merged = Merged(fetch(log), np.zeros(3, np.int64), np.array([3]))
+
+    tasks.deliver(tasks.new_packer().pack_merged(merged, unrouted=500))
+
+    [stage] = tasks.stages
+    assert stage.unread_offsets == 500
+    schedule = stage.operators_of(ViewOperator)[0].runners[0].schedule
+    assert schedule.unrefreshed_bytes == sum(len(one.value) + RECORD_OVERHEAD_BYTES for one in log)
 
 
 def test_gap_between_packs_counts_as_missing(caplog):
