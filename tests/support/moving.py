@@ -4,11 +4,14 @@ import random
 from collections import defaultdict
 from itertools import pairwise
 
+import pyarrow as pa
+
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.division import Division
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark, describe_types
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.moving.mover import StateMover
@@ -18,6 +21,7 @@ from fluvial.stream_apps.views.results.layout import PARTITION
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
+from fluvial.stream_apps.views.storage.hashing import fingerprint_rows
 from fluvial.testing.memory import Deployment
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -103,7 +107,7 @@ class Resizable:
             if change[SIGN] > 0:
                 assert key not in rows
                 rows[key] = row
-            elif (removed := rows.pop(key)) != row and removed is not None:
+            elif (removed := rows.pop(key)) != row:  # as with NaN
                 assert_same_rows([removed], [row])
 
     # --- input
@@ -146,6 +150,16 @@ class Resizable:
         self.records[name] = [row for row in self.records[name] if row.get(column) != value]
         for stage in self.list_table_stages(name):
             self.send_mark(stage, ErasureMark.of(column, [value]))
+
+    def delete(self, name, column, value):
+        """Like `erase`, with the marks of a DELETE that names events by their values."""
+        self.records[name] = [row for row in self.records[name] if row.get(column) != value]
+        table = self.catalog.tables[name]
+        fingerprints = fingerprint_rows(pa.table({column: [value]}), [column])
+        types = {column: describe_types(table)[column]}
+        mark = DeletionMark("statement", fingerprints, types, 1 << 46, tuple(table.identity_columns), {}, 0, 0)
+        for stage in self.list_table_stages(name):
+            self.send_mark(stage, mark)
 
     # --- resizes
 

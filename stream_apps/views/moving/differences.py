@@ -1,6 +1,6 @@
 """Finds what has changed between two versions of a store. It reads only the files in which they differ."""
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from itertools import takewhile
 
 import numpy as np
@@ -22,6 +22,9 @@ from fluvial.stream_apps.views.storage.sections import list_pages
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.store import SEGMENT_BYTES, Store
 
+# Portions of rows, each after its partition.
+PlacedRows = Iterator[tuple[int, pa.Table]]
+
 
 def read_difference(before: Store, after: Store) -> Iterator[pa.Table]:
     """Yield portions of removals, and then portions of additions. An update can move a row to any other key."""
@@ -36,6 +39,12 @@ def read_difference(before: Store, after: Store) -> Iterator[pa.Table]:
         if not is_added.all():
             yield take_rows(changes, ~is_added)
     yield from (segment.open() for segment in additions)
+
+
+def read_differences(before: Sequence[Store], after: Sequence[Store]) -> PlacedRows:
+    """Like `read_difference`, for each partition."""
+    for partition, versions in enumerate(zip(before, after, strict=True)):
+        yield from ((partition, changes) for changes in read_difference(*versions))
 
 
 def divide_rows(rows: pa.Table, numbers: I64) -> Iterator[tuple[int, pa.Table]]:

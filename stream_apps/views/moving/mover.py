@@ -124,7 +124,7 @@ class StateMover:
         for name, move in draft.tables.items():
             ends = [settled[table.declared.task_topic, table.partition].live_offset for table in move.sources]
             move.finish(ends, origin_offsets[name])
-        _copy_counts(old, draft.new)
+        _copy_counts(old, draft.new, self.factory.partitions)
         return draft.new.stages
 
     def _open(self, stages: Stages) -> _Operators:
@@ -140,7 +140,7 @@ class StateMover:
                 draft = self._copy_tables(old)
                 partitioners = self._list_partitioners()
                 self._copy_views(old, draft, is_settled=is_settled)
-            except LostFileError as error:
+            except LostFileError as error:  # the workers may have removed a file of the previous pass
                 if self._draft is None:
                     raise
                 log.info("copying the whole state again: %s", error)
@@ -209,26 +209,29 @@ class StateMover:
             homes = former[0].homes or Homes(len(former))
             if former[0].homes is None and place in self._placements:
                 homes = Homes(len(former), self._placements[place].partitioner)
+            slowest = min(former, key=lambda runner: runner.input.finished_epoch)
             for runner in target.runners[place]:
                 runner.set_homes(homes)
-                runner.input.continue_after([min((one.input for one in former), key=lambda one: one.finished_epoch)])
+                runner.input.continue_after([slowest.input])  # the frontiers need its clock
         settings = self.factory.settings
         workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)
-        key = (view_name, target.view.name, _list_horizons(old, view_name), *self._list_partitioners())
-        move = draft.parts[key] = PartMove(target, self._placements, workspace)
+        key = (view_name, target.view.name, *self._list_partitioners())
+        move = draft.parts[key] = PartMove(target, _list_horizons(old, view_name), self._placements, workspace)
         if self._draft is not None and key in self._draft.parts:
             move.begin_with(self._draft.parts[key])
         move.copy_nodes(source, is_settled=is_settled)
         if is_settled:
-            move.finish(source)
+            readers = (name for name, view in old.plans.items() if source.view.name in {one.name for one in view.parts})
+            move.finish(source, [old.list_parts(name)[-1] for name in readers])
 
 
 def _list_horizons(operators: _Operators, name: str) -> Hashable:
-    """Return all that a view has applied anywhere. Between two passes, an expired row would look like a removed one."""
+    """Return all that a view has applied anywhere."""
     plan = operators.plans[name]
     views = [view for place in plan.topics for view in operators.list_views(name, place)]
-    holders = [*views, *(operator for table in plan.tables for operator in operators.tables[table])]
-    of_tables = (holder.table.history.horizon_ms for holder in holders if holder.table is not None)
+    tables = [view.table for view in views if view.table is not None]
+    tables += [operator.table for table in plan.tables for operator in operators.tables[table]]
+    of_tables = (table.history.horizon_ms for table in tables)
     of_nodes = (frozenset(runner.expiry.horizons.items()) for view in views for runner in view.runners)
     return (*of_tables, *of_nodes)
 
@@ -242,17 +245,16 @@ def _restart_view(old: _Operators, new: _Operators, name: str, parts: Mapping[st
             view.continue_after(old.list_views(name, place))
 
 
-def _copy_counts(old: _Operators, new: _Operators) -> None:
+def _copy_counts(old: _Operators, new: _Operators, task_counts: Mapping[str, int]) -> None:
     """Add the ledger of each former partition to that of its heir."""
     topics = {
         topic: new.plans[name].topics[place] for name, view in old.plans.items() for place, topic in view.topics.items()
     }
     for name, operators in new.tables.items():
         topics[old.tables[name][0].table.declared.task_topic] = operators[0].table.declared.task_topic
-    tasks = len(new.stages) // max(len(topics), 1)
     for (topic, partition), source in old.stages.items():
-        if topic in topics:
-            _add_counts(source, new.stages[topics[topic], find_heir(partition, tasks)])
+        if new_topic := topics.get(topic):
+            _add_counts(source, new.stages[new_topic, find_heir(partition, task_counts[new_topic])])
 
 
 def _add_counts(source: PartitionStage, heir: PartitionStage) -> None:

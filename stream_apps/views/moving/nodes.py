@@ -9,6 +9,7 @@ any other reader of partial rows    is gathered, and exchanges the former rows f
 
 from collections.abc import Hashable, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -18,7 +19,7 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.frozen_states import rank_completeness
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.views.messages.shuffle import Sender, choose_partitions
-from fluvial.stream_apps.views.moving.partials import PartialMove, expires_with_input, must_subtract
+from fluvial.stream_apps.views.moving.partials import PartialMove, expires_with_input, has_expired_input, must_subtract
 from fluvial.stream_apps.views.moving.parts import Part
 from fluvial.stream_apps.views.moving.placing import KeyPlacement
 from fluvial.stream_apps.views.moving.stores import (
@@ -32,6 +33,7 @@ from fluvial.stream_apps.views.moving.stores import (
 )
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
+from fluvial.stream_apps.views.plan.expiry.bounds import Bounds
 from fluvial.stream_apps.views.plan.nodes import (
     ID,
     POSITION,
@@ -58,6 +60,14 @@ _ARRAYS_BY_SCOPE = ("dirty", "failed", "oversized", "scope_keys", "listed_scopes
 _OVERSIZED_IDS = "oversized_rows"
 
 
+class _StoreName(NamedTuple):
+    """Names a store of a node or of its frozen state, in all partitions."""
+
+    node: int
+    role: str = "node"
+    side: int = 0
+
+
 def has_partial_rows(node: Node) -> bool:
     """Return whether the rows of a node depend on the division."""
     return is_partial(node) or (isinstance(node, Map | Union) and any(map(has_partial_rows, node.inputs)))
@@ -72,23 +82,34 @@ def is_key_in_scope_hash(node: Recompute) -> bool:
 class PartMove:
     """Fills the empty runners of a ``new`` part with one version of an old part."""
 
-    def __init__(self, new: Part, placements: Mapping[str, KeyPlacement], workspace: Workspace) -> None:
+    def __init__(
+        self, new: Part, horizons: Hashable, placements: Mapping[str, KeyPlacement], workspace: Workspace
+    ) -> None:
+        """``horizons`` differs between two versions if any rows have expired meanwhile."""
         self.new = new
+        self._horizons = horizons
         self._placements = placements
         self._workspace = workspace
         self._tasks = new.view.division.tasks
         # What the next version can begin with, by the numbers of nodes.
-        self._copies: dict[Hashable, StoreCopy | None] = {}
+        self._copies: dict[_StoreName, StoreCopy | None] = {}
         self._indexes: dict[int, TaskIndex] = {}
         self._computed: set[int] = set()
         self._since: Part | None = None
 
     def begin_with(self, previous: "PartMove") -> None:
-        """Continue the move of an earlier version with the same horizons."""
-        self._copies = dict(previous._copies)
-        self._indexes = dict(previous._indexes)
-        self._computed = set(previous._computed)
+        """Continue the move of an earlier version. Nodes begin anew where they would take an expired row for a removed one."""
         self._since = previous.new
+        if previous._horizons == self._horizons:
+            self._copies = dict(previous._copies)
+            self._indexes = dict(previous._indexes)
+            self._computed = set(previous._computed)
+            return
+        for name, copy in previous._copies.items():
+            node = self.new.view.nodes[name.node]
+            if isinstance(node, Recompute) and node not in self.new.frontiers.cutoffs:
+                self._copies[name] = copy
+        self._computed = {number for number in previous._computed if not has_expired_input(self.new, number)}
 
     def copy_nodes(self, old: Part, *, is_settled: bool) -> None:
         """Move the stored rows. Unless the old part is settled, the result is only good for `begin_with`."""
@@ -106,15 +127,15 @@ class PartMove:
                     self._copy_gathered(number, "frozen", sources, targets)
         self._since = None
 
-    def finish(self, old: Part) -> None:
-        """Move the rest of a settled part."""
+    def finish(self, old: Part, readers: Sequence[Part]) -> None:
+        """Move the rest of a settled part. ``readers`` are the last parts of the views that need it."""
         view = self.new.view
         merges = list(filter(self._is_exact_merge, range(len(view.nodes))))
         for number in merges:
             self._check_merge(old, number)
         for number in sorted(view.exchanges.keys() - map(self.new.find_input, merges)):
             if has_partial_rows(view.nodes[number].inputs[0]):
-                self._exchange_partial_rows(old, number)
+                self._exchange_partial_rows(old, number, _find_open_bounds(old, number, readers))
         if view.declared.alert:
             self._copy_alerts(old)
 
@@ -138,7 +159,7 @@ class PartMove:
     # --- rows that are copied
 
     def _copy_store(
-        self, name: Hashable, sources: Sequence[Store], targets: Sequence[Store], choose: ChooseTasks
+        self, name: _StoreName, sources: Sequence[Store], targets: Sequence[Store], choose: ChooseTasks
     ) -> None:
         self._copies[name] = copy_stores(sources, targets, choose, self._copies.get(name))
 
@@ -172,7 +193,9 @@ class PartMove:
         for side in range(len(targets[0].stores)):
             choose = by_input[side] if stores_input and side < len(node.inputs) else by_output
             source_stores = [runner.stores[side] for runner in sources]
-            self._copy_store((number, role, side), source_stores, [runner.stores[side] for runner in targets], choose)
+            self._copy_store(
+                _StoreName(number, role, side), source_stores, [runner.stores[side] for runner in targets], choose
+            )
 
     def _copy_by_row(self, old: Part, number: int) -> None:
         node = self.new.view.nodes[number]
@@ -192,7 +215,9 @@ class PartMove:
         if sources[0].stores:
             for target in targets:
                 target.adopt_times(sources[0])
-            self._copy_store(number, [one.stores[0] for one in sources], [one.stores[0] for one in targets], choose)
+            self._copy_store(
+                _StoreName(number), [one.stores[0] for one in sources], [one.stores[0] for one in targets], choose
+            )
 
     def _index_input(self, number: int, previous: TaskIndex | None) -> TaskIndex:
         source = self.new.find_input(number)
@@ -246,6 +271,8 @@ class PartMove:
         node = nodes[number]
         if not isinstance(node, Accumulate) or not node.can_subtract or not isinstance(node.inputs[0], Exchange):
             return False
+        if self.new.view.stored_function_names:  # a frozen state may have got other answers
+            return False
         [exchange] = node.inputs
         is_only_reader = sum(exchange in other.inputs for other in nodes) == 1
         return is_only_reader and is_partial(exchange.inputs[0]) and expires_with_input(self.new, number)
@@ -279,13 +306,11 @@ class PartMove:
                 hint=f"run `fluvial apply --rebuild {name}` before the resize",
             )
 
-    def _exchange_partial_rows(self, old: Part, number: int) -> None:
+    def _exchange_partial_rows(self, old: Part, number: int, bounds: Bounds) -> None:
         """Queue the removal of the former rows and the addition of the new ones, ahead of all that their senders will send."""
         new = self.new
-        bounds = new.frontiers.bounds[new.view.nodes[number]]
         for part, sign in ((old, REMOVED), (new, ADDED)):
             for partition, rows in part.read_rows(new.find_input(number)):
-                # Later nodes may have dropped the groups that can no longer change.
                 can_change = np.ones(len(rows), np.bool_)
                 for column, time in bounds.items():
                     can_change &= positions_of(rows, Access(position=column)) >= time
@@ -295,6 +320,25 @@ class PartMove:
         for runners in new.runners.values():
             for runner in runners:
                 runner.input.request_epoch()
+
+
+def _find_open_bounds(part: Part, exchange: int, readers: Sequence[Part]) -> Bounds:
+    """Return the bounds outside of which later nodes may have dropped what partial rows have become.
+
+    Totals by month and day stay for their month. If all later nodes keep them as long, an erasure can still remove any.
+    """
+    sources = [part.view.nodes[number] for _, number in part.trace_sources(exchange)]
+    own_times = _list_cutoff_times(part, sources)
+    for reader in readers:
+        shuffled = [node for node in reader.frontiers.cutoffs if node.traits.place == SHUFFLE]
+        if part.view.has_clock or _list_cutoff_times(reader, shuffled) - own_times:
+            return part.frontiers.bounds[part.view.nodes[exchange]]
+    return {}
+
+
+def _list_cutoff_times(part: Part, nodes: Sequence[Node]) -> set[int]:
+    by_node = filter(None, map(part.frontiers.cutoffs.get, nodes))
+    return {cutoff.time for cutoffs in by_node for cutoff in (*cutoffs.inputs, cutoffs.output) if cutoff is not None}
 
 
 def _choose_by_id(index: TaskIndex, column: str, rows: pa.Table, _partition: int) -> I64:

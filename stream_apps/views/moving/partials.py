@@ -14,7 +14,8 @@ import pyarrow as pa
 
 from fluvial.errors import MoveError
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.views.moving.parts import Part, PlacedRows, run_node
+from fluvial.stream_apps.views.moving.differences import PlacedRows
+from fluvial.stream_apps.views.moving.parts import Part, run_node
 from fluvial.stream_apps.views.moving.stores import find_heir
 from fluvial.stream_apps.views.nodes.partials import fold_groups
 from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
@@ -64,6 +65,11 @@ def must_subtract(part: Part, number: int) -> bool:
     """Return whether a node may have a remainder other than a frozen state. That is what is left when all rows are removed."""
     if not part.horizons or part.list_frozen(number) or expires_with_input(part, number):
         return False
+    return has_expired_input(part, number)
+
+
+def has_expired_input(part: Part, number: int) -> bool:
+    """Return whether the stores from which the input of a node is read may have dropped rows."""
     for owner, source in part.trace_sources(part.find_input(number)):
         node = owner.view.nodes[source]
         if node in owner.frontiers.cutoffs or (isinstance(node, Scan) and node.table in owner.horizons):

@@ -12,7 +12,7 @@ from fluvial.stream_apps.views.dataflow.dataflow import identify_sent, name_resu
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.shuffle import choose_partitions
-from fluvial.stream_apps.views.moving.differences import divide_rows, read_difference
+from fluvial.stream_apps.views.moving.differences import PlacedRows, divide_rows, read_difference
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.factory import open_runner
 from fluvial.stream_apps.views.nodes.homes import derive_node_homes
@@ -39,9 +39,6 @@ from fluvial.stream_apps.views.storage.changes import Failure, with_columns
 from fluvial.stream_apps.views.storage.portions import cut_portions
 from fluvial.stream_apps.views.tables.changing import ChangingTable
 from fluvial.stream_apps.views.tables.stored import StoredTable
-
-# Portions of rows, each after its partition.
-PlacedRows = Iterator[tuple[int, pa.Table]]
 
 
 @dataclass(eq=False)

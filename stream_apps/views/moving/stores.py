@@ -1,14 +1,14 @@
 """Divides the rows of a node's stores among tasks, without computing anything."""
 
 import heapq
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.views.moving.differences import divide_rows, read_difference
+from fluvial.stream_apps.views.moving.differences import PlacedRows, divide_rows, read_differences
 from fluvial.stream_apps.views.nodes.reach import BACKWARD
 from fluvial.stream_apps.views.plan.nodes import HOME, ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import has_removals, is_among, numbers_of, with_columns
@@ -46,7 +46,7 @@ def copy_stores(
         if not copy.is_by_time:
             copy.expect_sorted_writes()
     unplaced_rows = 0
-    for partition, changes in _read_all(sources) if previous is None else _read_changes(previous.sources, sources):
+    for partition, changes in _read_all(sources) if previous is None else read_differences(previous.sources, sources):
         tasks = choose(changes, partition)
         if previous is not None and has_removals(changes) and UNKNOWN in tasks:
             tasks = _find_holders(copies, changes)
@@ -61,18 +61,13 @@ def copy_stores(
     return previous if unplaced_rows else StoreCopy([store.fork() for store in sources], copies)
 
 
-def _read_all(sources: Sequence[Store]) -> Iterator[tuple[int, pa.Table]]:
+def _read_all(sources: Sequence[Store]) -> PlacedRows:
     if not sources[0].is_by_time:
         return ((partition, rows) for partition, store in enumerate(sources) for rows in store.scan())
     # In the order in which they were written, each new file covers a short time too.
     pages = ([(partition, page) for page in list_pages(store.runs)] for partition, store in enumerate(sources))
     by_time = heapq.merge(*pages, key=lambda pair: pair[1].greatest_position)
     return ((partition, page.open(page.format.names)) for partition, page in by_time)
-
-
-def _read_changes(before: Sequence[Store], after: Sequence[Store]) -> Iterator[tuple[int, pa.Table]]:
-    for partition, versions in enumerate(zip(before, after, strict=True)):
-        yield from ((partition, changes) for changes in read_difference(*versions))
 
 
 def _find_holders(stores: Sequence[Store], rows: pa.Table) -> I64:
@@ -107,7 +102,7 @@ class TaskIndex:
         if previous is not None:
             self._store.take_runs(previous._store)
 
-    def add_changes(self, portions: Iterable[tuple[int, pa.Table]]) -> None:
+    def add_changes(self, portions: PlacedRows) -> None:
         """Note the changes of rows in their tasks."""
         for task, rows in portions:
             keys = {SCOPE: rows[ID], POSITION: np.full(len(rows), task)}

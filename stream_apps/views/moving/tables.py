@@ -3,16 +3,14 @@
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import chain
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.avro.sql_types import SOURCE_MS
-from fluvial.stream_apps.views.moving.differences import divide_rows, read_difference
+from fluvial.stream_apps.views.moving.differences import PlacedRows, divide_rows, read_differences
 from fluvial.stream_apps.views.moving.placing import KeyPlacement
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE
-from fluvial.stream_apps.views.rebuild.rewriting import combine_histories
 from fluvial.stream_apps.views.storage.changes import (
     consolidate,
     ends_of,
@@ -29,7 +27,7 @@ from fluvial.stream_apps.views.storage.sections import Run
 from fluvial.stream_apps.views.tables.change_data import TRUNCATIONS_SCOPE
 from fluvial.stream_apps.views.tables.changing import ChangingTable
 from fluvial.stream_apps.views.tables.events import IDENTITIES, EventTable
-from fluvial.stream_apps.views.tables.history import find_accepted_retention
+from fluvial.stream_apps.views.tables.history import combine_histories, find_accepted_retention
 from fluvial.stream_apps.views.tables.stored import StoredTable, match_names
 from fluvial.transport.deployment import DeploymentRecord
 
@@ -62,12 +60,12 @@ class TableMove:
             if previous is None:
                 target.reset(history)
             target.history = replace(history, types=target.history.types)
-        portions = [self._read_changes(partition, previous) for partition in range(len(self.sources))]
+        portions = self._add_tasks(self._read_changes(previous))
         if self._placement.table.primary_key:
-            for changes in chain(*portions):
+            for changes in portions:
                 self._write_versions(changes)
             return
-        for changes in _collect_batches(heapq.merge(*portions, key=_find_least_id)):
+        for changes in _collect_batches(portions):
             for task, events in divide_rows(changes.drop_columns(_TASK), numbers_of(changes, _TASK)):
                 self._write_events(task, events)
         for store in (store for target in self.targets for store in target.stores.values()):
@@ -86,15 +84,19 @@ class TableMove:
         if self._placement.table.has_change_data:
             self._copy_truncations()
 
-    def _read_changes(self, partition: int, previous: "TableMove | None") -> Iterator[pa.Table]:
-        """Yield those of a former partition, with their tasks."""
-        table = self._placement.table
-        store = self.sources[partition].store
+    def _read_changes(self, previous: "TableMove | None") -> PlacedRows:
+        stores = [table.store for table in self.sources]
         if previous is not None:
-            portions = read_difference(previous.sources[partition].store, store)
-        else:
-            portions = store.scan() if table.primary_key else map(_open_run, store.runs)
-        for portion in portions:
+            return read_differences([table.store for table in previous.sources], stores)
+        if self._placement.table.primary_key:
+            return ((partition, rows) for partition, store in enumerate(stores) for rows in store.scan())
+        runs = ([(partition, run) for run in store.runs] for partition, store in enumerate(stores))
+        by_id = heapq.merge(*runs, key=lambda pair: pair[1].pages[0].first_key[-1])
+        return ((partition, _open_run(run)) for partition, run in by_id)
+
+    def _add_tasks(self, portions: PlacedRows) -> Iterator[pa.Table]:
+        table = self._placement.table
+        for partition, portion in portions:
             rows = match_names(portion, self.targets[0].store.schema)
             if table.has_change_data:
                 rows = take_rows(rows, numbers_of(rows, SCOPE) != TRUNCATIONS_SCOPE)

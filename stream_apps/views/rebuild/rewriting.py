@@ -26,7 +26,6 @@ from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import positions_of
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.tables.events import FIRST_RENUMBERED_OFFSET, EventTable, offset_of_event
-from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.stored import KEY_TYPES, StoredTable, match_names
 from fluvial.transport.partitioner import partition_for
 
@@ -133,22 +132,6 @@ def redistribute(sources: Sequence[StoredTable], targets: Sequence[StoredTable],
             for destination in np.unique(destinations).tolist():
                 if (destination != partition) == is_moving:
                     writers[destination].add(take_rows(rows, destinations == destination))
-
-
-def combine_histories(histories: Sequence[TableHistory], partitions: int) -> list[TableHistory]:
-    """Return the histories of partitions each of which may have rows of all former ones."""
-    types = {name: sql_type for history in histories for name, sql_type in history.types.items()}
-    combined = TableHistory(
-        types,
-        horizon_ms=max((history.horizon_ms for history in histories), default=0),
-        imported_ms=max((history.imported_ms for history in histories), default=0),
-    )
-    for period in sorted(
-        dict.fromkeys(period for history in histories for period in history.periods), key=lambda one: one.first_ms or 0
-    ):
-        combined = combined.with_records(period)
-    first = replace(combined, missing_records=sum(history.missing_records for history in histories))
-    return [first, *[combined] * (partitions - 1)]
 
 
 def keep_partition(rows: pa.Table, partition: int) -> I64:

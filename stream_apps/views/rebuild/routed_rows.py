@@ -29,6 +29,7 @@ from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.stream_apps.views.tables.history import combine_histories
 from fluvial.stream_apps.views.tables.origin_offsets import count_between, find_greatest_offsets, find_least_offsets
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -120,7 +121,7 @@ class RoutedRows(TableRows):
         """Return tasks with the rows of others, by the record key of a declaration."""
         chooser = TaskChooser(keyed, self._inputs.schema, count)
         targets = [open_table(sources[0].declared, self._former.workspace, task) for task in range(count)]
-        histories = rewriting.combine_histories([source.history for source in sources], count)
+        histories = combine_histories([source.history for source in sources], count)
         for target, history in zip(targets, histories, strict=True):
             target.reset(replace(history, origin_offsets=sources[0].history.origin_offsets))
 

@@ -35,7 +35,7 @@ from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, Table
 from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, TableOperator
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.storage.changes import numbers_of
-from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.history import TableHistory, combine_histories
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import DeploymentRecord, RecordedEdit
@@ -168,7 +168,7 @@ class TableRows:
         histories = [table.history for table in sources]
         if self._recipe.log == "recreated":
             histories.append(TableHistory(missing_records=self._inputs.skipped_records))
-        targets = list(map(self._new_table, range(count), rewriting.combine_histories(histories, count)))
+        targets = list(map(self._new_table, range(count), combine_histories(histories, count)))
         for source, target in zip(sources, targets, strict=False) if self._recipe.log == "same" else ():
             target.history = replace(target.history, deletions=source.history.deletions)
         choose: rewriting.ChoosePartitions = rewriting.keep_partition

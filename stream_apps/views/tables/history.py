@@ -4,7 +4,7 @@ A column that was not declared for a while reads as null in the rows of that tim
 not have it, so each period lists the schemas with which its records were written. `completeness` draws the conclusions.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Self
 
@@ -140,6 +140,22 @@ class TableHistory:
             router_start=tuple(stored.get("router_start", ())),
             **{name: stored[name] for name in _LOG_FIELDS if name in stored},
         )
+
+
+def combine_histories(histories: Sequence[TableHistory], partitions: int) -> list[TableHistory]:
+    """Return the histories of partitions each of which may have rows of all former ones."""
+    types = {name: sql_type for history in histories for name, sql_type in history.types.items()}
+    combined = TableHistory(
+        types,
+        horizon_ms=max((history.horizon_ms for history in histories), default=0),
+        imported_ms=max((history.imported_ms for history in histories), default=0),
+    )
+    for period in sorted(
+        dict.fromkeys(period for history in histories for period in history.periods), key=lambda one: one.first_ms or 0
+    ):
+        combined = combined.with_records(period)
+    first = replace(combined, missing_records=sum(history.missing_records for history in histories))
+    return [first, *[combined] * (partitions - 1)]
 
 
 def find_accepted_retention(table: str, histories: Iterable[TableHistory], deployment: DeploymentRecord) -> int:
