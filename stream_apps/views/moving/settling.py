@@ -47,10 +47,12 @@ class Settler:
         self._writers = writers
         # They follow the tails, as if their senders had crashed. Receivers drop those that they know.
         self._shuffled = defaultdict[tuple[str, int], list[ProducerRecord]](list)
+        self._newest_record_ms = 0
 
     def replay(self, records: RecordColumns) -> None:
         """Process the next records of a real log. They may begin before the offset of their stage."""
         stage = self.stages[records.topic, records.partition]
+        self._newest_record_ms = int(records.timestamp.max(initial=self._newest_record_ms))
         if stage.is_catching_up:
             self._pass_on(stage, stage.catch_up(records))
         if records.next_offset > stage.live_offset:
@@ -131,7 +133,8 @@ class Settler:
             has_worked = False
             for place, stage in stages.items():
                 if records := self._shuffled.pop(place, None) or _list_due_marks(stage):
-                    self.append(*place, records, time_ms)
+                    # A shuffled record has the time of its cause, and is invalid if its broker time is much earlier.
+                    self.append(*place, records, time_ms if stage.plan.tables else max(time_ms, self._newest_record_ms))
                     has_worked = True
         for stage in stages.values():
             stage.join_views()

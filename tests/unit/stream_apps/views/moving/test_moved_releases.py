@@ -20,7 +20,7 @@ from support.view_recordings import (
     read_recordings,
 )
 
-NAMES = ("fold", "total", "panes", "limit")
+NAMES = ("fold", "total", "accumulate", "whole query")
 CASES = [*(("241407b9", name) for name in NAMES), *(("b835e63c", name) for name in ("total", "outer join", "alert"))]
 
 
@@ -75,7 +75,7 @@ def test_recorded_state_continues_in_three_tasks(release, name):
 
 @pytest.mark.extended
 def test_view_of_0_3_that_has_ignored_an_erasure_is_refused():
-    recording = read_recordings("241407b9")["sets"]
-    cluster = RecordedCluster(recording, recording["moments"][0])
+    recording = read_recordings("241407b9")["limit"]
+    cluster = RecordedCluster(recording, min(recording["moments"], key=lambda moment: moment["sent_inputs"]))
     with pytest.raises(MoveError, match="view v has read other rows than table orders has"):
         cluster.resize(3)
