@@ -36,7 +36,8 @@ def find_set_back_topics(settings: Settings, storage: FileStorage | None, deploy
             number = table.partition % partitions
             if offset >= first_offsets[number]:
                 awaited.setdefault(number, {})[StateId(table.topic, table.partition, generation)] = offset
-    spans = {number: (min(offsets.values()), None) for number, offsets in awaited.items()}
+    starts = {number: min(offsets.values()) for number, offsets in awaited.items()}
+    spans = {number: (start, None) for number, start in starts.items() if start < logs[topic].end_offsets[number]}
     for record in read_topic(settings.kafka, topic, spans) if spans else ():
         for place, offset in list(awaited[record.partition].items()):
             if record.offset >= offset and record.key.startswith(place.prefix.encode()):

@@ -215,6 +215,22 @@ class Recovery(SqlDeployment):
         await self._run(restore_refused)
         await self._restore(BACKUP)
 
+    async def set_storage_back(self) -> None:
+        """Its saved rows have a customer whose erasure has left the result topics."""
+        async with self._traffic:
+            await self._send_orders(2, customers=[ERASED_CUSTOMER])
+            await self._require_stored_views()
+            former_files = dict(self.store.files)
+            await self._erase()
+            await self._delete_processed_records()
+            await self._stop_services()
+            self.store.files = former_files
+            await self._start_services()
+        assert "older than an erasure" in await self._restore()
+
+    async def _require_stored_views(self) -> None:
+        await self._wait_until_none(lambda: [*self._find_differences(), *self._find_unstored()])
+
     async def _erase(self) -> None:
         await self._run(partial(erase.erase, key=f"customer={ERASED_CUSTOMER}", yes=True))
         self._orders = [order for order in self._orders if order["customer"] != ERASED_CUSTOMER]

@@ -22,6 +22,7 @@ from fluvial.settings import Settings
 from fluvial.storage.archive.locations import file_client_at
 from fluvial.stream_apps.checkpoints.frozen_states import UNLISTED_VIEWS
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints
+from fluvial.stream_apps.checkpoints.set_back import refuse_set_back_kafka
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
 from fluvial.stream_apps.checkpoints.storage import LOST_HINT, FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
@@ -137,6 +138,7 @@ class Backup:
             snapshot = capture_snapshot(self._settings, self._store, "backup")
             if gap := snapshot.summary.tail_gap:
                 log.warning("a restore of this snapshot must compute the views again: %s", gap)
+            refuse_set_back_kafka(self._settings, self._storage, snapshot.deployment, snapshot.logs)
             self._earlier_paths = self._list_paths()
             self._folder.begin(snapshot, self._storage.root)
             try:

@@ -211,6 +211,23 @@ class Survey:
                     repaired_folders.append(folder)
         return repaired_folders
 
+    @cached_property
+    def unerased_views(self) -> list[str]:
+        """Those whose saved rows were set back to before an erasure that Kafka cannot repeat."""
+        if self._folder_erasures.get(self.storage, self.erasure_number) >= self.erasure_number:
+            return []
+        saved_rows = filter(None, (ViewFolder(self.storage, view.name).saved for view in self._catalog.views))
+        own_rows = [rows for rows in saved_rows if rows.origin == self.storage.root]
+        older_rows = [rows for rows in own_rows if rows.saved_ms < self.erasure_number]
+        return [rows.layout.name for rows in older_rows if not self._has_erasure_in_log(rows)]
+
+    def select_intact_rows(self, views: Mapping[str, SavedView]) -> dict[str, SavedView]:
+        """Return the saved rows of a snapshot that have all their files."""
+        intact_views = {name: view for name, view in views.items() if not any(map(self._is_lost, view.files))}
+        for name in sorted(views.keys() - intact_views.keys()):
+            log.warning("the snapshot has lost a file with rows of %s, so its frozen rows do not return", name)
+        return intact_views
+
     def restore_saved_rows(self, tables: Mapping[str, RestoredTable]) -> list[str]:
         """Copy the saved rows of views that a snapshot or another folder has in a better form. Return these views."""
         from fluvial.stream_apps.views.saved.saving import compact_rows  # loads DuckDB
@@ -222,7 +239,11 @@ class Survey:
             folder = ViewFolder(storage, view)
             copies = (one for one in self._list_saved_copies(view, tables) if not any(map(self._is_lost, one.files)))
             copy = next(copies, None)
-            if copy is None or not needs_copy(folder, copy.rows, restored_views):
+            is_unerased = view in self.unerased_views
+            if copy is None and is_unerased:
+                folder.drop()
+                return True
+            if copy is None or not (is_unerased or needs_copy(folder, copy.rows, restored_views)):
                 return False
             folder.copy_from(copy)
             if self.erasure_number:  # the deletions in the result topic must also leave the files

@@ -136,6 +136,8 @@ class Restore:
         elif survey.replaces_storage:
             advice = "If the files were moved, correct storage.url instead."
             yield f"{survey.storage} is outdated, and will become the current storage. {advice}"
+        for name in survey.unerased_views:
+            yield f"The saved rows of {name} are older than an erasure. Those of the backup or Cassandra replace them."
         if survey.replacements:
             yield f"Lost files that are copied from the backup: {len(survey.replacements):,}."
         yield from (f"Lost: {loss}." for loss in self._losses)
@@ -214,7 +216,7 @@ class Restore:
         undo = Undo(
             snapshot, self._catalog, self._survey.deployment, self._schemas, read_deletions(self._settings.kafka)
         )
-        self._restored_rows = undo.choose_rows()
+        self._restored_rows = self._survey.select_intact_rows(undo.choose_rows())
         return undo.choose_tables(intact)
 
     def _count_partitions(self) -> Mapping[str, int]:
