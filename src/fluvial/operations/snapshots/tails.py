@@ -19,6 +19,8 @@ from fluvial.formats.avro.header_ids import WriterSchemas
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.formats.columnar.records import RecordColumns, Spans, before_offset
+from fluvial.formats.division import is_task_topic
+from fluvial.formats.packs import open_packs
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.checkpoints.table_lists import decode_array, encode_array
@@ -112,6 +114,7 @@ def _copy_records(records: RecordColumns) -> RecordColumns:
 
 
 def _read_schemas(settings: Settings, batches: Iterable[RecordColumns]) -> Iterator[tuple[str, Any]]:
+    batches = (open_packs(one, one.topic)[0].records if is_task_topic(one.topic) else one for one in batches)
     with Registry(settings.registry) as registry:
         schemas = WriterSchemas(registry)
         schema_ids = {one for records in batches for one in np.unique(schemas.framed(records, STAGE)[1]).tolist()}
