@@ -12,7 +12,7 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.operations.rebuild.deployed import delete_checkpoints
 from fluvial.operations.snapshots.keeper import open_keeper
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
-from fluvial.stream_apps.views.deployment.deployed_plans import record_digests
+from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog, record_digests
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.marks import mark_record
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
@@ -92,7 +92,7 @@ def test_totals_survive_more_partitions_and_lost_stores(cluster_settings, tmp_pa
         run("storage", "backup", "backup")
         assert list(tmp_path.glob("backup/tables/*/*/*.parquet")), "no frozen state is large enough for a file"
         views.expire(topics)
-        delete_checkpoints(views.settings, list(views.catalog.plans()))
+        delete_checkpoints(views.settings, list(read_deployed_catalog(views.settings, views.catalog).plans()))
         shutil.rmtree(tmp_path / "storage")
         publish(views, [35])
         run("storage", "restore", "backup", "--yes")

@@ -18,6 +18,7 @@ from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
 from fluvial.stream_apps.views.deployment.deployed_plans import record_digests
 from fluvial.transport.admin import KafkaAdmin, existing_topics
+from fluvial.transport.deployment import read_deployment
 from support.commands import Commands, environment
 from support.view_deployments import DEFAULT_PARTITIONS, ViewDeployment, deployed_views
 from support.waiting import until
@@ -213,7 +214,7 @@ def test_the_shuffle_topic_outlasts_a_view_and_its_views_outlast_the_topic(shop)
     shop.run("audit")
     views.add_partition([topic])
     apply()
-    delete_topics(admin.client, [topic])
+    delete_topics(admin.client, [read_deployment(views.settings).division.name_shuffle_topic(topic)])
     apply()
 
 
