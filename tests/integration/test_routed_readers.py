@@ -73,7 +73,7 @@ def test_commands_reach_routed_and_unrouted_records(cluster_settings, tmp_path):
         # The reports of these rows lack the customer.
         publish_orders(views, range(62, 63), amount="other text")
         publish_orders(views, range(61, 62), amount="erased text")
-        assert f"{topic}.1.tasks" in run("erase", "--key", "customer=c1", "--yes").out
+        assert f"{topic}.tasks.1" in run("erase", "--key", "customer=c1", "--yes").out
         assert views.read("total")["n"].to_pylist() == [count_orders(views)] == [53]
         assert "instead of the log" in run("audit", "total", "--recompute").out
         letters = run("dead-letters", "list", "--format", "json").out
@@ -138,5 +138,5 @@ def test_readers_follow_resizes(cluster_settings, tmp_path):
         assert "are equal" in run("audit", "--recompute").out
         until(lambda: [table.rows for table in observer.observe().stored_tables] == [52], 120)
         groups = [group.group for group in kafka_status(settings.kafka).groups if group.topic == topic]
-        assert groups == [f"{settings.worker.group}.router.{topic}.2.tasks"]
+        assert groups == [f"{settings.worker.group}.router.{topic}.tasks.2"]
         assert [one for one in examine(settings, views.catalog) if one.area in ("stores", "views", "partitions")] == []

@@ -9,7 +9,9 @@ from typing import Any
 SLOT_BITS = 12
 # The group of a router has this between the workers' group and the task topic.
 ROUTER_INFIX = ".router."
-_TASK_SUFFIX = re.compile(r"\.[1-9]\d*\.tasks$")
+# A task topic has this between the table's topic and the number of its division, so one prefixed ACL covers all divisions.
+TASK_INFIX = ".tasks."
+_TASK_SUFFIX = re.compile(re.escape(TASK_INFIX) + r"[1-9]\d*$")
 MAX_PACK_BYTES = 8 << 20
 # The records of task topics.
 PACK_SCHEMA: dict[str, Any] = {
@@ -30,7 +32,7 @@ PACK_SCHEMA: dict[str, Any] = {
 
 def read_division_number(topic: str) -> int:
     """Return the number in the name of a task topic; 0 for any other."""
-    return int(topic.split(".")[-2]) if is_task_topic(topic) else 0
+    return int(topic.split(".")[-1]) if is_task_topic(topic) else 0
 
 
 def is_task_topic(topic: str) -> bool:
@@ -68,7 +70,7 @@ class Division:
 
     def name_task_topic(self, table_topic: str) -> str:
         """Return the topic in whose partitions a table is stored."""
-        return f"{table_topic}.{self.number}.tasks" if self.is_routed else table_topic
+        return f"{table_topic}{TASK_INFIX}{self.number}" if self.is_routed else table_topic
 
     def name_shuffle_topic(self, first_name: str) -> str:
         """Return its name for a shuffle topic of division 0."""

@@ -16,7 +16,7 @@ from confluent_kafka.admin import (
 
 from fluvial.declare.topics import Topic
 from fluvial.errors import ProvisioningError
-from fluvial.formats.division import ROUTER_INFIX
+from fluvial.formats.division import ROUTER_INFIX, TASK_INFIX
 from fluvial.formats.quoting import quote_name
 from fluvial.operations.provision.tables import DDL_SECONDS, CqlSession
 from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
@@ -100,8 +100,7 @@ def _list_division_acls(settings: Settings, catalog: Catalog) -> dict[str, tuple
     """Return what each service needs for all routed divisions, so that a resize changes no permissions."""
     kafka = settings.kafka
     table_topics = [table.topic for table in catalog.tables.values()]
-    # The number of a division follows. Without its first digit, the prefix would include topics like orders.refunds.
-    tasks = tuple(sorted(f"{topic}.{digit}" for topic in table_topics for digit in range(1, 10)))
+    tasks = tuple(sorted(topic + TASK_INFIX for topic in table_topics))
     own_shuffles = (view.shuffle_topic for view in catalog.original.views if SHUFFLE in view.topics)
     shuffles = tuple(
         sorted(f"{topic.removesuffix(SHUFFLE_SUFFIX)}." for topic in {catalog.shuffle_topic, *own_shuffles})

@@ -92,10 +92,10 @@ def brokers(monkeypatch):
 )
 def test_routed_topic_keeps_what_any_task_has_not_stored(brokers, offsets, origin_id, expected):
     brokers.division = Division(2, 2)
-    brokers.commits[f"{WORKERS}.router.meters.1.tasks"] = {PLACE: 5}
+    brokers.commits[f"{WORKERS}.router.meters.tasks.1"] = {PLACE: 5}
     brokers.checkpoints[WORKERS] = [checkpoints_at({"table:meters": 9}) for _ in offsets]
     for task, stored in enumerate(brokers.checkpoints[WORKERS]):
-        stored.place = StateId("meters.2.tasks", task, 0)
+        stored.place = StateId("meters.tasks.2", task, 0)
         component = stored.complete()[0].manifest.values["components"]["table:meters"]
         component["history"] = {"origin_offsets": [offsets[task]], "origin_id": origin_id}
 
