@@ -7,14 +7,16 @@ import pytest
 
 from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.snapshots.capture import capture_snapshot
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
 from fluvial.stream_apps.views.plan.nodes import ID
-from fluvial.transport.admin import admin_client
+from fluvial.transport.admin import admin_client, count_partitions
 from fluvial.transport.deployment import deployment_topic
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views
+from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
@@ -97,3 +99,21 @@ def test_backups_notice_unrouted_records_and_a_lost_division_is_found(views, tmp
     delete_topics(admin_client(settings.kafka), [settings.kafka.topic(deployment_topic(settings.worker.group))])
     views.commands.run("apply")
     assert views.differences() == {}
+
+
+def test_lost_checkpoints_are_replaced_and_a_table_comes_and_goes(views):
+    kafka = views.settings.kafka
+    views.publish("sales", SALES)
+    delete_topics(admin_client(kafka), [kafka.topic(checkpoint_topic(views.settings.worker.group))])
+    declare(views, SQL + "CREATE TABLE notes (id INTEGER); CREATE MATERIALIZED VIEW ids AS SELECT id FROM notes;")
+    views.commands.run("apply")
+    assert views.differences() == {}
+
+    views.commands.run("sql", "INSERT INTO notes VALUES (7)")
+    views.catch_up()
+    assert views.read("ids").to_pylist() == [{"id": 7}]
+
+    declare(views, SQL)
+    assert count_partitions(kafka, kafka.topic("notes.1.tasks")) == 3
+    views.commands.run("apply", "--drop-removed", "--yes")
+    until(lambda: not count_partitions(kafka, kafka.topic("notes.1.tasks")), 60)
