@@ -21,6 +21,7 @@ from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
+from fluvial.stream_apps.views.storage import segments
 from fluvial.testing.loop import NO_PROCESS, current_process
 from fluvial.testing.simulation import CHECKPOINTS
 from fluvial.testing.view_checks import decode_rows
@@ -40,13 +41,17 @@ CUSTOMERS = ("anna", "boris", "chloe", "dario")
 SELECTS = {
     "by_region": "SELECT region, sum(cents)::BIGINT AS cents FROM orders JOIN customers USING (customer) GROUP BY ALL",
     "balances": "SELECT id, placed, sum(cents) OVER (PARTITION BY shop ORDER BY placed)::BIGINT AS balance FROM orders",
+    "odd": "SELECT customer, count(*) AS orders FROM orders GROUP BY ALL HAVING orders % 2 = 1",
     "residents": "SELECT region, count(*) AS people FROM customers GROUP BY ALL",
 }
+OPTIONS = {"odd": "WITH (alert = true)"}
 SQL = f"""
 CREATE TABLE customers (customer VARCHAR PRIMARY KEY, region VARCHAR NOT NULL);
 CREATE TABLE orders (id BIGINT NOT NULL, customer VARCHAR NOT NULL, shop INT, placed TIMESTAMPTZ NOT NULL, cents BIGINT)
 WITH (key = 'customer', time = 'placed', identity = 'id', retention = '{RETENTION_SECONDS} seconds');
-""" + "".join(f"CREATE MATERIALIZED VIEW {name} AS {select};" for name, select in SELECTS.items())
+""" + "".join(
+    f"CREATE MATERIALIZED VIEW {name} {OPTIONS.get(name, '')} AS {select};" for name, select in SELECTS.items()
+)
 
 
 class RestoredShop(SqlDeployment):
@@ -146,6 +151,11 @@ class RestoredShop(SqlDeployment):
         await self._advance_lists()
         self._delete_topics([CHECKPOINTS])
 
+    async def _lose_storage(self):
+        await self._order(RETENTION_SECONDS - 10)
+        await self._advance_lists()
+        self._delete_storage()
+
     async def _make_mistake(self):
         self._install(declare(SQL.replace("cents BIGINT)", "cents BIGINT CHECK (cents < 300))")))
         await self._run_apply(PlanOptions(incomplete=True, rebuild=("balances",)))
@@ -213,13 +223,25 @@ class RestoredShop(SqlDeployment):
             stored = decode_rows(view, self.cassandra.read(view.name, self.cassandra.replicas))
             if difference := compare_rows(list_rows(pa.Table.from_pylist(rows)), stored):
                 yield f"{view.name} differs from SQL: {difference}"
+            if view.declared.alert and len(rows) != self._count_firing_alerts():
+                yield f"{view.name} has other alerts than rows"
+
+    def _count_firing_alerts(self):
+        alerts = self.cassandra.read("alerts", self.cassandra.replicas).values()
+        return sum(cells["state"].value == b"firing" for cells in alerts)
+
+
+LOSSES = ("lose_everything", "lose_kafka", "set_kafka_back", "lose_checkpoints", "lose_storage", "make_mistake")
 
 
 @pytest.mark.parametrize(
-    "loss", ["lose_everything", "lose_kafka", "set_kafka_back", "lose_checkpoints", "make_mistake"]
+    ("loss", "tasks"), [*((loss, None) for loss in LOSSES), ("lose_kafka", 2), ("lose_storage", 2)]
 )
-def test_views_equal_sql_over_expired_events_after_a_restore(loss, monkeypatch):
+def test_views_equal_sql_over_expired_events_after_a_restore(loss, tasks, monkeypatch):
+    monkeypatch.setattr(RestoredShop, "parallelism", tasks)
     monkeypatch.setattr(expiry_marks, "STEPS_PER_RETENTION", RETENTION_SECONDS // STEP_SECONDS)
+    if loss == "lose_storage":  # or all rows would be in the checkpoints
+        monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
     deployment = RestoredShop(1, loss)
     deployment.run()
     print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")

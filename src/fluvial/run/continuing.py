@@ -60,6 +60,8 @@ class ContinuedViews:
         self._plans = select_plans(catalog, self._views)
         self._settler = self._source.settler
         self._settler.keep_steps({step.name for one in self._plans.values() for step in one.steps})
+        # Workers or the seeding of tables publish the dead letters of the records after the tails.
+        self._settler.publish = lambda stage, output: self._source.rows.add_output(stage, replace(output, dead=[]))
         self._targets: dict[PartitionId, TablePartition] = {}
 
     # --- seeds
@@ -80,7 +82,7 @@ class ContinuedViews:
             if can_read_on(inputs, replayed, log):
                 asyncio.run(self._read_log(self._settler.stages[topic, replayed.partition], target.next_offset))
             elif not all(table.name in reader.gaps for reader in readers):
-                problem = f"Kafka has deleted records of {topic} since the plan was made"
+                problem = f"events of table {table.name} have expired since the plan was made"
                 raise ChangeError(problem, hint="repeat this command")
 
     async def _read_log(self, stage: PartitionStage, end: int) -> None:

@@ -66,17 +66,22 @@ def plan_continuation(
 
 def can_read_on(inputs: TableInputs, replayed: ListedTable, log: Log) -> bool:
     """Return whether the log has the records that a partition has got since the snapshot."""
-    if inputs.recipe.log != "same" or inputs.former.is_undone or log.topic_id != replayed.topic_id:
+    if not inputs.has_former_log or inputs.former.is_undone or log.topic_id != replayed.topic_id:
         return False
     history = TableHistory.from_json(replayed.component["history"])
-    has_same_numbers = history.event_base == inputs.former.partitions[replayed.partition].history.event_base
+    present = inputs.former.partitions[replayed.partition].history
+    has_same_numbers = (history.event_base, history.router_generation) == (
+        present.event_base,
+        present.router_generation,
+    )
     return has_same_numbers and log.first_offsets[replayed.partition] <= replayed.component["next_offset"]
 
 
 def _may_expire(inputs: TableInputs, replayed: ListedTable) -> bool:
     """Return whether the seeds of a partition may have a later horizon than the snapshot."""
     recipe = inputs.recipe
-    if recipe.step.table.retention_ms and recipe.log == "same" and not inputs.former.is_undone:
+    reads_expiry_marks = recipe.is_rebuilt and inputs.has_former_log and not inputs.former.is_undone
+    if recipe.step.table.retention_ms and reads_expiry_marks:
         return True
     horizon_ms = TableHistory.from_json(replayed.component["history"]).horizon_ms
     return inputs.former.partitions[replayed.partition].history.horizon_ms > horizon_ms
@@ -115,9 +120,10 @@ def _find_obstacles(
 def _has_deletion_marks(inputs: TableInputs) -> bool:
     """Return whether a log that is new or set back may have one. Workers would read it with another `event_base`."""
     former = inputs.former
-    if not any(former.log.end_offsets):
+    if former.step.table.division.is_routed or not any(former.log.end_offsets):  # tasks begin at the end of theirs
         return False
     components = [component for _, name, component in former.list_components() if name == former.step.name]
     if inputs.recipe.log == "truncated":
         components += former.own_components
-    return any(component["history"].get("deletions") for component in components)
+    spans = (span for component in components for span in TableHistory.from_json(component["history"]).deletions)
+    return any(span.mark_offset >= min(former.log.first_offsets) for span in spans)
