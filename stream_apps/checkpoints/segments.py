@@ -143,6 +143,7 @@ class SegmentStore:
 
     Attributes:
         keep: returns the segment of a file in a loaded checkpoint.
+        copies_foreign_files: whether the files of backups and former deployments are all copied at once, not over time.
     """
 
     def __init__(
@@ -150,6 +151,7 @@ class SegmentStore:
     ) -> None:
         """``in_kafka`` has an item for each partition of the checkpoint topic."""
         self.keep: Callable[[StoredFile], Immutable] = RemoteSegment
+        self.copies_foreign_files = False
         self._topic = checkpoint_topic
         self._index = index
         self._in_kafka = in_kafka
@@ -173,6 +175,9 @@ class SegmentStore:
             for segment in segment_folders
             if (file := segment.stored_file) is not None and self._can_link(uploads, file)
         }
+        if self.copies_foreign_files:
+            foreign_folders = {one: folder for one, folder in segment_folders.items() if self._is_foreign(one)}
+            files |= await self._upload(publisher, uploads, foreign_folders)
         files |= await self._move(publisher, uploads, segment_folders)
         endangered_names = frozenset[str]()
         while True:
@@ -283,6 +288,12 @@ class SegmentStore:
         """Return whether those who would remove a file read the links of this state."""
         # The last test collects the names of all groups.
         return file.name in uploads.names.singles or self._is_in_partition(uploads, file) or file.name in uploads.names
+
+    def _is_foreign(self, segment: Immutable) -> bool:
+        file = segment.stored_file
+        if self._storage is None or file is None:
+            return False
+        return not is_in_kafka(file.name) and not self._storage.owns(file.name)
 
     def _is_in_partition(self, uploads: Uploads, file: StoredFile) -> bool:
         if isinstance(file.source, KafkaFiles):

@@ -13,9 +13,12 @@ from fluvial.operations.files.restore import open_own_storage
 from fluvial.operations.rebuild.changes import PlanOptions
 from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.operations.rebuild.restoring import Restore
+from fluvial.operations.snapshots.capture import load_checkpoints
 from fluvial.operations.snapshots.folder import SnapshotFolder
+from fluvial.operations.snapshots.model import list_stored_files
 from fluvial.operations.stores.losses import StoreLostError
 from fluvial.run.applying import Application
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.table_lists import read_list
 from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
 from fluvial.stream_apps.views.messages import expiry_marks
@@ -25,6 +28,7 @@ from fluvial.stream_apps.views.storage import segments
 from fluvial.testing.loop import NO_PROCESS, current_process
 from fluvial.testing.simulation import CHECKPOINTS
 from fluvial.testing.view_checks import decode_rows
+from fluvial.transport.deployment import read_deployment
 from fluvial.transport.gaps import MissingOffsetsError
 from support.expiring import START_MS
 from support.simulated.sql_deployments import SqlDeployment
@@ -214,6 +218,14 @@ class RestoredShop(SqlDeployment):
 
         application = Application(self.settings, self.catalog, plan, report)
         application.start()
+        store = open_checkpoints(self.settings)
+        seeds = [
+            one
+            for one in load_checkpoints(self.settings, store, read_deployment(self.settings))
+            if one.source == "seed"
+        ]
+        files = [file for seed in seeds for one in seed.state["components"].values() for file in list_stored_files(one)]
+        assert all(store.storage.owns(file.name) for file in files)
         application.finish()
 
     def _find_differences(self):
@@ -235,13 +247,14 @@ LOSSES = ("lose_everything", "lose_kafka", "set_kafka_back", "lose_checkpoints",
 
 
 @pytest.mark.parametrize(
-    ("loss", "tasks"), [*((loss, None) for loss in LOSSES), ("lose_kafka", 2), ("lose_storage", 2)]
+    ("loss", "tasks"), [*((loss, None) for loss in LOSSES), ("lose_everything", 2), ("lose_storage", 2)]
 )
 def test_views_equal_sql_over_expired_events_after_a_restore(loss, tasks, monkeypatch):
     monkeypatch.setattr(RestoredShop, "parallelism", tasks)
     monkeypatch.setattr(expiry_marks, "STEPS_PER_RETENTION", RETENTION_SECONDS // STEP_SECONDS)
-    if loss == "lose_storage":  # or all rows would be in the checkpoints
+    if loss in ("lose_storage", "lose_kafka"):  # or all rows would be in the checkpoints
         monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
+        monkeypatch.setattr("fluvial.stream_apps.checkpoints.segments.MOVED_BYTES", 1)
     deployment = RestoredShop(1, loss)
     deployment.run()
     print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")

@@ -14,7 +14,7 @@ from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.registry import Registry
-from fluvial.formats.columnar.records import before_offset
+from fluvial.formats.columnar.records import Spans, before_offset
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import ChangePlan
 from fluvial.operations.rebuild.snapshot_views import select_plans
@@ -150,14 +150,25 @@ class ContinuedViews:
         self._report(ProgressStep(_TITLE, "ready: the rows of its views are published"))
 
     async def _publish_view(self, view: PlannedView, writers: TopicEncoders, publisher: Publisher) -> None:
-        generation = self._plan.deployment.generation(view.name)
+        """Each part is read and encoded while the one before is published."""
+        parts = self._encode_rows(view, writers)
         deliveries = []
         row_count = 0
-        for records in self._source.rows.read(view, self._settler.stages.values(), generation):
-            values = writers.encoders[records.topic].encode(records.columns)
-            fits = records.keys.length + values.length <= MAX_RECORD_BYTES  # workers leave the others out too
-            deliveries.append(await publisher.publish(records.topic, records.keys.take(fits), values.take(fits)))
-            row_count += len(values)
+        part = await asyncio.to_thread(next, parts, None)
+        while part is not None:
+            keys, values = part
+            part, delivery = await asyncio.gather(
+                asyncio.to_thread(next, parts, None), publisher.publish(view.result_topic, keys, values)
+            )
+            deliveries.append(delivery)
+            row_count += len(keys)
             self._report(ProgressStep(_TITLE, f"publishing the rows of {view.name}: {row_count:,}"))
             failpoints.hit("restore.amid-rows")
         await asyncio.gather(*deliveries)
+
+    def _encode_rows(self, view: PlannedView, writers: TopicEncoders) -> Iterator[tuple[Spans, Spans]]:
+        generation = self._plan.deployment.generation(view.name)
+        for records in self._source.rows.read(view, self._settler.stages.values(), generation):
+            values = writers.encoders[records.topic].encode(records.columns)
+            fits = records.keys.length + values.length <= MAX_RECORD_BYTES  # workers leave the others out too
+            yield records.keys.take(fits), values.take(fits)

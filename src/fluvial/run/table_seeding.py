@@ -445,6 +445,7 @@ def _write_seeds(
 ) -> dict[str, list[int]]:
     """Store the partitions of a topic one by one. Return the offsets of each table and view."""
     store = open_checkpoints_for_writing(settings)
+    store.segments.copies_foreign_files = True  # the user may delete their folder once a restore has ended
     offsets: dict[str, list[int]] = {}
 
     async def write() -> None:

@@ -266,7 +266,10 @@ class _ChangePlanner:
             tuple(name for name, table in tables.items() if table.needs_validation),
             tuple(sorted(continued_topics)),
             saved_views=tuple(view.name for view in self._saved_views.views),
-            refills=tuple(table.refill for table in self._lost_tables.values()),
+            refills=tuple(
+                replace(table.refill, writes_rows=False, is_exact=False) if name in continuations else table.refill
+                for name, table in self._lost_tables.items()
+            ),
             restored_rows={name: one for name, one in self._options.restored_rows.items() if name not in continuations},
             continuations=continuations,
             snapshot_views=self._options.snapshot_views,
