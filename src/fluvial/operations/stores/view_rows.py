@@ -92,7 +92,8 @@ class _TableCheck:
             return False
         # Only now, so that the history has every deletion that the table had.
         rows = _drop_changed(self._read_history().skip_lost_files(), rows)
-        if not history.gap:
+        # A rebuild may follow a set-back of Kafka, whose lost records no offset shows.
+        if not history.gap and history.is_settled:
             return any(map(_is_mostly_missing, rows))
         # Unknown records may have deleted any row that was not frozen. But they bring no earlier version back.
         is_set_back = any(row.is_missing and row.table_version is not None for sample in rows for row in sample)
