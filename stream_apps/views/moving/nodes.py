@@ -255,7 +255,8 @@ class PartMove:
         exchange = view.exchanges[view.nodes.index(find_alert_exchange(view.nodes))]
 
         def choose(keys: Sequence[str]) -> I64:
-            rows = pa.table({view.alert_columns[0]: pa.array(keys, pa.large_string())})
+            # A view that reads another one renames its columns behind the exchange.
+            rows = pa.table({exchange.key[0] if exchange.key else "key": pa.array(keys, pa.large_string())})
             return choose_partitions(exchange, rows, self._tasks)
 
         targets = [runner.alerts for runner in self.new.runners[SHUFFLE] if runner.alerts is not None]
