@@ -50,6 +50,7 @@ class Assignment:
     _loads: list[asyncio.Future[_Snapshots]] = field(default_factory=list)
     # These outlast an interrupted update too: converting the copies of 0.3 may take longer than the time between two rebalances.
     _restores: dict[TP, asyncio.Task[None]] = field(default_factory=dict)
+    _has_checked_other_tables: bool = False
 
     def __post_init__(self) -> None:
         self.checkpoints.store.segments.keep = self._keep_segment
@@ -104,6 +105,22 @@ class Assignment:
         store = self.checkpoints.store
         yield from store.load_in_groups([self.checkpoints.id_of(tp) for tp in tps])
         require_same_sources(self.context.factory.plans, self.context.factory.deployment, store.list_known_manifests())
+        if not self._has_checked_other_tables:
+            self._check_other_tables(tps)
+            self._has_checked_other_tables = True
+
+    def _check_other_tables(self, own: list[TP]) -> None:
+        """Refuse partitions that were added to any table before this worker started. Its guard notices later ones. Blocking.
+
+        A resize moves all tables as of that moment, and would publish the rows of later records again, with other ids.
+        """
+        factory = self.context.factory
+        firsts = [TP(topic, 0) for topic, plan in factory.plans.items() if plan.tables and not plan.is_routed]
+        places = [self.checkpoints.id_of(tp) for tp in firsts if tp not in own and factory.partitions[tp.topic] > 1]
+        for place, manifest in self.checkpoints.store.read_manifests(places).items() if places else ():
+            tp = TP(place.topic, place.partition)
+            if manifest.values.get("topic_id") == self._topic_id(tp):
+                self._check_identity(tp, manifest.values)
 
     async def _load_next(self, groups: Iterator[_Snapshots]) -> _Snapshots:
         if self._loads:

@@ -525,8 +525,11 @@ class CheckpointStore:
 
     def ledgers(self, places: Iterable[StateId]) -> dict[StateId, tuple[int, Mapping[str, Mapping[str, int]]]]:
         """Return the covered offset and the ledger of the newest checkpoint, by place. Blocking."""
-        newest = select_newest(scan(self._read, {place: self._at(place) for place in places}).values())
-        return {place: (m.next_offset, m.ledger) for place, m in newest.items()}
+        return {place: (m.next_offset, m.ledger) for place, m in self.read_manifests(places).items()}
+
+    def read_manifests(self, places: Iterable[StateId]) -> dict[StateId, Manifest]:
+        """Return the newest manifest of each place that has one, without taking it over. Blocking."""
+        return select_newest(scan(self._read, {place: self._at(place) for place in places}).values())
 
     def _new_line(self, place: StateId) -> _WriterState:
         return _WriterState(Uploads(self._at(place), place.partition, claim_key(place)))
