@@ -20,9 +20,15 @@ from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.table_subjects import register_as_latest, withdraw_incompatible_versions
 from fluvial.operations.provision.tables import DDL_SECONDS
 from fluvial.operations.provision.topics import delete_topics, ensure_topics, topic_specs
-from fluvial.operations.rebuild import ChangeError, UnfinishedError
+from fluvial.operations.rebuild import UnfinishedError
 from fluvial.operations.rebuild.changes import ChangePlan, Refill
-from fluvial.operations.rebuild.deployed import Deployed, delete_checkpoints, delete_unused_seeds, read_deployed
+from fluvial.operations.rebuild.deployed import (
+    Deployed,
+    delete_checkpoints,
+    delete_unused_seeds,
+    read_deployed,
+    require_unchanged_record,
+)
 from fluvial.operations.rebuild.kept_partitions import with_kept_partitions
 from fluvial.operations.rebuild.progress import RebuildProgress
 from fluvial.operations.rebuild.reach import now_ms
@@ -167,7 +173,7 @@ class Application:
         if self._deployment.is_sealed:
             resize.recover(self._deployment.seal)
         else:
-            resize.run(self._catalog, self._plan.tasks)
+            resize.run(self._catalog, self._plan.tasks, self._deployment)
         self._deployment = resize.deployment
         self._clean_up()
 
@@ -337,8 +343,7 @@ class Application:
         self._deployment = replace(self._deployment, rebuilds=rebuilds)
 
     def _record(self, revisions: int = 0) -> None:
-        if read_deployment(self._settings).revision != self._deployment.revision:
-            raise ChangeError("another `fluvial apply` has changed the deployment meanwhile", hint="run `fluvial plan`")
+        require_unchanged_record(self._settings, self._deployment)
         reloads = self._deployment.reloads + revisions if self._can_reload else 0
         self._deployment = replace(self._deployment, revision=self._deployment.revision + revisions, reloads=reloads)
         store_deployment(self._settings, self._deployment)

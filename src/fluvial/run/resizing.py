@@ -20,9 +20,10 @@ from fluvial.formats.division import Division
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import find_free_number
 from fluvial.operations.rebuild import ChangeError
-from fluvial.operations.rebuild.deployed import read_deployed
-from fluvial.operations.rebuild.progress import AwaitedStep, RebuildProgress
+from fluvial.operations.rebuild.deployed import read_deployed, require_unchanged_record
+from fluvial.operations.rebuild.progress import AwaitedStep, Backlog, RebuildProgress
 from fluvial.operations.rebuild.reach import now_ms
+from fluvial.operations.resize.decision import propose_division
 from fluvial.operations.resize.former_tasks import AGAIN_HINT, FormerTasks, Settled
 from fluvial.operations.resize.growth import count_former_partitions, find_growth_time
 from fluvial.operations.resize.last_output import LAST_OUTPUT, pack_output
@@ -68,35 +69,44 @@ class Resize:
     def recover(self, seal: int) -> None:
         """End the wait of the views after an interruption. ``seal`` is the last one that was written."""
 
-        async def switch() -> None:
+        async def switch(division: Division) -> None:
             async with Publisher(self._settings.kafka) as publisher:
-                await self._switch(publisher)
+                await self._switch(publisher, division)
 
-        if self.deployment.next_division is None:
+        if seal <= self.deployment.lifted_seal or seal < self.deployment.seal:
+            return  # another run has done it since the plan
+        if (division := propose_division(self._settings, seal, None)) is None:
             self._lift_seals(seal)
         else:
-            asyncio.run(switch())
+            asyncio.run(switch(division))
         self._wait_for_services()
 
-    def run(self, catalog: Catalog, tasks: int) -> None:
-        """Divide the tables and views, which are deployed as declared, among some tasks."""
+    def run(self, catalog: Catalog, tasks: int, planned: DeploymentRecord) -> None:
+        """Divide the tables and views among some tasks. In the record ``planned``, they are deployed as declared."""
+        require_unchanged_record(self._settings, planned)
         settings = self._settings
         catalog = settle_versions(settings, catalog, self.deployment)
         with Registry(settings.registry) as registry:
-            move = _Move(settings, catalog, self.deployment, registry, tasks)
+            move = _Move(settings, catalog, self.deployment, registry)
             if not move.grown_topics:  # or no worker can run
-                self._wait_for_workers(catalog)
+                progress = _Progress(settings, self.deployment, catalog)
+                # Each round takes a checkpoint. They are only needed so that no file with an erased id is copied.
+                if not asyncio.run(move.former.has_recent_erasure()):
+                    progress.merge_rounds()
+                self._services.wait_for_workers(progress, "resize")
+            move.create_topics(self.deployment, registry, tasks)
             with lease_files(settings):
                 asyncio.run(self._move_and_switch(move))
         self._wait_for_services()
         # The views may have waited for long. But no worker runs until the next plan has rebuilt the pipelines of these topics.
         if move.grown_topics and move.grown_topics.isdisjoint(plan_topics(catalog.select(settings.worker.pipelines))):
-            self._wait_for_workers(catalog.with_division(self.deployment.division))
+            self._services.wait_for_workers(_Progress(settings, self.deployment, catalog), "resize")
             views = catalog.select_views(settings.worker.pipelines)
             self._services.wait_for_sinks([view.result_topic for view in views])
 
     async def _move_and_switch(self, move: "_Move") -> None:
         async with Publisher(self._settings.kafka) as publisher, move.former.reader:
+            await move.claim_topics(publisher)
             for number in range(1, MAX_PASSES + 1):
                 self._report(ProgressStep("resize", f"copying the state, pass {number}"))
                 started = time.monotonic()
@@ -110,13 +120,15 @@ class Resize:
             except (Exception, asyncio.CancelledError, KeyboardInterrupt):
                 self._undo(move.seal)
                 raise
-            self._record(replace(self.deployment, next_division=division))
+            if propose_division(self._settings, move.seal, division) is None:
+                raise ChangeError("another `fluvial apply` has undone the resize", hint=AGAIN_HINT)
             failpoints.hit("resize.after-commit")
-            await self._switch(publisher)
+            await self._switch(publisher, division)
 
-    async def _switch(self, publisher: Publisher) -> None:
+    async def _switch(self, publisher: Publisher, division: Division) -> None:
+        require_unchanged_record(self._settings, self.deployment)
         try:
-            self._announce(await install_seeds(self._settings, self.deployment, publisher))
+            self._announce(await install_seeds(self._settings, self.deployment, division, publisher))
         except LostSeedError:  # the former checkpoints are lost too, so the next plan is that for such a loss
             self._lift_seals(self.deployment.seal)
             raise
@@ -128,39 +140,44 @@ class Resize:
             log.warning("the views may wait until `fluvial apply` is run again: %s", error.message)
 
     def _lift_seals(self, seal: int) -> None:
-        self._announce(replace(self.deployment, seal=seal, lifted_seal=seal, next_division=None))
+        self._announce(replace(self.deployment, seal=seal, lifted_seal=seal))
 
     def _announce(self, deployment: DeploymentRecord) -> None:
         self._record(replace(deployment, revision=deployment.revision + 1, reloads=deployment.reloads + 1))
 
     def _record(self, deployment: DeploymentRecord) -> None:
-        recorded = read_deployment(self._settings)
-        if (recorded.revision, recorded.seal) != (self.deployment.revision, self.deployment.seal):
-            raise ChangeError("another `fluvial apply` has changed the deployment meanwhile", hint="run `fluvial plan`")
+        require_unchanged_record(self._settings, self.deployment)
         self.deployment = replace(deployment, recorded_generation=self._settings.worker.generation)
         store_deployment(self._settings, self.deployment)
-
-    def _wait_for_workers(self, catalog: Catalog) -> None:
-        names = self._settings.worker.pipelines
-        steps: list[AwaitedStep] = [*map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
-        self._services.wait_for_workers(RebuildProgress(self._settings, self.deployment, steps), "resize")
 
     def _wait_for_services(self) -> None:
         self._services.wait_until_reloaded(self._services.members(), self.deployment.revision)
         self._report(ProgressStep("resize", "ready: the workers continue"))
 
 
+class _Progress(RebuildProgress):
+    """The progress of all tables and views. It fails if another run resizes them, since their topics then stand still."""
+
+    def __init__(self, settings: Settings, deployment: DeploymentRecord, catalog: Catalog) -> None:
+        names = settings.worker.pipelines
+        catalog = catalog.with_division(deployment.division)
+        steps: list[AwaitedStep] = [*map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
+        super().__init__(settings, deployment, steps)
+
+    def poll(self) -> Backlog | None:
+        require_unchanged_record(self._settings, self._deployment)
+        return super().poll()
+
+
 class _Move:
-    """One attempt to copy the state into the seeds of a new division. Creating it creates the topics of that.
+    """One attempt to copy the state into the seeds of a new division. Call its methods in their order.
 
     Attributes:
         seal: the number of its seals and seeds.
         grown_topics: those that have more partitions than the state.
     """
 
-    def __init__(
-        self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord, registry: Registry, tasks: int
-    ) -> None:
+    def __init__(self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord, registry: Registry) -> None:
         self._settings = settings
         self._catalog = catalog
         self._admin = KafkaAdmin.connect(settings.kafka)
@@ -174,12 +191,25 @@ class _Move:
         }
         factory = build_factory(settings, catalog, registry, plans, self._counts, deployment)
         self.former = FormerTasks(settings, factory, topic_encoders(plans, set(), catalog, registry), registry)
+
+    def create_topics(self, deployment: DeploymentRecord, registry: Registry, tasks: int) -> None:
+        """Create those of the next free division."""
+        settings = self._settings
+        catalog = self._catalog
         self._division = Division(find_free_number(self._admin, catalog, deployment.division.number), tasks)
         divided = catalog.with_division(self._division)
         provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, divided)
         record_schemas(settings, divided)
         self._mover = StateMover(_build_new_factory(settings, divided, deployment, registry))
         self._topic_ids = self._admin.topic_ids(self._mover.factory.plans)
+        if set(self._admin.partition_counts(self._topic_ids).values()) != {tasks}:
+            raise ChangeError("another `fluvial apply` has begun a resize at the same time", hint=AGAIN_HINT)
+
+    async def claim_topics(self, publisher: Publisher) -> None:
+        """Store empty seeds. They tell the next run to delete the topics, if this one ends in its first pass."""
+        factory = self._mover.factory
+        stages = {(topic, 0): factory.new_stage(topic, 0) for topic in factory.plans}
+        await write_states(self._store, publisher, self._list_seeds(stages))
 
     async def copy_running_state(self, publisher: Publisher) -> None:
         """Make one pass over the newest checkpoints."""
@@ -202,7 +232,9 @@ class _Move:
                 raise ChangeError("partitions were added during the resize", hint=AGAIN_HINT)
         settled = await self.former.settle(publisher, grown_at_ms)
         await self.former.require_no_erasure()
-        last_offset = max(stage.live_offset for stage in settled.stages.values())
+        # After added partitions, the stages may end before the seals.
+        ends = self._admin.end_offsets(list(settled.stages))
+        last_offset = max(*ends.values(), *(stage.live_offset for stage in settled.stages.values()))
         await self._write_seeds(publisher, settled)
         if self._admin.topic_ids(self._topic_ids) != self._topic_ids:
             raise ChangeError("another `fluvial apply` has deleted the new topics", hint=AGAIN_HINT)

@@ -211,7 +211,6 @@ class DeploymentRecord:
         division: how the keys of tables and views are divided among tasks.
         seal: the number of the last seal that a resize has begun to write; see `fluvial.stream_apps.seals`.
         lifted_seal: workers ignore the seals up to this number.
-        next_division: that of a resize which can only be finished. Its seeds have the number ``seal``.
     """
 
     worker_generation: int = 0
@@ -226,7 +225,6 @@ class DeploymentRecord:
     division: Division = field(default_factory=Division)
     seal: int = 0
     lifted_seal: int = 0
-    next_division: Division | None = None
 
     @property
     def is_sealed(self) -> bool:
@@ -312,7 +310,7 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
     if deployment.division.is_routed or deployment.seal:
         stored["format"] = DIVIDED_FORMAT
     else:
-        del stored["division"], stored["seal"], stored["lifted_seal"], stored["next_division"]
+        del stored["division"], stored["seal"], stored["lifted_seal"]
     return json.dumps(stored, separators=(",", ":")).encode()
 
 
@@ -339,7 +337,6 @@ def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
         Division(**stored.get("division", {})),
         stored.get("seal", 0),
         stored.get("lifted_seal", 0),
-        Division(**stored["next_division"]) if stored.get("next_division") else None,
     )
 
 

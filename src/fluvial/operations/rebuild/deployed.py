@@ -135,6 +135,13 @@ def read_deployed(settings: Settings, topics: Collection[str]) -> Deployed:
     return Deployed(deployment, read_logs(settings, topics), manifests, shuffle_starts)
 
 
+def require_unchanged_record(settings: Settings, expected: DeploymentRecord) -> None:
+    """Raise `ChangeError` if another run has stored a revision, or has sealed the logs for a resize. Blocking."""
+    recorded = read_deployment(settings)
+    if recorded.revision != expected.revision or (recorded.is_sealed and recorded.seal != expected.seal):
+        raise ChangeError("another `fluvial apply` has changed the deployment meanwhile", hint="run `fluvial plan`")
+
+
 def delete_unused_seeds(settings: Settings, deployment: DeploymentRecord) -> None:
     """Delete the seeds of finished, replaced and interrupted runs. They would keep erased rows, and old files. Blocking.
 

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from typing import NamedTuple
 
 from fluvial.operations.audit.ledger import has_published
@@ -109,6 +109,10 @@ class RebuildProgress:
                 return backlog
             self.skip()
         return None
+
+    def merge_rounds(self) -> None:
+        """Before the first poll: only await the records that the topics have now, not the output that follows from them."""
+        self._rounds = [list(dict.fromkeys(chain(*self._rounds)))] if self._rounds else []
 
     def skip(self) -> None:
         """Stop waiting for the operator of the last backlog."""

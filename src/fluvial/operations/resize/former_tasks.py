@@ -9,6 +9,8 @@ from typing import NamedTuple
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.columnar.records import RecordColumns, before_offset
 from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.deployed import read_deployed
+from fluvial.operations.rebuild.reach import now_ms
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.keys import StateId
@@ -40,6 +42,8 @@ POLL_SECONDS = 0.1
 FETCH_WAIT_MS = 5
 # Longer than it takes the group to replace a worker that has died.
 SEAL_SECONDS = 120.0
+# Far longer than an erasure takes from a table to its last view.
+ERASURE_MS = 300_000
 AGAIN_HINT = "run `fluvial apply` again"
 _Offsets = Mapping[PartitionId, int]
 
@@ -94,10 +98,26 @@ class FormerTasks:
     async def require_no_erasure(self) -> None:
         """Check that none has begun since this object was created. The copied files would keep its id."""
         ends = self._admin.last_stable_offsets(self._table_places)
-        async for records in self._read(self._searched_offsets, ends):
-            if (marks := header_values(records, ERASURE_HEADER)) is not None and (marks.length >= 0).any():
-                raise ChangeError("an erasure has interrupted the resize", hint=f"let it end; then {AGAIN_HINT}")
+        if await self._has_erasure(self._searched_offsets, ends):
+            raise ChangeError("an erasure has interrupted the resize", hint=f"let it end; then {AGAIN_HINT}")
         self._searched_offsets = ends
+
+    async def has_recent_erasure(self) -> bool:
+        """Return whether one from before this object may still be on its way through the views. It connects the reader."""
+        begins = self._find_offsets(self._table_places, now_ms() - ERASURE_MS)
+        deployed = read_deployed(self._settings, self._factory.plans)
+        for topic, partition in self._table_places:
+            checkpoint = deployed.checkpoints_of(topic).get(partition)
+            unprocessed = max(checkpoint.next_offset if checkpoint else 0, deployed.log(topic).first_offsets[partition])
+            begins[topic, partition] = min(begins[topic, partition], unprocessed)
+        async with self.reader:
+            return await self._has_erasure(begins, self._searched_offsets)
+
+    async def _has_erasure(self, begins: _Offsets, ends: _Offsets) -> bool:
+        async for records in self._read(begins, ends):
+            if (marks := header_values(records, ERASURE_HEADER)) is not None and (marks.length >= 0).any():
+                return True
+        return False
 
     # --- seals
 

@@ -3,9 +3,11 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import Change, ChangePlan, PlanOptions
 from fluvial.operations.rebuild.compare import lost_checkpoints
 from fluvial.operations.rebuild.deployed import Deployed, read_deployed
+from fluvial.operations.resize.decision import read_committed_division
 from fluvial.operations.resize.growth import find_growth_time
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
@@ -37,8 +39,8 @@ class ResizePlanner:
         seal = max([deployment.seal, *(one.values.get(SEAL, 0) for one in deployed.manifests.values())])
         if seal > deployment.lifted_seal:
             effect = "let the workers continue with the former tasks"
-            if deployment.next_division is not None:
-                effect = f"let the workers continue with the moved state, in {_count(deployment.next_division.tasks)}"
+            if division := read_committed_division(self._settings, seal):
+                effect = f"let the workers continue with the moved state, in {_count(division.tasks)}"
             change = Change(SUBJECT, "resize", 0, ("a resize was interrupted, or is still running",), (effect,))
             return ChangePlan((change,), replace(deployment, seal=seal), is_first_step=True)
         losses = list(filter(None, (lost_checkpoints(topic, deployed) for topic in self._topics)))
@@ -51,6 +53,8 @@ class ResizePlanner:
 
     def extend(self, plan: ChangePlan) -> ChangePlan:
         """Return a plan that ends with the resize that ``worker.parallelism`` asks for."""
+        if plan.deployment.is_sealed:
+            raise ChangeError("another `fluvial apply` has begun a resize meanwhile", hint="repeat this command")
         tasks = self._settings.worker.parallelism
         division = plan.deployment.division
         counts = {division.tasks} if division.is_routed else self._list_counts()

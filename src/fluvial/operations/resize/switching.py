@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from fluvial.formats.division import Division
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.resize.last_output import LAST_OUTPUT, unpack_output
 from fluvial.settings import Settings
@@ -35,10 +36,10 @@ async def write_states(store: CheckpointStore, publisher: Publisher, states: Sta
         raise contested_error(place)
 
 
-async def install_seeds(settings: Settings, deployment: DeploymentRecord, publisher: Publisher) -> DeploymentRecord:
+async def install_seeds(
+    settings: Settings, deployment: DeploymentRecord, division: Division, publisher: Publisher
+) -> DeploymentRecord:
     """Publish the last output, and make the seeds checkpoints. Return the record with which workers continue them."""
-    division = deployment.next_division
-    assert division is not None
     store = open_checkpoints_for_writing(settings)
     [last_output] = _load_all(store, [locate_seed(settings, LAST_OUTPUT, 0, deployment.seal)])
     tasks = [(topic, task) for topic in last_output[TOPICS] for task in range(division.tasks)]
@@ -54,7 +55,6 @@ async def install_seeds(settings: Settings, deployment: DeploymentRecord, publis
         deployment,
         rebuilds={**deployment.rebuilds, **rebuilds},
         division=division,
-        next_division=None,
         lifted_seal=deployment.seal,
     )
 
