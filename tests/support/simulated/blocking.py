@@ -35,7 +35,7 @@ async def run_blocking(function: Callable[[], Any]) -> Any:
             try:
                 result = await request
             except Exception as error:
-                request = call.throw(error)
+                request = call.throw(type(error), error, error.__traceback__)
             else:
                 request = call.switch(result)
         return request

@@ -35,7 +35,7 @@ class Brokers:
         self.group = group
         self.topic_ids: dict[str, str] = {}
         self.configs: dict[str, dict[str, str]] = {}
-        self._group_names = group_names
+        self.group_names = group_names
         self.memberless_groups: set[str] = set()
         self._numbers = itertools.count(1)
 
@@ -43,13 +43,13 @@ class Brokers:
         self.kafka.create(topic, partitions)
         self.topic_ids[topic] = f"id-{next(self._numbers)}"
         self.configs[topic] = config
-        for name in self._group_names:
+        for name in self.group_names:
             self.group(name).partitions[topic] = partitions
 
     def delete(self, topic: str) -> None:
         """Requests in transit still find logs, but their records are gone when the topic is created again."""
         del self.topic_ids[topic]
-        for group in map(self.group, (*self._group_names, *self.memberless_groups)):
+        for group in map(self.group, (*self.group_names, *self.memberless_groups)):
             group.committed = {tp: offset for tp, offset in group.committed.items() if tp.topic != topic}
 
     def log(self, topic: str, partition: int) -> Log:
@@ -131,6 +131,11 @@ class SimulatedAdmin:
             self._brokers.configs[resource.name] |= {entry.name: entry.value for entry in resource.incremental_configs}
 
         return self._answer_each(resources, alter)
+
+    def list_consumer_groups(self, **options):
+        names = sorted({*self._brokers.group_names, *self._brokers.memberless_groups})
+        groups = [SimpleNamespace(group_id=name, state=SimpleNamespace(name="STABLE")) for name in names]
+        return self._answer_each([None], lambda _: SimpleNamespace(valid=groups, errors=[]))[None]
 
     def list_offsets(self, specs, **options):
         return self._answer_each(specs, lambda place: self._find_offset(place, specs[place]))
