@@ -237,6 +237,7 @@ def test_lost_registry_gets_its_ids_back_or_is_refused(cluster_settings, tmp_pat
     def empty_registry():
         registry.schemas.clear()
         registry.subjects.clear()
+        registry.wastes_ids = True
 
     with fake_registry() as registry:
         registry.add(1, '"string"')  # of another application

@@ -21,6 +21,9 @@ class FakeRegistry:
         self.levels: dict[str, str] = {}
         self.fail_with: int | None = None
         self.has_guids = True
+        # As in Apicurio, the registration of a known schema then uses up an id too.
+        self.wastes_ids = False
+        self.wasted_ids = 0
         self.requests: list[str] = []
         self.url = ""
 
@@ -39,7 +42,8 @@ class FakeRegistry:
                 found = next((s for s in self.schemas.values() if s.get("guid") == guid), None)
                 return (200, found) if found else (404, _error(40403, f"Schema {guid} not found"))
             case ("POST", ["subjects", subject, "versions"]):
-                schema_id = self._id_of(body) or len(self.schemas) + 1
+                self.wasted_ids += self.wastes_ids and self._id_of(body) is not None
+                schema_id = self._id_of(body) or len(self.schemas) + self.wasted_ids + 1
                 self.schemas.setdefault(schema_id, {"schema": body["schema"]})
                 versions = self.subjects.setdefault(subject, [])
                 if schema_id not in versions:

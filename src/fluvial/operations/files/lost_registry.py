@@ -76,9 +76,13 @@ class LostRegistry:
                     f"services of the group {group} are running", hint="stop them, and repeat the restore"
                 )
         with Registry(self._settings.registry) as registry:
-            # The last schema of an interrupted run may lack some of its subjects.
-            for schema_id in sorted(self._schemas.keys() | self._free_ids):
-                self._register(registry, schema_id)
+            # At first each only once: Apicurio also uses up an id for a schema that it knows.
+            for schema_id in self._free_ids:
+                subjects = [f"{topic}-value" for topic, one in self.topics.items() if schema_id in one.version_ids]
+                self._register(registry, min(subjects, default=self._settings.kafka.topic(RESERVED_SUBJECT)), schema_id)
+            for topic, recorded in self.topics.items():
+                for schema_id in sorted(set(recorded.version_ids).difference(registry.list_schema_ids(topic) or ())):
+                    self._register(registry, f"{topic}-value", schema_id)
 
     def _is_interrupted(self, recorded: Mapping[str, TopicSchemas]) -> bool:
         """Topics share schemas, so a subject may be missing although all ids are back."""
@@ -86,19 +90,23 @@ class LostRegistry:
             has_subjects = [registry.has_subject(f"{topic}-value") for topic in recorded]
         return any(has_subjects) and not all(has_subjects)
 
-    def _register(self, registry: Registry, schema_id: int) -> None:
-        placeholder = {"type": "fixed", "name": f"lost_schema_{schema_id}", "size": 1}
-        schema: Any = self._schemas.get(schema_id, placeholder)
-        subjects = [f"{topic}-value" for topic, one in self.topics.items() if schema_id in one.version_ids]
-        for subject in subjects or [self._settings.kafka.topic(RESERVED_SUBJECT)]:
-            registry.set_compatibility(subject, "NONE")  # a refused attempt might use up an id
-            new_id = registry.register(subject, schema)
-            if new_id < schema_id and isinstance(schema, dict):
-                schema = {**schema, RESTORED_ID: schema_id}  # its text has differed from that of an equal one
-                new_id = registry.register(subject, schema)
-            registry.set_compatibility(subject)
-            if new_id != schema_id:
-                raise self._build_error(f"the registry has given the id {new_id} to the schema that had {schema_id}")
+    def _register(self, registry: Registry, subject: str, schema_id: int) -> None:
+        registry.set_compatibility(subject, "NONE")  # a refused attempt might use up an id
+        new_id = registry.register(subject, self._build_schema(schema_id))
+        registry.set_compatibility(subject)
+        if new_id != schema_id:
+            raise self._build_error(f"the registry has given the id {new_id} to the schema that had {schema_id}")
+
+    def _build_schema(self, schema_id: int) -> Any:
+        if schema_id not in self._schemas:
+            return {"type": "fixed", "name": f"lost_schema_{schema_id}", "size": 1}
+        schema = self._schemas[schema_id]
+        topics = [topic for topic in self.topics.values() if schema_id in topic.schemas]
+        earlier_schemas = [
+            other for topic in topics for other_id, other in topic.schemas.items() if other_id < schema_id
+        ]
+        # A producer may have registered it again with another text.
+        return {**schema, RESTORED_ID: schema_id} if isinstance(schema, dict) and schema in earlier_schemas else schema
 
     def _list_free_ids(self) -> list[int]:
         unknown_ids = [schema_id for counts in self._unknown_ids.values() for schema_id in counts]
