@@ -18,7 +18,7 @@ from support.simulated.resizes import Resizes, draw_resizes
 
 pytestmark = pytest.mark.extended
 
-FIXED_SEEDS = (1, 2, 4, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (0, 3, *range(5, 12))))
+FIXED_SEEDS = (4, 6, 7, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(36) if seed not in (4, 6, 7)))
 SEED_COST = 1_000
 
 
