@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import time
-from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,7 +18,8 @@ from fluvial.formats.division import MAX_PACK_BYTES, PACK_SCHEMA
 from fluvial.settings import Settings
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.messages.forwarded_marks import ForwardedMark, read_forwarded_marks
+from fluvial.stream_apps.views.messages.forwarded_marks import read_forwarded_marks
+from fluvial.stream_apps.views.routing.mark_queue import MarkQueue
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.routing.positions import read_stored_offsets, router_group
 from fluvial.stream_apps.views.routing.reading import MergeReader
@@ -71,9 +71,7 @@ class Router:
         self._packer = Packer(route.table, route.schema, route.registry, (), route.history.router_generation)
         self._packer.origin_id = route.history.origin_id
         self._packer.max_pack_bytes = min(route.settings.kafka.max_request_bytes, MAX_PACK_BYTES)
-        self._new_marks: list[ForwardedMark] = []
-        # Each with the ends that were read after it was fetched.
-        self._waiting_marks = deque[tuple[ForwardedMark, list[int]]]()
+        self._marks = MarkQueue()
         self.position: list[int] = []
         self.has_advanced = asyncio.Event()
         self.is_urgent = asyncio.Event()
@@ -88,8 +86,7 @@ class Router:
             CheckpointError: the topic was created again, or has lost its newest records.
             FluvialError: a server fails.
         """
-        self._new_marks.clear()
-        self._waiting_marks.clear()
+        self._marks = MarkQueue()
         needed_offsets, first_offsets = await asyncio.to_thread(self._find_start)
         if not np.array_equal(needed_offsets, first_offsets):
             for offsets in (needed_offsets, first_offsets):  # the tasks count what lies between two packs as missing
@@ -107,17 +104,17 @@ class Router:
         merge = reader.merge
         self.is_urgent.clear()
         await self._read_to_ends(reader)
-        is_idle = not self._waiting_marks and np.array_equal(merge.fetched_offsets, self._packer.next_offsets)
+        is_idle = not self._marks and np.array_equal(merge.fetched_offsets, self._packer.next_offsets)
         if is_idle and not await reader.fetch(range(len(merge.fetched_offsets)), IDLE_SECONDS):
             return
         # Only a second look at the ends shows that nothing earlier than the new records is missing.
         await self._read_to_ends(reader)
         self.unrouted = merge.count_unfetched()
         packs = await asyncio.to_thread(lambda: self._packer.pack_merged(merge.take(), self.unrouted))
-        await self._publish([*packs, *self._take_due_marks()])
+        await self._publish([*packs, *self._marks.take_due(self._packer.next_offsets.tolist())])
         failpoints.hit("worker.between-publish-and-ack")
         self._note_position()
-        if not (self.unrouted or merge.has_confirmed_records or self._new_marks or self._waiting_marks):
+        if not (self.unrouted or merge.has_confirmed_records or self._marks):
             with suppress(TimeoutError):
                 async with asyncio.timeout(ROUND_SECONDS):
                     await self.is_urgent.wait()
@@ -125,8 +122,7 @@ class Router:
     async def _read_to_ends(self, reader: MergeReader) -> None:
         ends = await asyncio.to_thread(self._read_ends)
         reader.merge.set_ends(ends)
-        self._waiting_marks.extend((mark, ends) for mark in self._new_marks)
-        self._new_marks.clear()
+        self._marks.note_ends(ends)
         await reader.fill()
 
     def _read_ends(self) -> list[int]:
@@ -140,23 +136,13 @@ class Router:
         return [ends[place] for place in sorted(ends)]
 
     def _collect_marks(self, records: RecordColumns) -> RecordColumns:
-        self._new_marks += read_forwarded_marks(records, self.route.table)
-        return records
-
-    def _take_due_marks(self) -> list[ProducerRecord]:
-        records = []
-        while self._waiting_marks:
-            mark, ends = self._waiting_marks[0]
-            if (self._packer.next_offsets[: len(ends)] < ends).any():
-                break
-            records += mark.records
-            self._waiting_marks.popleft()
+        self._marks.extend(read_forwarded_marks(records, self.route.table))
         return records
 
     def _note_position(self) -> None:
         position = self._packer.next_offsets.tolist()
-        unsent_marks = [*(mark for mark, _ in self._waiting_marks), *self._new_marks]
-        position[0] = min([position[0], *(mark.offset for mark in unsent_marks)])
+        if self._marks:
+            position[0] = min(position[0], self._marks.first_offset)
         self.position = position
         self.has_advanced.set()
 
