@@ -57,6 +57,10 @@ class WorkerExtension:
         """Return its own metrics. Unlike the other hooks, it is called in any thread."""
         return ()
 
+    def not_ready_reason(self) -> str | None:
+        """Return why it cannot do its work at the moment. It is called in any thread too."""
+        return None
+
     @property
     def waiting_in_catch_up(self) -> Set[TP]:
         """The partitions whose old records should not be read for now."""

@@ -137,6 +137,11 @@ class Worker:
         """The stages of the assigned partitions."""
         return self.context.stages
 
+    def not_ready_reason(self) -> str | None:
+        """Return why the worker is not ready; None if it is. Blocking."""
+        reasons = (extension.not_ready_reason() for extension in self.context.extensions)
+        return self.group_metrics.not_ready_reason() or next(filter(None, reasons), None)
+
     def prepare_bounded_run(self) -> None:
         """Turn `WorkerContext.is_live` off, before the start."""
         self.context.is_live = False

@@ -66,6 +66,14 @@ groups:
         annotations:
           summary: "{{ $labels.topic }} has a lag of {{ $value }} records, and none is processed."
           do: "See the worker's log. After worker.stall_seconds, the worker stops by itself."
+      # Its tasks have no lag then. A router that stands still makes its worker unready.
+      - alert: FluvialRouterBehind
+        expr: max by (topic) (fluvial_router_lag) > 10000 and deriv(max by (topic) (fluvial_router_lag)[10m:30s]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The router of {{ $labels.topic }} is falling behind: {{ $value }} records."
+          do: "Further tasks do not speed it up. Give its worker more CPU time, or divide the table."
       - alert: FluvialLagGrowing
         expr: |
           sum by (group, topic) (max by (group, topic, partition) (kafka_consumergroup_group_lag)) > 10000

@@ -183,7 +183,7 @@ def _should_collect(worker: Worker, pipelines: Mapping[str, PlannedPipeline], re
 
 def _ready(worker: Worker, sink: Sink, copiers: Copiers, ticker: Ticker | None = None) -> ReadinessCheck:
     """Return a function that names the parts that are not ready, with the reasons."""
-    parts = {"worker": worker.group_metrics.not_ready_reason, "sink": sink.not_ready_reason}
+    parts = {"worker": worker.not_ready_reason, "sink": sink.not_ready_reason}
     parts["copier"] = copiers.not_ready_reason
     if ticker is not None:
         parts["ticker"] = ticker.not_ready_reason

@@ -89,7 +89,7 @@ async def _run_worker(
         with Registry(settings.registry) as registry:
             worker = build_worker(settings, catalog, registry, from_available, traces=tracing)
             async with (
-                monitored(settings.watch, "worker", worker.group_metrics.not_ready_reason, *service_metrics(worker)),
+                monitored(settings.watch, "worker", worker.not_ready_reason, *service_metrics(worker)),
                 follow(settings, [partial(reload_worker, worker, registry)]),
             ):
                 await run_apps([worker.app])

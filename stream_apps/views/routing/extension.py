@@ -4,6 +4,7 @@ import asyncio
 import copy
 import logging
 import math
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -38,6 +39,8 @@ log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 1.0
 WARNING_SECONDS = 30.0
+# Even an idle router finishes a round every few seconds.
+STALLED_SECONDS = 60.0
 # An unchanged position is committed again: a zombie may have set it back, and Kafka expires old commits.
 RECOMMIT_SECONDS = 5.0
 
@@ -96,16 +99,28 @@ class Routers(WorkerExtension):
             running.router.is_urgent.set()
 
     def collect_metrics(self) -> Iterable[MetricFamily]:
-        routers = {(one.plan.origin_topic,): one.router for one in list(self._running.values())}
+        routers = {(topic,): router for topic, router in self._list_routers().items()}
         yield MetricFamily(metrics.ROUTER_LAG, {topic: router.unrouted for topic, router in routers.items()})
         yield MetricFamily(metrics.ROUTER_TIME, {topic: router.round_ended_at for topic, router in routers.items()})
 
+    def not_ready_reason(self) -> str | None:
+        for topic, router in self._list_routers().items():
+            if (seconds := time.time() - router.round_ended_at) > STALLED_SECONDS:
+                return f"the router of {topic} has made no progress for {seconds:.0f} s; see the log"
+        return None
+
+    def _list_routers(self) -> dict[str, "Router"]:
+        return {one.plan.origin_topic: one.router for one in list(self._running.values()) if not one.has_lost_task}
+
     def list_positions(self) -> dict[TP, int]:
-        """Return the positions of its routers, by their groups and the partitions."""
+        """Return the positions of its routers, by their groups and the partitions.
+
+        One that is starting counts as behind: its commits may be of another generation, or before deleted records.
+        """
         return {
             TP(router_group(self._settings, running.router.route.table), partition): offset
             for running in self._running.values()
-            for partition, offset in enumerate(running.router.position)
+            for partition, offset in enumerate(running.router.position or [-1])
         }
 
     def _start(self, state: PartitionState) -> None:

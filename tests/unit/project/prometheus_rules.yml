@@ -90,6 +90,21 @@ tests:
       - {eval_time: 20m, alertname: FluvialWorkerStalled}
 
   - interval: 30s
+    name: a router that falls behind, and one that works off a backlog
+    input_series:
+      - {series: 'fluvial_router_lag{topic="orders"}', values: '0+2000x80'}
+      - {series: 'fluvial_router_lag{topic="likes"}', values: '900000-2000x80'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: FluvialRouterBehind}
+      - eval_time: 30m
+        alertname: FluvialRouterBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, topic: orders}
+            exp_annotations:
+              summary: "The router of orders is falling behind: 120000 records."
+              do: "Further tasks do not speed it up. Give its worker more CPU time, or divide the table."
+
+  - interval: 30s
     name: lag that grows
     input_series:
       - {series: 'kafka_consumergroup_group_lag{group="s", topic="fluvial.m", partition="0"}', values: '0+2000x80'}
