@@ -13,7 +13,7 @@ from typing import Any
 from fluvial.declare.durations import HOUR_MS
 from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.errors import TransportError
-from fluvial.formats.division import ROUTER_INFIX
+from fluvial.formats.division import ROUTER_INFIX, is_task_topic
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, read_all_checkpoints
@@ -86,16 +86,19 @@ def _list_needed_offsets(
         )
     topic_ids = admin.topic_ids({topic for topic, _ in places})
     yield from _list_stored_offsets(settings, places, topic_ids)
-    for group in groups.states.keys() - {settings.worker.group}:
-        if group.startswith(settings.worker.group + ROUTER_INFIX):  # it may be that of a former division
+    for group in groups.states:
+        # A router's commit does not mean that the records are stored. Those of former divisions never advance.
+        workers = group.partition(ROUTER_INFIX)[0] if is_task_topic(group) else group
+        if workers == settings.worker.group:
             continue
         with closing(CommittedOffsets(settings.kafka, group)) as committed:
             commits = committed.read(places, ANSWER_SECONDS)
-        yield from commits.items()
-        if commits and admin.find_partition_counts([settings.kafka.topic(checkpoint_topic(group))]):
+        if commits and admin.find_partition_counts([settings.kafka.topic(checkpoint_topic(workers))]):
             read_topics = {topic for topic, _ in commits}
-            other = settings.model_copy(update={"worker": settings.worker.model_copy(update={"group": group})})
+            other = settings.model_copy(update={"worker": settings.worker.model_copy(update={"group": workers})})
             yield from _list_stored_offsets(other, [place for place in places if place[0] in read_topics], topic_ids)
+        else:
+            yield from commits.items()
 
 
 def _list_stored_offsets(

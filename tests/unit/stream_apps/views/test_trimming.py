@@ -90,11 +90,13 @@ def brokers(monkeypatch):
 @pytest.mark.parametrize(
     ("offsets", "origin_id", "expected"), [([70, 60], "id", 60), ([70], "id", 0), ([70, 60], "old", 0)]
 )
-def test_routed_topic_keeps_what_any_task_has_not_stored(brokers, offsets, origin_id, expected):
+@pytest.mark.parametrize("group", [WORKERS, "other-workers"])
+@pytest.mark.parametrize("commit", [5, 100], ids=["outdated", "routed"])
+def test_routed_topic_keeps_what_any_task_has_not_stored(brokers, group, commit, offsets, origin_id, expected):
     brokers.division = Division(2, 2)
-    brokers.commits[f"{WORKERS}.router.meters.tasks.1"] = {PLACE: 5}
-    brokers.checkpoints[WORKERS] = [checkpoints_at({"table:meters": 9}) for _ in offsets]
-    for task, stored in enumerate(brokers.checkpoints[WORKERS]):
+    brokers.commits[f"{group}.router.meters.tasks.1"] = {PLACE: commit}
+    brokers.checkpoints[group] = [checkpoints_at({"table:meters": 9}) for _ in offsets]
+    for task, stored in enumerate(brokers.checkpoints[group]):
         stored.place = StateId("meters.tasks.2", task, 0)
         component = stored.complete()[0].manifest.values["components"]["table:meters"]
         component["history"] = {"origin_offsets": [offsets[task]], "origin_id": origin_id}
