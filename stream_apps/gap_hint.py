@@ -36,6 +36,8 @@ class GapAdvisor:
             f"compute the rows again: `fluvial apply --rebuild {tables}`, with --archive DIR if `fluvial archive` has the "
             "deleted events, or with --incomplete to do without them. Until then, the tables keep their rows"
         )
+        if any(_is_routed_table(stage, branch) for gap in gaps for stage, branch in self._find_branches(gap)):
+            return f"the table's own topic may still have these records, so don't skip them. Instead, {rebuild}"
         refusing = (one.step for gap in gaps for stage, one in self._find_branches(gap) if not _can_skip(stage, one))
         if views := ",".join(sorted({step.owner for step in refusing if step.source})):
             return (
@@ -88,8 +90,14 @@ class GapAdvisor:
         return [] if stage is None else [(stage, branch) for branch in stage.branches_before(gap.first)]
 
 
+def _is_routed_table(stage: PartitionStage, branch: Branch) -> bool:
+    return stage.plan.is_routed and any(branch.head.name == table.name for table in stage.plan.tables)
+
+
 def _can_skip(stage: PartitionStage, branch: Branch) -> bool:
     """After a gap of its own, a view would send other rows than the views that send under the same names."""
+    if _is_routed_table(stage, branch):  # `fluvial apply` routes the records again
+        return False
     head = branch.head
     recipient = (head.name, stage.rebuilds.generation(head.name))
     shares_names = head.sends_for or any(recipient in other.head.sends_for for other in stage.branches)

@@ -1,6 +1,8 @@
 """`fluvial apply` in a routed division, under traffic and faults: after each step, the views must equal SQL."""
 
 import asyncio
+import re
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -10,6 +12,7 @@ from fluvial.operations.rebuild.changes import PlanOptions
 from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.operations.stores.losses import StoreLostError
 from fluvial.testing.kafka import Log
+from fluvial.transport.gaps import MissingOffsetsError
 from support.simulated.shop import write_sql
 from support.simulated.sql_deployments import ViolationError
 from support.simulated.view_operations import OperatedViews, declare
@@ -20,12 +23,14 @@ RUNS = {
     "views": ["add", "rebuild table", "expire", "change", "drop", "add partitions", "plan"],
     "edits": ["tighten and loosen", "expire", "rebuild table", "change key", "plan"],
     "losses": ["expire", "lose tasks", "lose shuffle", "lose origin", "plan"],
+    "short retention": ["expire tasks", "plan"],
 }
 
 
 class RoutedChanges(OperatedViews):
     parallelism = 3
     _has_lost_topic = False
+    _gap_hint = ""
 
     async def _plan(self) -> None:
         def plan() -> None:
@@ -62,6 +67,20 @@ class RoutedChanges(OperatedViews):
         await self._send_orders()
         await self._run_apply(PlanOptions())
 
+    async def _expire_tasks(self) -> None:
+        """The origin keeps its records."""
+        await self._wait_for_checkpoints(())
+        await self._send_orders()
+        await self._wait_until_none(partial(self.list_unrouted, self._list_ends()), poll_seconds=0.01)
+        self._lose()
+        for log in self.kafka.topics["orders.tasks.1"]:
+            log.records = []
+            log.start = log.end
+        await self._wait_until_none(lambda: [] if self._gap_hint else ["no worker has noticed the gap"])
+        assert "own topic may still have" in self._gap_hint
+        names = re.search(r"--rebuild (\S+)`", self._gap_hint)[1]
+        await self._run_apply(PlanOptions(rebuild=tuple(names.split(","))))
+
     async def _lose_shuffle(self) -> None:
         self._lose(self.deployment.catalog.shuffle_topic)
         await self._run_apply(PlanOptions())
@@ -87,6 +106,9 @@ class RoutedChanges(OperatedViews):
             self.brokers.delete(topic)
 
     def is_justified(self, error: FluvialError) -> bool:
+        if self._has_lost_topic and isinstance(error, MissingOffsetsError):
+            self._gap_hint = error.hint
+            return True
         is_about_loss = isinstance(error, CheckpointError | StoreLostError) and "created again" in error.message
         return (self._has_lost_topic and is_about_loss) or super().is_justified(error)
 
