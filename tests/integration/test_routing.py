@@ -1,18 +1,23 @@
 """A deployment that begins with ``worker.parallelism``, on real servers."""
 
+import asyncio
 import random
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from fluvial import Declaration, Fluvial
 from fluvial.formats.division import Division
 from fluvial.operations.provision.divisions import choose_first_division, settle_division
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.transport.admin import count_partitions
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
+from support.rooms import NOON, ROOM_MINUTE, SCHEMA
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 
@@ -68,3 +73,47 @@ def test_first_apply_begins_with_the_parallelism(cluster_settings: Settings, tmp
         assert settle_division(as_partitioned, catalog).division == Division(1, 3)
         other_group = configured(settings, worker={"group": f"{settings.worker.group}-other"})
         assert choose_first_division(other_group, catalog, DeploymentRecord()) == Division(2, 3)
+
+
+@pytest.mark.extended
+async def test_program_shares_a_routed_topic_with_a_pipeline_and_another_group(cluster_settings: Settings) -> None:
+    view = "CREATE MATERIALIZED VIEW {} AS SELECT count(*) AS n FROM rooms WHERE event_time < now();"
+    declarations = [
+        Declaration(ROOM_MINUTE, schemas=SCHEMA),
+        Declaration.from_sql(view.format("seen") + view.format("seen_by_others")),
+    ]
+    worker = {"parallelism": 3, "pipelines": "room_minute,seen"}
+    readings = [{"room": f"r{n % 5}", "event_time": NOON + timedelta(seconds=n), "celsius": n} for n in range(50)]
+
+    async def count(app: Fluvial, table: str, wait: float | None = None) -> int:
+        return (await app.sql(f"SELECT sum(n)::BIGINT AS n FROM {table}", wait=wait))["n"][0].as_py()
+
+    async def repeat_readings(app: Fluvial) -> None:
+        while True:
+            await app.publish("rooms", readings[:1])
+            await asyncio.sleep(0.05)
+
+    with separate_deployment(configured(cluster_settings, kafka={"partitions": 2}, worker=worker), "views") as first:
+        other_worker = {"group": f"{first.worker.group}2", "parallelism": None, "pipelines": "seen_by_others"}
+        second = configured(first, worker=other_worker, sink={"group": f"{first.sink.group}2"})
+        async with Fluvial(declarations, first) as app, Fluvial(declarations, second) as other_app:
+            await app.provision()
+            await other_app.provision()
+            await app.publish("rooms", readings[:30])
+            traffic = asyncio.create_task(repeat_readings(app))
+            try:
+                await asyncio.wait_for(app.catch_up(), 180)
+            finally:
+                traffic.cancel()
+                await asyncio.wait([traffic])
+            assert [await count(app, "seen"), await count(app, "room_minute")] == [30, 30]
+
+            async with app.running():
+                await app.publish("rooms", readings[30:])
+                assert await count(app, "seen", wait=120) == 50
+            await other_app.catch_up()
+            assert await count(other_app, "seen_by_others") == 50
+
+        assert [read_deployment(one).division.tasks for one in (first, second)] == [3, 0]
+        assert list_unmarked_groups(first, first.kafka.topic("rooms")) == [second.worker.group]
+        assert list_unmarked_groups(second, first.kafka.topic("rooms")) == [first.worker.group]

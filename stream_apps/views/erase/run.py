@@ -46,6 +46,7 @@ from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.deployment.marking import is_resized, route_acknowledged_records
+from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.stream_apps.views.erase.former_folders import list_former_folders
 from fluvial.stream_apps.views.erase.history import erase_history, open_history
 from fluvial.stream_apps.views.erase.stored_rows import StoredRows, remove_former_files
@@ -186,6 +187,11 @@ class ViewErasure:
             *(_FORMER_COPIES if self._marked else ()),
             *(list_former_folders(storage) if storage else ()),
             *self._unreached,
+            *(
+                Remaining(f"table {table.name} of worker group {group}", "you repeat this command with its settings")
+                for table in self._marked
+                for group in list_unmarked_groups(self._settings, table.topic)
+            ),
             *(remaining for table in self._marked for remaining in self._stored.list_unreached(table, self.awaited)),
             *(remaining for view in self._affected for remaining in self._list_unsearched(view)),
         ]

@@ -139,6 +139,7 @@ class TableWriter:
 
     def _delete_events(self, delete: Delete, options: Options) -> WriteResult:
         from fluvial.operations.erase.deletion import EventDeletion  # an INSERT needs none of that package
+        from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 
         source = DeletableEventsSource(self._settings, self._catalog, delete.table.name)
 
@@ -149,9 +150,13 @@ class TableWriter:
                 self._confirm_deletion(delete.table.name, len(events))
             return events
 
+        group_warnings = [
+            f"the worker group {group} keeps these events until you repeat the statement with its settings"
+            for group in list_unmarked_groups(self._settings, delete.table.topic)
+        ]
         with source.keep_files():
             result = EventDeletion(self._settings, self._catalog, delete.table.name).run(select_events)
-        return WriteResult(result.rows, result.warnings)
+        return WriteResult(result.rows, (*result.warnings, *group_warnings))
 
     def _describe(self, table: SqlTable) -> _Destination:
         name = table.topic

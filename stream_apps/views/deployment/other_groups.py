@@ -1,0 +1,39 @@
+"""Finds other worker groups that store the same table. Only in division 0 do they all read the same marks."""
+
+from collections.abc import Iterable
+from contextlib import closing
+
+from fluvial.formats.division import remove_division_number
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
+from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, partitions_of
+from fluvial.transport.deployment import read_deployment
+from fluvial.transport.groups import CommittedOffsets
+
+
+def list_unmarked_groups(settings: Settings, table_topic: str) -> list[str]:
+    """Return the groups that this one's erasures and deletions in a table do not reach, if the user may see them. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    kafka = settings.kafka
+    topics = KafkaAdmin.connect(kafka).metadata().topics
+    counts = {
+        name: len(topic.partitions) for name, topic in topics.items() if remove_division_number(name) == table_topic
+    }
+    if len(counts) <= 1:
+        return []
+    counts.pop(read_deployment(settings).division.name_task_topic(table_topic), None)
+    groups = []
+    for group in sorted(_list_groups_with_tables(kafka.topic_prefix, topics) - {settings.worker.group}):
+        with closing(CommittedOffsets(kafka, group)) as committed:
+            if committed.read(partitions_of(counts), ANSWER_SECONDS):
+                groups.append(group)
+    return groups
+
+
+def _list_groups_with_tables(prefix: str, topics: Iterable[str]) -> set[str]:
+    suffix = f"{checkpoint_topic('')}.segments"
+    names = (topic.removeprefix(prefix) for topic in topics if topic.startswith(prefix))
+    return {name.removesuffix(suffix) for name in names if name.endswith(suffix)}
