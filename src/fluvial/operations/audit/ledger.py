@@ -207,7 +207,7 @@ def check_account(
         origin = "after" if ledger.topic.endswith(SHUFFLE_SUFFIX) else "with the stored table, instead of"
         notes.append(f"{ledger.pipeline} has begun {origin} {log.seeded:,} records of the log")
     if ledger.moved:
-        notes.append(f"{ledger.pipeline} has read {ledger.moved:,} of its records before a resize")
+        notes.append("the counts include records from before a resize")
     if ledger.skipped:
         notes.append(f"{ledger.skipped:,} offsets were deleted before they were read, and skipped as configured")
     notes.extend(f"{kept.topic} has lost its oldest records to retention" for kept in (late, dead) if kept.cut)
