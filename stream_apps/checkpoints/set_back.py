@@ -4,11 +4,11 @@ A list is written after its checkpoint, and its version has the offset of that m
 favour of a later record. So if the state has no record from that offset on, the topic has lost its end.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
 from fluvial.errors import LostFileError, StorageError
-from fluvial.formats.division import read_division_number
+from fluvial.formats.division import read_division_number, remove_division_number
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
@@ -16,6 +16,8 @@ from fluvial.stream_apps.checkpoints.reading import read_topic
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
 from fluvial.transport.deployment import DeploymentRecord
+
+_RESTORE_HINT = "run `fluvial storage restore`, which keeps these rows"
 
 
 def find_set_back_topics(settings: Settings, storage: FileStorage | None, deployment: DeploymentRecord) -> list[str]:
@@ -28,10 +30,13 @@ def find_set_back_topics(settings: Settings, storage: FileStorage | None, deploy
     first_offsets = logs[topic].first_offsets if topic in logs else ()
     # By partition of the checkpoint topic: the offsets that states have yet to show.
     awaited: dict[int, dict[StateId, int]] = {}
+    lost_topics = set()
     for table in tables:
         generation, partitions, offset = map(int, table.version.split("."))
         generation -= read_division_number(table.topic)  # the version of a list also counts divisions
         is_of_same_log = table.topic in logs and table.topic_id == logs[table.topic].topic_id
+        if not is_of_same_log and _is_of_later_division(table.topic, deployment):
+            lost_topics.add(table.topic)
         if is_of_same_log and partitions == len(first_offsets) > 0:
             number = table.partition % partitions
             if offset >= first_offsets[number]:
@@ -44,18 +49,33 @@ def find_set_back_topics(settings: Settings, storage: FileStorage | None, deploy
                 del awaited[record.partition][place]
         if not any(awaited.values()):
             break
-    return sorted({place.topic for offsets in awaited.values() for place in offsets})
+    return sorted(lost_topics.union(place.topic for offsets in awaited.values() for place in offsets))
 
 
 def refuse_set_back_kafka(
     settings: Settings, storage: FileStorage | None, deployment: DeploymentRecord, own_topics: Collection[str]
 ) -> None:
     """Raise `StorageError` if the checkpoints of some topics are older than the storage. Blocking."""
-    if topics := [topic for topic in find_set_back_topics(settings, storage, deployment) if topic in own_topics]:
+    topics = find_set_back_topics(settings, storage, deployment)
+    refuse_lost_resize(topics, deployment)
+    if topics := [topic for topic in topics if topic in own_topics]:
         raise StorageError(
             f"Kafka was set back: storage.url has later rows of {', '.join(topics)} than the checkpoints",
-            hint="run `fluvial storage restore`, which keeps these rows",
+            hint=_RESTORE_HINT,
         )
+
+
+def refuse_lost_resize(set_back_topics: Iterable[str], deployment: DeploymentRecord) -> None:
+    """Raise `StorageError` if Kafka has forgotten a resize. The former tasks would publish versions that are too low."""
+    if topics := [remove_division_number(one) for one in set_back_topics if _is_of_later_division(one, deployment)]:
+        raise StorageError(
+            f"Kafka was set back to before a resize: storage.url has later rows of {', '.join(topics)}",
+            hint=_RESTORE_HINT,
+        )
+
+
+def _is_of_later_division(topic: str, deployment: DeploymentRecord) -> bool:
+    return read_division_number(topic) > deployment.division.number
 
 
 def _read_current_lists(storage: FileStorage, deployment: DeploymentRecord) -> Iterator[ListedTable]:

@@ -20,6 +20,7 @@ STEPS = {
     "each-loss": [("lose", system) for system in reversed(SYSTEMS)],
     "all-lost": [("lose", *SYSTEMS)],
     "set-back": [("set_kafka_back", "restore"), ("set_kafka_back", "apply")],
+    "lost-resize": [("set_kafka_back", "restore", "4")],
     "older-storage": [("set_storage_back",), ("lose", "cassandra")],
     "erasure": [("restore_backup_from_before_erasure",)],
 }

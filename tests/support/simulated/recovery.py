@@ -32,12 +32,14 @@ from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.checkpoints.table_lists import read_list
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
+from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.stream_apps.views.saved import task
 from fluvial.stream_apps.views.saved.folder import ViewFolder
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.loop import NO_PROCESS, current_process
 from fluvial.testing.view_checks import decode_rows
 from support.deletions import select_events
+from support.deployment import configured
 from support.expiring import START_MS
 from support.simulated.sql_deployments import SqlDeployment, ViolationError
 from support.simulated.stored_tables import _draw_plan
@@ -168,17 +170,28 @@ class Recovery(SqlDeployment):
         output = await self._restore(BACKUP)
         assert (UNSTORED_LOSS in output) == ("kafka" in systems)
 
-    async def set_kafka_back(self, command: str) -> None:
-        """Also to before an erasure. The marks of the sinks do not show the loss."""
+    async def set_kafka_back(self, command: str, tasks: str = "") -> None:
+        """Also to before an erasure, and a resize to some tasks. The marks of the sinks do not show the loss."""
         async with self._traffic:
             await self._send_orders(2, customers=[ERASED_CUSTOMER])
             await self._wait_until_none(self._find_unstored)
             logs = [(log, list(log.records), log.end) for topic in self.kafka.topics.values() for log in topic]
             commits = [(group, dict(group.committed)) for group in self._groups.values()]
+            topics = dict(self.kafka.topics)
+            topic_ids = dict(self.brokers.topic_ids)
+            if tasks:
+                self.settings = configured(self.settings, worker={"parallelism": int(tasks)})
+                await self._run(partial(change.apply, yes=True))
+                await self._stop_services()  # simulated workers only learn the ids of topics when they start
+                await self._start_services()
             await self._erase()
             await self._send_orders(3)
             await self._wait_until_none(self._find_unstored)
             await self._stop_services()
+            for topic in sorted(self.brokers.topic_ids.keys() - topic_ids.keys()):
+                self.brokers.delete(topic)
+            self.kafka.topics.update(topics)
+            self.brokers.topic_ids.update(topic_ids)
             for log, records, end in logs:
                 log.records, log.end = records, end
             for group, committed in commits:
@@ -313,6 +326,7 @@ class Recovery(SqlDeployment):
 
     def _list_replacements(self) -> dict[Any, Any]:
         return super()._list_replacements() | {
+            list_unmarked_groups: lambda *_: [],  # there is one worker group
             settings_for: lambda *_: self.settings,
             load_catalog: lambda *_: self.catalog,
             progress: lambda: nullcontext(no_report),

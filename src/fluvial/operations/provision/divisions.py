@@ -29,10 +29,10 @@ def settle_division(settings: Settings, catalog: Catalog) -> Catalog:
 def adopt_division(
     settings: Settings, catalog: Catalog, partitions: Sequence[ListedTable], of_snapshots: Sequence[Division]
 ) -> Division:
-    """Return the division for the rows of a restore, after recording it. Those of tasks cannot return to division 0."""
+    """Return the division for the rows of a restore, after recording it. They never return to an earlier division."""
     deployment = read_deployment(settings)
     newest = max(partitions, key=lambda one: read_division_number(one.topic), default=None)
-    if deployment.division.is_routed or newest is None or not (number := read_division_number(newest.topic)):
+    if newest is None or (number := read_division_number(newest.topic)) <= deployment.division.number:
         return deployment.division
     admin = KafkaAdmin.connect(settings.kafka)
     if admin.topic_shapes([newest.topic]).get(newest.topic) != TopicShape(newest.topic_id, newest.partitions):

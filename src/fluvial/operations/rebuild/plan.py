@@ -34,7 +34,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.checkpoints.set_back import find_set_back_topics
+from fluvial.stream_apps.checkpoints.set_back import find_set_back_topics, refuse_lost_resize
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.plan.result_table import table_spec
 from fluvial.stream_apps.pipelines.rebuild.replays import needs_written_rows, replays_to_repeat
@@ -420,7 +420,10 @@ class _ChangePlanner:
             if (lost := lost_checkpoints(topic, self._deployed)) is not None:
                 self._lost_topics.append(topic)
                 self._note_lost_topic(topic, lost[0], self._emptied if lost[1] else self._widened)
-        for topic in self._find_set_back_topics():
+        set_back_topics = self._find_set_back_topics()
+        if not self._options.restored:
+            refuse_lost_resize(set_back_topics, self._deployment)
+        for topic in set_back_topics:
             if topic in self._running_plans and topic not in self._emptied:
                 self._lost_topics.append(topic)
                 self._note_lost_topic(topic, "Kafka was set back", self._emptied)
