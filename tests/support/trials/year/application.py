@@ -45,6 +45,13 @@ ADDED_VIEW = """
 CREATE MATERIALIZED VIEW state_hour AS
 SELECT state, date_trunc('hour', event_time) AS hour, count(*) AS readings, max(power) AS power FROM readings GROUP BY ALL;
 """
+# They read all rows that the resize has moved.
+VIEWS_AFTER_RESIZE = """
+CREATE MATERIALIZED VIEW building_states AS
+SELECT building, state, count(*) AS readings FROM readings JOIN devices USING (device) GROUP BY ALL;
+
+CREATE MATERIALIZED VIEW repair_revisions AS SELECT revision, count(*) AS tickets FROM repairs GROUP BY revision;
+"""
 ERASED_PERSON = "erased-person"
 # A list of so many numbers exceeds the limit of a row.
 TOO_MANY_FLOORS = 1_000_000_000

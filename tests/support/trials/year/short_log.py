@@ -5,6 +5,7 @@ import time
 from fluvial.operations.rebuild.deployed import read_deployed
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.stream_apps.views.routing.positions import read_stored_offsets, router_group
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.groups import GroupProgress
 
@@ -12,19 +13,28 @@ KEPT_SECONDS = 60
 
 
 def delete_old_records(settings: Settings, catalog: Catalog) -> int:
-    """Delete from the topics of tables, shuffles and results, and return how many records that were.
+    """Delete from the topics of tables, tasks, shuffles and results, and return how many records that were.
 
     Records stay until a checkpoint or a sink has passed them: a real retention is longer than any outage.
     """
     admin = KafkaAdmin.connect(settings.kafka)
     topics = admin.metadata().topics.keys()
+    deployed = read_deployed(settings, topics)
     passed_offsets = {
         (place.topic, place.partition): manifest.next_offset
-        for place, manifest in read_deployed(settings, topics).manifests.items()
+        for place, manifest in deployed.manifests.items()
         if place.topic in topics
     }
+    progress = GroupProgress(settings.kafka)
+    for table in catalog.with_division(deployed.deployment.division).routed_tables.values():
+        positions = progress.positions(router_group(settings, table), [table.topic])
+        generation = max(position.revision for position in positions)
+        stored_offsets = dict(enumerate(read_stored_offsets(settings, table, generation)))
+        for position in positions:
+            stored_offset = stored_offsets.get(position.partition, 0)
+            passed_offsets[table.topic, position.partition] = min(position.committed, stored_offset)
     results = topics & {view.result_topic for view in catalog.views}
-    for position in GroupProgress(settings.kafka).positions(settings.sink.group, results):
+    for position in progress.positions(settings.sink.group, results):
         passed_offsets[position.topic, position.partition] = position.committed
     young = admin.first_since(dict.fromkeys(passed_offsets, int(1000 * (time.time() - KEPT_SECONDS))))
     cuts = {

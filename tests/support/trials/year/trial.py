@@ -1,4 +1,4 @@
-"""A year of a SQL application: an upgrade, changed views, more partitions and an erasure, under traffic and faults."""
+"""A year of a SQL application: an upgrade, changed views, more partitions, a resize and an erasure, under traffic and faults."""
 
 import random
 import subprocess
@@ -169,8 +169,10 @@ class YearTrial(LongTrial):
             "view added, another left out": self._add_and_leave_out,
             "views changed": self._change_views,
             "person erased": self._erase_person,
-            "partitions added": self._add_partitions,
+            "partitions added": self._grow_with_rebuild,
             "view dropped, another back": self._drop_and_bring_back,
+            "resized": self._grow_with_resize,
+            "views added to routed tables": self._add_after_resize,
         }
         self._office.send_visit("climber", application.TOO_MANY_FLOORS)
         for number, (phase, change) in enumerate(changes.items(), 1):
@@ -196,11 +198,27 @@ class YearTrial(LongTrial):
         self._start_command("erase", "--key", f"person={application.ERASED_PERSON}", "--yes")
         self._disturb_command("erase")
 
-    def _add_partitions(self) -> None:
+    def _grow_with_rebuild(self) -> None:
+        """The state cannot move while a view is left out."""
+        self._add_partitions("readings", "transfers")
+
+    def _grow_with_resize(self) -> None:
+        before = read_deployment(self.settings)
+        self._add_partitions("repairs")
+        after = read_deployment(self.settings)
+        assert after.division.is_routed, self.processes.last_log_lines("apply")
+        assert [
+            view.name for view in self.catalog.views if after.raised_by(view.name) != before.raised_by(view.name)
+        ] == []
+
+    def _add_after_resize(self) -> None:
+        self._apply(self._sql_file.read_text() + application.VIEWS_AFTER_RESIZE)
+
+    def _add_partitions(self, *tables: str) -> None:
         """Follow docs/sizing.md."""
         self._wait_for_views()
         kafka = self.settings.kafka
-        topics = {kafka.topic("readings"), kafka.topic("transfers")}
+        topics = set(map(kafka.topic, tables))
         counts = {topic: count + 1 for topic, count in partition_counts(kafka, topics).items() if topic in topics}
         admin = admin_client(kafka)
         for creation in admin.create_partitions([NewPartitions(*item) for item in counts.items()]).values():
