@@ -254,6 +254,13 @@ class KafkaAdmin:
         problems += [f"{_OFFSETS_TOPIC}[{partition}] has no leader" for partition in sorted(leaderless_partitions)]
         return GroupListing({group.group_id: group.state.name.lower() for group in reply.valid or ()}, problems)
 
+    def delete_groups(self, groups: Collection[str]) -> None:
+        """Delete those of some consumer groups that exist. They must have no members."""
+        deletions = self.client.delete_consumer_groups(sorted(groups), request_timeout=self.timeout_seconds)
+        for group, deletion in deletions.items():
+            with kafka_errors(f"delete group {group}", KafkaError.GROUP_ID_NOT_FOUND):
+                deletion.result()
+
     def _list_leaderless(self, topic: str) -> set[int]:
         description = self.metadata().topics.get(topic)
         partitions = description.partitions.values() if description else ()

@@ -120,6 +120,17 @@ class SimulatedAdmin:
     def delete_topics(self, topics, **options):
         return self._answer_each(topics, self._brokers.delete)
 
+    def delete_consumer_groups(self, names, **options):
+        for name in self._brokers.memberless_groups.intersection(names):
+            self._brokers.group(name).committed.clear()
+            self._brokers.memberless_groups.remove(name)
+        return dict.fromkeys(names, SimpleNamespace(result=lambda: None))
+
+    def describe_acls(self, acl_filter, **options):
+        answer = Future()
+        answer.set_exception(KafkaException(KafkaError(KafkaError.SECURITY_DISABLED)))
+        return answer
+
     def describe_configs(self, resources, **options):
         def describe(resource):
             return {name: SimpleNamespace(value=value) for name, value in self._brokers.configs[resource.name].items()}

@@ -558,7 +558,7 @@ def _groups(
 
 
 def _drop_former_tasks(commits: Mapping[tuple[str, int], tuple[int, str]]) -> dict[tuple[str, int], int]:
-    """Kafka keeps the offsets of division 0 for days. They would show a growing lag in topics that only routers read now."""
+    """Kafka keeps the offsets of division 0. They would show a growing lag in topics that only routers read now."""
     from fluvial.stream_apps.views.freshness.positions import decode_table_digest
     from fluvial.transport.groups import split_revision
 

@@ -13,6 +13,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import DIVISION
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, select_newest
 from fluvial.stream_apps.rebuilds import select_sql_components
+from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, partitions_of
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.groups import CommittedOffsets
@@ -21,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 def delete_other_divisions(settings: Settings, catalog: Catalog) -> None:
-    """Delete the checkpoints and internal topics of all divisions but the deployed one. Blocking.
+    """Delete the checkpoints, internal topics and router groups of all divisions but the deployed one. Blocking.
 
     The checkpoints say which topics are those of this worker group, so they go last.
 
@@ -43,6 +44,8 @@ def delete_other_divisions(settings: Settings, catalog: Catalog) -> None:
         return
     with Housekeeping(log, "the topics of the former tasks stay").attempt():
         _delete_topics(settings, catalog, set(outdated.values()))
+    with Housekeeping(log, "the consumer groups of the former routers stay").attempt():
+        _delete_router_groups(settings, catalog, set(outdated.values()))
     # Their workers leave the moved components out of the next checkpoints.
     of_pipelines = {
         place.topic
@@ -65,6 +68,13 @@ def _delete_topics(settings: Settings, catalog: Catalog, numbers: Collection[int
     if first_shuffle in counts and _has_other_readers(settings, admin, first_shuffle, counts[first_shuffle]):
         del counts[first_shuffle]
     delete_topics(admin.client, sorted(counts))
+
+
+def _delete_router_groups(settings: Settings, catalog: Catalog, numbers: Collection[int]) -> None:
+    """Kafka's tools would show a growing lag for them, and other worker groups would keep old records for them."""
+    versions = (catalog.with_division(Division(number, 1)) for number in numbers)
+    if groups := [router_group(settings, table) for one in versions for table in one.routed_tables.values()]:
+        KafkaAdmin.connect(settings.kafka).delete_groups(groups)
 
 
 def _has_other_readers(settings: Settings, admin: KafkaAdmin, topic: str, partitions: int) -> bool:
