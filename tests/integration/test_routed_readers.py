@@ -1,5 +1,6 @@
 """The commands that read, follow and erase tables, while routers divide their keys."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -14,7 +15,10 @@ from fluvial.operations.monitoring.servers import kafka_status
 from fluvial.operations.stores.losses import find_losses
 from fluvial.run.following import require_stored
 from fluvial.serving.freshness import FreshnessObserver, now_ms
+from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.moving.mover import StateMover
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.messages import write_records
 from support.deletions import select_events
@@ -140,3 +144,32 @@ def test_readers_follow_resizes(cluster_settings, tmp_path):
         groups = [group.group for group in kafka_status(settings.kafka).groups if group.topic == topic]
         assert groups == [f"{settings.worker.group}.router.{topic}.tasks.2"]
         assert [one for one in examine(settings, views.catalog) if one.area in ("stores", "views", "partitions")] == []
+
+
+def test_audit_notices_a_row_that_a_resize_has_lost(cluster_settings, tmp_path, monkeypatch):
+    def skip_a_record(mover, stages, origin_offsets):
+        with ThreadPoolExecutor() as pool:  # this thread has a running event loop
+            pool.submit(publish_orders, views, range(100, 101)).result()
+        return move(mover, stages, {"orders": read_logs(views.settings, [topic])[topic].end_offsets})
+
+    move = StateMover.move
+    with deployed_views(cluster_settings, tmp_path, SQL + AMOUNTS) as views:
+        settings = views.settings
+        topic = views.catalog.tables["orders"].topic
+        publish_orders(views, range(20))
+        views.catch_up()
+        views.add_partition([topic])
+        publish_orders(views, range(20), amount="2")  # repetitions in other partitions
+        resize(views, 1)
+        views.catch_up()
+        assert "instead of the log" not in views.commands.run("audit", "--recompute").out
+
+        monkeypatch.setattr(StateMover, "move", skip_a_record)
+        resize(views, 2)
+        views.catch_up()
+
+        assert views.read("total")["n"].to_pylist() == [20]
+        audit = views.commands.run("audit", "total", "--recompute", code=1).out
+        assert "n is 20, should be 21" in audit
+        groups = KafkaAdmin.connect(settings.kafka).list_groups().states
+        assert [group for group in groups if topic in group] == [f"{settings.worker.group}.router.{topic}.tasks.2"]

@@ -22,7 +22,7 @@ SEEDED_FORMAT = 2
 # Of a record with edits of tables. Version 0.4 must refuse it: it would read their old records under the new declarations,
 # and would store nulls in required columns.
 EDITED_FORMAT = 3
-_EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows", "snapshot"})
+_EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows", "snapshot", "moved_seed"})
 # Of a record with a division. Earlier releases would read the topics of the tables again, without their state.
 DIVIDED_FORMAT = 4
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
@@ -137,6 +137,7 @@ class Rebuild:
         undone_deletions: of a stored table, the statements whose deletion marks no longer count.
         has_restored_rows: of a view, whether its frozen rows are published from a snapshot. None of its table's stay then.
         snapshot: until a view is done, the id of the one whose state it continues. Its rows are published before "log".
+        moved_seed: of a stored table, the ``seed`` of its last resize, if only resizes have ever given it seeds.
     """
 
     digest: str
@@ -163,6 +164,7 @@ class Rebuild:
     undone_deletions: tuple[str, ...] = ()
     has_restored_rows: bool = False
     snapshot: str = ""
+    moved_seed: int = 0
 
     def by_topic(self) -> "list[Rebuild]":
         """Return itself for each topic that is read again, with the offsets of that topic."""
@@ -182,6 +184,11 @@ class Rebuild:
     def as_removed(self) -> "Rebuild":
         """Return what is left of it when nothing is computed any more."""
         return replace(self, status="removed", topic="", archive="", is_held=False, right=None, tables=())
+
+    @property
+    def has_rewritten_rows(self) -> bool:
+        """Whether a stored table began with rows that a rebuild has chosen. A resize only moves them."""
+        return any(one.seed not in (0, self.moved_seed) for one in self.by_topic())
 
     @property
     def differs_from_log(self) -> bool:

@@ -38,7 +38,7 @@ from fluvial.stream_apps.shared_state import SHARES
 from fluvial.stream_apps.views.audit.comparison import ViewComparison
 from fluvial.stream_apps.views.audit.inputs import TableInput
 from fluvial.stream_apps.views.audit.results import AuditedView, ViewDifference
-from fluvial.stream_apps.views.audit.stored_input import StoredInput
+from fluvial.stream_apps.views.audit.stored_input import SplitRowsInput, StoredInput
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
@@ -95,19 +95,19 @@ class ViewAuditor:
             return audited
         names = {name for name in self._view.tables.keys() - self._stored_names if self._may_differ_from_log(name)}
         self._stored_names |= names
-        return self._audit_inputs() if names else audited
+        return self._audit_inputs() if names or self._merged_names else audited
 
     def _may_differ_from_log(self, name: str) -> bool:
         """Return whether a table can be right although it is not what the records that are not erased amount to."""
         table = self._view.tables[name]
         rebuild = self._deployment.rebuilds.get(TABLE_PREFIX + name)
-        if rebuild is not None and any(one.seed for one in rebuild.by_topic()):
+        if rebuild is not None and rebuild.has_rewritten_rows:
             return True  # it may have rows of a former topic
         histories = [TableHistory.from_json(one["history"]) for one in self._read_states(TABLE_PREFIX + name) if one]
         if any(history.has_unrepeatable_deletion for history in histories):
             return True
         has_task_marks = any(history.horizon_ms or history.deletions for history in histories)
-        if table.division.is_routed and (has_task_marks or name in self._merged_names):
+        if table.division.is_routed and has_task_marks:
             return True  # its topic does not show in which order the tasks have got records and marks
         is_recomputed = self._rebuild is not None or self._read_erased_fields(TABLE_PREFIX + name, table.topic)
         if is_recomputed and any(history.horizon_ms for history in histories):
@@ -177,7 +177,10 @@ class ViewAuditor:
         inputs: dict[str, TableInput | StoredInput] = dict(logs)
         for name in self._stored_names:
             inputs[name] = StoredInput(self._settings, self._catalog, view, name, self._report)
-        for table in inputs.values():
+        readers = list(inputs.values())
+        split_names = self._merged_names - self._stored_names
+        readers += [SplitRowsInput(self._settings, self._catalog, view, name, self._report) for name in split_names]
+        for table in readers:
             table.read_history(comparison.reference)
         horizons = {
             name: one.horizon_ms for name, one in inputs.items() if isinstance(one, StoredInput) and one.horizon_ms
@@ -209,7 +212,7 @@ class ViewAuditor:
         if view.has_clock:  # running workers may be ahead of their checkpoints
             is_running = self._admin.describe_group(self._settings.worker.group).members
             comparison.reference.set_clock(int(1000 * time.time()) if is_running else max(self._read_clocks()))
-        if sum(table.read_news(comparison.reference) for table in inputs.values()) or view.has_clock:
+        if sum(table.read_news(comparison.reference) for table in readers) or view.has_clock:
             unsettled |= comparison.find_changed_groups()
             # An event may have undone what the table showed. That is only seen once the workers have published it.
             doubts = doubts or list(self._wait_for_workers())

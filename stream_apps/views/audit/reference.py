@@ -102,9 +102,34 @@ class ViewReference:
 
     def has_split_rows(self, table: SqlTable) -> bool:
         """Return whether the versions or repetitions of a row are in several partitions, which leaves their order open."""
-        key = ", ".join([*map(quote_name, table.primary_key)] or _list_identity_parts(table))
+        key = ", ".join(_list_key_parts(table))
         query = f"FROM {_log_of(table.name)} SELECT 1 GROUP BY {key} HAVING min({PARTITION}) < max({PARTITION}) LIMIT 1"
         return bool(key and self._connection.execute(query).fetchall())
+
+    def choose_split_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
+        """Take the rows of `has_split_rows` from a stored table. It may only lack those that a record deletes."""
+        logged = _select_current_rows(table)
+        stored = quote_name(f"__stored_{table.name}")
+        self._execute(f"CREATE OR REPLACE TEMP TABLE {stored} AS FROM ({logged}) LIMIT 0")
+        for rows in parts:
+            self._connection.register("__records", rows.select([column.name for column in table.columns]))
+            self._execute(f"INSERT INTO {stored} BY NAME FROM __records")
+            self._connection.unregister("__records")
+        key_parts = _list_key_parts(table)
+        named_parts = ", ".join(f"{part} AS __key{number}" for number, part in enumerate(key_parts))
+        has_key = " AND ".join(f"{part} = __key{number}" for number, part in enumerate(key_parts))
+        deletes = " OR ".join(f"{quote_name(name)} IS true" for name in (TOMBSTONE, table.deleted) if name)
+        may_delete = "true" if table.has_external_changes else deletes
+        split_keys = (
+            f"FROM {_log_of(table.name)} SELECT {named_parts}, bool_or({may_delete}) AS __may_be_deleted "
+            f"GROUP BY ALL HAVING min({PARTITION}) < max({PARTITION})"
+        )
+        decided_keys = f"FROM ({split_keys}) WHERE __may_be_deleted OR EXISTS (FROM {stored} WHERE {has_key})"
+        self._selects[table.name] = (
+            f"FROM ({logged}) ANTI JOIN ({decided_keys}) ON {has_key} UNION ALL "
+            f"FROM {stored} SEMI JOIN ({split_keys}) ON {has_key} SELECT DISTINCT ON ({', '.join(key_parts)}) *"
+        )
+        self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(table.name)} AS {self._selects[table.name]}")
 
     def replace_rows(self, table: SqlTable, parts: Iterable[pa.Table]) -> None:
         """Give a table exactly these rows, instead of records among which its rules choose."""
@@ -173,6 +198,10 @@ def _select_current_rows(table: SqlTable) -> str:
     parts = _list_identity_parts(table)
     is_first = f"row_number() OVER (PARTITION BY {', '.join(parts)} ORDER BY {ARRIVAL}) = 1"
     return f"{records} QUALIFY {' OR '.join([is_first, *(f'{part} IS NULL' for part in parts)])}"
+
+
+def _list_key_parts(table: SqlTable) -> list[str]:
+    return [*map(quote_name, table.primary_key)] or _list_identity_parts(table)
 
 
 def _list_identity_parts(table: SqlTable) -> list[str]:

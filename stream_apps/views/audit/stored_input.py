@@ -53,9 +53,12 @@ class StoredInput:
             self.horizon_ms = max(one.history.horizon_ms for one in tables)
             new_offsets = sum(map(_count_read_offsets, partitions)) - self._total_offsets
             if new_offsets:
-                reference.replace_rows(table, self._scan(tables))
+                self._set_rows(reference, self._scan(tables))
         self._total_offsets += new_offsets
         return new_offsets
+
+    def _set_rows(self, reference: ViewReference, parts: Iterator[pa.Table]) -> None:
+        reference.replace_rows(self._table, parts)
 
     def _scan(self, partitions: Sequence[StoredTable]) -> Iterator[pa.Table]:
         total = sum(partition.store.count_rows() for partition in partitions)
@@ -65,6 +68,13 @@ class StoredInput:
                 yield rows
                 meter.add(len(rows))
         meter.finish()
+
+
+class SplitRowsInput(StoredInput):
+    """Complements a `TableInput` in which only the router has known the order of some records."""
+
+    def _set_rows(self, reference: ViewReference, parts: Iterator[pa.Table]) -> None:
+        reference.choose_split_rows(self._table, parts)
 
 
 def _count_read_offsets(partition: TablePartition) -> int:

@@ -78,13 +78,16 @@ def _describe_rebuilds(deployment: DeploymentRecord, checkpoints: States) -> dic
         offsets = (0,) * state["partitions"]
         for name, component in state["components"].items() if place.partition == 0 else ():
             inputs[name].append(RebuildInput(place.topic, offsets, offsets, deployment.seal))
+            former = deployment.rebuilds.get(name, Rebuild("", 0))
+            is_table = name.startswith(TABLE_PREFIX)
             rebuilds[name] = replace(
-                deployment.rebuilds.get(name, Rebuild("", 0)),
+                former,
                 digest=component["fingerprint"],
                 raised_by=component["generation"] - place.generation,
                 status="done",
                 archive="",
                 tables=tuple(inputs[name]),
-                combines_partitions=name.startswith(TABLE_PREFIX),
+                combines_partitions=is_table,
+                moved_seed=deployment.seal if is_table and not former.has_rewritten_rows else 0,
             )
     return rebuilds
