@@ -20,7 +20,7 @@ from unittest import mock
 
 import httpx
 import pytest
-from confluent_kafka.admin import AdminClient, NewPartitions
+from confluent_kafka.admin import AclBindingFilter, AdminClient, NewPartitions
 
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.formats.avro.registry import Registry
@@ -360,6 +360,13 @@ def test_views_and_their_changes_need_no_other_permissions(secured: Secured, tmp
         admin.create_partitions([NewPartitions("team-c.visits", 2)])["team-c.visits"].result(60)
         worker_log = tmp_path / "fluvial-worker-1.log"
         until(lambda: "waiting for `fluvial apply`" in worker_log.read_text(), 300, "the worker notices the partition")
+        # Version 0.4 has not created it.
+        task_acls = AclBindingFilter("topic", "team-c.visits.tasks.", "prefixed", None, None, "any", "any")
+        assert admin.delete_acls([task_acls])[task_acls].result(60)
+        until(lambda: not admin.describe_acls(task_acls).result(60), 60)
+        refusal = administrator.run("apply", "--yes", code=1).err
+        assert "User:fluvial-worker lacks the permission Read for topic team-c.visits.tasks.1" in refusal
+        administrator.run("init", "--quiet", "--rights", "create")
         assert "the workers have caught up" in administrator.run("apply", "--yes").err
 
         assert select("SELECT floor, visits FROM floors ORDER BY floor") == ["1,10", "2,10"]

@@ -11,7 +11,7 @@ from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.formats.avro.schema import load_schema
-from fluvial.formats.division import PACK_SCHEMA, Division, remove_division_number
+from fluvial.formats.division import PACK_SCHEMA, Division, is_task_topic, remove_division_number
 from fluvial.plan.drafts import GraphDraft
 from fluvial.plan.planner import GRAPH_PASSES
 from fluvial.plan.plans import TopicPlan, plan_topics
@@ -84,6 +84,11 @@ class Catalog:
         graph = GraphDraft(self.declarations, self.kafka, retention_days, is_deployed)
         for run_pass in GRAPH_PASSES:
             run_pass(graph)
+        for topic in filter(is_task_topic, graph.schemas):
+            raise PipelineError(
+                f"topic {topic}: names that end in .tasks.NUMBER are reserved for the task topics of tables",
+                hint="choose another name; with source=External(…), it can be a copy of that topic",
+            )
         self.pipelines = graph.pipelines
         if late == "drop":
             self.pipelines = tuple(replace(pipeline, late="drop") for pipeline in self.pipelines)

@@ -19,6 +19,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.formats.division import Division
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import find_free_number
+from fluvial.operations.provision.worker_acls import read_acls, require_worker_permissions
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.deployed import read_deployed, require_unchanged_record
 from fluvial.operations.rebuild.progress import AwaitedStep, Backlog, RebuildProgress
@@ -198,6 +199,7 @@ class _Move:
         catalog = self._catalog
         self._division = Division(find_free_number(self._admin, catalog, deployment.division.number), tasks)
         divided = catalog.with_division(self._division)
+        require_worker_permissions(settings, divided, read_acls(self._admin))
         provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, divided)
         record_schemas(settings, divided)
         self._mover = StateMover(_build_new_factory(settings, divided, deployment, registry))

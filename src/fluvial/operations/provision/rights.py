@@ -90,7 +90,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
         PipelineError: the settings name an unknown pipeline.
     """
     rights = _list_first_rights(settings, catalog)
-    if not catalog.tables or settings.worker.parallelism is None:
+    if not catalog.tables:
         return rights
     acls = _list_division_acls(settings, catalog)
     return tuple(replace(one, acls=(*one.acls, *acls.get(one.service, ()))) for one in rights)

@@ -47,7 +47,7 @@ def test_services_restart_for_a_lost_shuffle_topic_but_not_when_its_last_view_le
 @pytest.mark.parametrize("number", [1, 9, 20])
 def test_permissions_cover_later_divisions_but_no_neighbours(number: int) -> None:
     catalog = Catalog([Declaration.from_sql(SQL)])
-    settings = Settings(worker={"parallelism": 2})
+    settings = Settings()
     rights = {one.service: one.acls for one in service_rights(settings, catalog)}
     divided = catalog.with_division(Division(number, 2))
 
@@ -64,7 +64,7 @@ def test_permissions_cover_later_divisions_but_no_neighbours(number: int) -> Non
         )
     assert allows("worker", "Read", router_group(settings, divided.tables["sales"]))
     assert not allows("worker", "Write", "sales.refunds")
-    assert {acl.pattern for one in service_rights(Settings(), catalog) for acl in one.acls} == {"literal"}
+    assert not allows("worker", "Write", "sales.2024")
 
 
 @pytest.mark.parametrize(
