@@ -12,7 +12,7 @@ from itertools import chain
 from operator import itemgetter
 
 from fluvial.errors import FluvialError
-from fluvial.formats.division import remove_division_number
+from fluvial.formats.division import ROUTER_INFIX, remove_division_number
 from fluvial.operations.snapshots.capture import changes_rows
 from fluvial.operations.snapshots.model import TablePartition
 from fluvial.settings import Settings
@@ -22,7 +22,6 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
 from fluvial.stream_apps.loading import load_catalog_quietly
-from fluvial.stream_apps.views.routing.positions import ROUTER_INFIX
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment

@@ -49,7 +49,12 @@ def _list_misplaced_times(settings: Settings, deployed: Deployed, topic: str) ->
     count = count_former_partitions(deployed, topic)
     offsets = dict(enumerate(log.first_offsets[:count]))
     offsets |= {partition: manifest.next_offset for partition, manifest in deployed.checkpoints_of(topic).items()}
-    ranges = {number: (max(end - SAMPLED_RECORDS, log.first_offsets[number]), end) for number, end in offsets.items()}
+    begins = {number: max(end - SAMPLED_RECORDS, log.first_offsets[number]) for number, end in offsets.items()}
+    # The records before a rebuild that has moved rows may be for yet another number.
+    moves = (one for rebuild in deployed.deployment.rebuilds.values() for one in rebuild.by_topic())
+    for move in (one for one in moves if one.topic == topic and one.combines_partitions):
+        begins |= {number: max(begins[number], end) for number, end in enumerate(move.end_offsets[:count])}
+    ranges = {number: (begins[number], end) for number, end in offsets.items()}
     sample = list(_read_keys(settings, topic, ranges))
     partitioners: list[Callable[[bytes, int], int]] = [_murmur2_partition, *PARTITIONERS.values()]
     fitting = [choose for choose in partitioners if all(choose(key, count) == number for number, key, _ in sample)]
