@@ -13,6 +13,8 @@ from fluvial.transport.record_batches import null_value_longs
 RETENTION_HEADER = "fluvial-retention"
 # On a mark that a router has forwarded: its broker time in the table's own topic.
 TIME_HEADER = "fluvial-time"
+# On the same marks: the generation of that router.
+ROUTER_HEADER = "fluvial-router"
 # Each step rewrites the files that it divides. The horizon takes so many in one retention, but at least one a day.
 STEPS_PER_RETENTION = 24
 
@@ -32,6 +34,16 @@ def read_horizons(records: RecordColumns) -> dict[int, int]:
     origin_times = null_value_longs(records, TIME_HEADER)
     times = np.where(origin_times.valid, origin_times.values, records.timestamp)
     return {int(records.offset[row]): compute_horizon(int(times[row]), int(retentions.values[row])) for row in rows}
+
+
+def list_fenced_marks(records: RecordColumns, router_generation: int) -> list[int]:
+    """Return the offsets of the marks that routers of another generation have forwarded.
+
+    They move no horizon: the table has ignored the packs before them, and their retention may have been undone.
+    """
+    generations = null_value_longs(records, ROUTER_HEADER)
+    offsets: list[int] = records.offset[generations.valid & (generations.values != router_generation)].tolist()
+    return offsets
 
 
 def trace_horizon(records: RecordColumns, horizon_ms: int) -> I64:

@@ -14,7 +14,7 @@ from fluvial.formats.columnar.records import RecordColumns
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.messages.expiry_marks import TIME_HEADER
+from fluvial.stream_apps.views.messages.expiry_marks import ROUTER_HEADER, TIME_HEADER
 from fluvial.stream_apps.views.messages.marks import MARK_KEY, mark_record
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import header_value
@@ -42,8 +42,8 @@ def via_router(plan: TopicPlan, marks: Sequence[ProducerRecord]) -> EncodedRecor
     return EncodedRecords(plan.origin_topic, [mark_record(plan, 0, FORWARD_HEADER + plan.topic, wrapped.encode())])
 
 
-def read_forwarded_marks(records: RecordColumns, table: SqlTable) -> list[ForwardedMark]:
-    """Return the marks for a table's tasks in a batch of its topic."""
+def read_forwarded_marks(records: RecordColumns, table: SqlTable, generation: int = 0) -> list[ForwardedMark]:
+    """Return the marks for a table's tasks in a batch of its topic. ``generation`` is that of the router."""
     marks = []
     for row in np.flatnonzero(records.value.length < 0).tolist() if records.partition == 0 else ():
         if (wrapped := header_value(records, row, FORWARD_HEADER + table.task_topic)) is None:
@@ -51,7 +51,7 @@ def read_forwarded_marks(records: RecordColumns, table: SqlTable) -> list[Forwar
         offset = int(records.offset[row])
         try:
             fields = json.loads(wrapped)
-            texts = {**fields["headers"], TIME_HEADER: records.timestamp[row]}
+            texts = {**fields["headers"], TIME_HEADER: records.timestamp[row], ROUTER_HEADER: generation}
             headers = tuple((name, str(text).encode()) for name, text in texts.items())
             tasks = sorted(set(map(int, fields["tasks"])).intersection(range(table.division.tasks)))
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError):

@@ -136,7 +136,7 @@ class Router:
         return [ends[place] for place in sorted(ends)]
 
     def _collect_marks(self, records: RecordColumns) -> RecordColumns:
-        self._marks.extend(read_forwarded_marks(records, self.route.table))
+        self._marks.extend(read_forwarded_marks(records, self.route.table, self.route.history.router_generation))
         return records
 
     def _note_position(self) -> None:

@@ -16,6 +16,7 @@ from fluvial.stream_apps.operators.protocol import Flow
 from fluvial.stream_apps.validation import Rejection
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
+from fluvial.stream_apps.views.messages.expiry_marks import list_fenced_marks
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -99,13 +100,19 @@ def apply_slices(
         changes = _apply_events(table, events, rows, read_events) if len(rows) else None
         erased = _remove_rows(table, flow, batch_slice)
         before_expiry = None
-        if isinstance(table, EventTable) and batch_slice.horizon_ms > table.history.horizon_ms:
+        if isinstance(table, EventTable) and _moves_horizon(table, flow.records, batch_slice):
             before_expiry = table.fork()
             table.expire(batch_slice.horizon_ms)
         if fork is None or changes is not None or batch_slice.erasure is not None or before_expiry is not None:
             fork = table.fork()
         yield TableUpdate(batch_slice, changes, erased, fork, before_expiry, refused_rows, slots=slots)
         flow.report_progress()
+
+
+def _moves_horizon(table: StoredTable, records: RecordColumns, batch_slice: BatchSlice) -> bool:
+    if batch_slice.horizon_ms <= table.history.horizon_ms:
+        return False
+    return records.offset[batch_slice.last_record] not in list_fenced_marks(records, table.history.router_generation)
 
 
 def _unpack_flow(flow: Flow) -> Flow:

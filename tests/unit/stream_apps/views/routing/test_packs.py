@@ -1,7 +1,7 @@
 """Packs from the router to the stages of the tasks, without servers."""
 
 import random
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cache
 
 import numpy as np
@@ -13,8 +13,9 @@ from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.formats.division import Division
 from fluvial.formats.packs import Pack
+from fluvial.operations.snapshots import tails
 from fluvial.plan.graph import Catalog
-from fluvial.settings import WorkerSettings
+from fluvial.settings import Settings, WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.shipped import DECLARATION
@@ -301,6 +302,28 @@ def test_horizon_does_not_depend_on_when_its_mark_is_forwarded():
 
     assert tasks.read("n") == [0]
     assert [(one["error_type"], one["topic"], one["offset"]) for one in tasks.letters] == [("Expired", "t", 2)]
+
+
+@pytest.mark.parametrize(("generation", "remaining"), [(0, []), (1, [2])])
+def test_only_the_own_routers_of_a_table_let_its_events_expire(generation, remaining):
+    tasks = Tasks("CREATE TABLE t (ts TIMESTAMPTZ NOT NULL, n INTEGER) WITH (time = 'ts', retention = '1 day');", 1)
+    tasks.route(tasks.encode([{"ts": NOW_MS - 2 * DAY_MS, "n": 2}]))
+    plan = tasks.stages[0].plan
+    [wrapped] = via_router(plan, [mark_record(plan, 0, RETENTION_HEADER, b"%d" % DAY_MS)]).records
+    log = [PlainRecord(0, NOW_MS, wrapped.key, None, wrapped.headers)]
+
+    tasks.deliver(read_forwarded_marks(fetch(log), tasks.table, generation)[0].records)
+
+    assert tasks.read("n") == remaining
+
+
+def test_tails_of_a_snapshot_have_the_schemas_of_packed_records(monkeypatch):
+    tasks = Tasks(tasks=1)
+    tasks.route(tasks.encode([{"k": "a", "n": 1}]))
+    monkeypatch.setattr(tails, "Registry", lambda _: nullcontext(tasks.schemas))
+    batch = columns_of(tasks.table.task_topic, 0, tasks.logs[0], len(tasks.logs[0]))
+
+    assert dict(tails._read_schemas(Settings(), [batch])) == {"1": tasks.schema}
 
 
 def test_damaged_pack_raises_nothing_but_a_value_error():
