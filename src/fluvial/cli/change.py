@@ -151,7 +151,7 @@ def apply_changes(
     """Print the plan, and carry it out unless ``ask`` ends the command. ``review`` also sees a plan that is refused."""
     from fluvial.operations.provision.divisions import settle_division
     from fluvial.operations.rebuild import UnfinishedError
-    from fluvial.operations.rebuild.protection import protect_change
+    from fluvial.operations.rebuild.protection import protect_change, protect_resized_views
     from fluvial.operations.snapshots.records import read_declaration_files, record_declarations, record_pending_restore
     from fluvial.operations.snapshots.schema_ids import record_schemas
     from fluvial.run.applying import Application
@@ -183,6 +183,9 @@ def apply_changes(
         command = "this command" if options.restored else "`fluvial apply`"
         typer.echo(f"Interrupted. Run {command} again to continue.", err=True)
         raise
+    has_resized = changes.is_first_step or (changes.tasks and options.waits)
+    if has_resized and (note := protect_resized_views(settings)):
+        typer.echo(note)
     if changes.is_first_step:
         typer.echo("The tables and views continue.\n")
         apply_changes(archive, options, ask)

@@ -67,6 +67,16 @@ def protect_deletion(settings: Settings, table: str) -> str:
     return f"No snapshot can undo this: {obstacle}."
 
 
+def protect_resized_views(settings: Settings) -> str:
+    """Take a snapshot, because views cannot continue one of other tasks. Return what the user must know. Blocking."""
+    try:
+        if keeper := open_keeper(settings):
+            keeper.take("after resize")
+    except FluvialError as error:
+        log.warning("the new tasks have no snapshot until workers take the next: %s", error.message)
+    return "Back up now: a restore of an earlier backup may have to rebuild the views." if settings.storage.url else ""
+
+
 def _describe_way_back(settings: Settings, summary: SnapshotSummary) -> str:
     until = iso_from_ms(summary.compute_expiry_ms(settings.storage.snapshot_days) // 1_000 * 1_000)
     way_back = f"To undo this, until {until}: fluvial storage restore --snapshot {summary.id}"
