@@ -117,3 +117,16 @@ def test_lost_checkpoints_are_replaced_and_a_table_comes_and_goes(views):
     assert count_partitions(kafka, kafka.topic("notes.tasks.1")) == 3
     views.commands.run("apply", "--drop-removed", "--yes")
     until(lambda: not count_partitions(kafka, kafka.topic("notes.tasks.1")), 60)
+
+
+def test_an_archive_that_an_erasure_has_missed_does_not_bring_the_id_back(views):
+    run = views.commands.run
+    assert "after resize" in run("storage", "snapshots").out
+    run("archive", "sales", "--to", "archive")
+    views.expire([views.catalog.tables["sales"].topic])
+    run("erase", "--key", "buyer=a", "--yes")
+    views.publish("sales", [{"buyer": "a", "pieces": 1}])
+
+    assert "beginning with the archive" in run("apply", "--rebuild", "sales", "--archive", "archive", "--yes").out
+
+    assert {row["buyer"]: row["n"] for row in views.read("counts").to_pylist()} == {"a": 1} | dict.fromkeys("bcdefg", 5)

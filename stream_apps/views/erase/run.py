@@ -234,6 +234,8 @@ class ViewErasure:
         mark = ErasureMark.of(self._subject.field, self._subject.ids)
         arrivals = []
         for topic, table in sorted({table.topic: table for table in self._marked}.items()):
+            if table.division.is_routed:
+                asyncio.run(self._mark_origin(table, mark))
             if self._stored.find_obstacle(table) != UNTIL_APPLIED:
                 route_acknowledged_records(self._settings, self._catalog, table.name)
             arrivals += asyncio.run(self._mark_tasks(table, mark, matchers[topic]))
@@ -361,6 +363,13 @@ class ViewErasure:
             name: SubjectView(session, layout, columns.get(name, [field]), self._subject)
             for name, layout in stored_layouts(session, self._settings.cassandra.keyspace).items()
         }
+
+    async def _mark_origin(self, table: SqlTable, mark: ErasureMark) -> None:
+        """Routers drop these marks. A rebuild needs them if it reads an archive that this erasure does not know."""
+        plan = self._catalog.plans()[table.task_topic]
+        records = [mark.as_record(plan, partition) for partition in self._bounds[table.topic]]
+        async with Publisher(self._settings.kafka) as publisher:
+            await (await publisher.publish_records(table.topic, records))
 
     async def _mark_tasks(
         self, table: SqlTable, mark: ErasureMark, matcher: RecordMatcher

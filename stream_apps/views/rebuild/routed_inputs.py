@@ -15,7 +15,7 @@ from fluvial.formats.columnar.records import RecordColumns
 from fluvial.formats.packs import open_packs
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.messages.deletion_marks import read_deletion_marks
-from fluvial.stream_apps.views.messages.marks import read_erasure_marks
+from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
 from fluvial.stream_apps.views.rebuild.table_inputs import PartitionInput, TableInputs, read_with_archive
@@ -108,6 +108,27 @@ class RoutedInputs(TableInputs):
             return None
         stored_offsets = find_least_offsets(one.history.origin_offsets for one in self.partitions)
         return list(find_greatest_offsets([stored_offsets, self.available_origin_offsets]))
+
+    @cached_property
+    def origin_erasures(self) -> list[tuple[ErasureMark, list[int]]]:
+        """The erasures to repeat, in their order, each with the offsets of its marks in the origin.
+
+        Only an archive needs that. The records that Kafka had at an erasure are on the list of erased ones.
+        """
+        first_offsets = self.list_origin_starts()
+        if first_offsets is None or not count_between(first_offsets, self.former.origin_log.first_offsets):
+            return []
+        return sorted(asyncio.run(self._find_erasures(first_offsets)).items(), key=lambda erasure: sum(erasure[1]))
+
+    async def _find_erasures(self, first_offsets: Sequence[int]) -> dict[ErasureMark, list[int]]:
+        log = self.former.origin_log
+        offsets_by_mark: dict[ErasureMark, list[int]] = {}
+        for number, bounds in enumerate(zip(first_offsets, log.end_offsets, strict=False)):
+            async for records in read_with_archive(self.settings, self.recipe.step.table.topic, log, number, bounds):
+                mark_rows = np.flatnonzero((records.value.length < 0) & (records.offset >= first_offsets[number]))
+                for offset, mark in read_erasure_marks(records, mark_rows).items():
+                    offsets_by_mark.setdefault(mark, list(first_offsets))[number] = offset
+        return offsets_by_mark
 
     async def read_origin(self, first_offsets: Sequence[int], end_offsets: Sequence[int]) -> AsyncIterator[Merged]:
         """Yield records of the origin and its archive, in the order of a router."""

@@ -28,7 +28,7 @@ from fluvial.stream_apps.views.rebuild.table_rows import LogListener, TableRows,
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
-from fluvial.stream_apps.views.runtime.table_updates import open_table
+from fluvial.stream_apps.views.runtime.table_updates import erase_rows, open_table
 from fluvial.stream_apps.views.tables.history import combine_histories
 from fluvial.stream_apps.views.tables.origin_offsets import count_between, find_greatest_offsets, find_least_offsets
 from fluvial.stream_apps.views.tables.stored import StoredTable
@@ -62,7 +62,7 @@ class RoutedRows(TableRows):
                 asyncio.run(self._process(stage, end, LogListener(), former.undone_statements))
         partitions = self._leave_task_log(tables)
         stages = [self._open_stage(partition, partition.table.declared) for partition in partitions]
-        asyncio.run(self._route(stages, former.origin_log.end_offsets, [LogListener()] * len(stages)))
+        self._read_origin(stages, former.origin_log.end_offsets, [LogListener()] * len(stages))
         return [partition.table for partition in partitions]
 
     def fill_all(self, listen: Callable[[FormerPartition], LogListener]) -> list[TablePartition]:
@@ -76,7 +76,7 @@ class RoutedRows(TableRows):
         all_ends = [*(edit.end_offsets for edit in self.edits), self._former.origin_log.end_offsets]
         for number, end_offsets in enumerate(all_ends):
             stages = [self._open_before_edit(one, replays[one.table.partition], number) for one in partitions]
-            asyncio.run(self._route(stages, end_offsets, listeners))
+            self._read_origin(stages, end_offsets, listeners)
             partitions = [replace(one, next_offset=stages[one.table.partition].next_offset) for one in partitions]
             for partition in partitions if number < len(self.edits) else ():
                 replays[partition.table.partition].remove_invalid_events(number, partition.table)
@@ -172,6 +172,20 @@ class RoutedRows(TableRows):
     def _regroups_keys(self) -> bool:
         """Whether producers have chosen the partitions of rows that later records replace. They may have another hash."""
         return self._former.was_unrouted and bool(self._step.table.primary_key)
+
+    def _read_origin(
+        self, stages: Sequence[PartitionStage], end_offsets: Sequence[int], listeners: Sequence[LogListener]
+    ) -> None:
+        """Like `_route`, but it also repeats the erasures."""
+        for mark, mark_offsets in self._inputs.origin_erasures:
+            if count_between(end_offsets, mark_offsets):
+                break
+            asyncio.run(self._route(stages, mark_offsets, listeners))
+            for table in (stage.operators_of(TableOperator)[0].table for stage in stages):
+                has_later_records = count_between(mark_offsets, table.history.origin_offsets)
+                if not has_later_records:
+                    erase_rows(table, replace(mark, column=table.declared.new_names.get(mark.column, mark.column)))
+        asyncio.run(self._route(stages, end_offsets, listeners))
 
     async def _route(
         self, stages: Sequence[PartitionStage], end_offsets: Sequence[int], listeners: Sequence[LogListener]
