@@ -49,6 +49,7 @@ from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, Tabl
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
+from fluvial.stream_apps.views.tables.origin_offsets import find_least_offsets
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.admin import KafkaAdmin, TopicShape
 from fluvial.transport.dead_letters import DeadLetter
@@ -370,7 +371,11 @@ class TableSeeding:
             return log.first_offsets
         if fate == "truncated" and self._step.table.identity and not any(table.history.deletions for table in tables):
             bounds = enumerate(zip(log.first_offsets, log.end_offsets, strict=True))
-            return [max(first, min(end, self._skip_erased_records(number))) for number, (first, end) in bounds]
+            stored_offsets = dict(enumerate(find_least_offsets(table.history.origin_offsets for table in tables)))
+            return [
+                max(first, min(end, self._skip_harmful_records(number, stored_offsets.get(number, 0))))
+                for number, (first, end) in bounds
+            ]
         return log.end_offsets
 
     def _find_next_offset(self, number: int, former: Sequence[TablePartition]) -> int:
@@ -383,17 +388,26 @@ class TableSeeding:
         next_offset = min(former[number].next_offset, log.end_offsets[number])
         # A truncated log may have grown again. With an identity, it does no harm to read its old records too.
         if fate == "truncated" and self._step.table.identity:
-            return max(log.first_offsets[number], min(next_offset, self._skip_erased_records(number)))
+            return max(log.first_offsets[number], min(next_offset, self._skip_harmful_records(number, next_offset)))
         return next_offset
 
-    def _skip_erased_records(self, number: int) -> int:
-        """Return the first offset after the last erasure. Kafka may have lost its mark, and the list of its records."""
-        admin = KafkaAdmin.connect(self._settings.kafka)
-        erased_ms = read_folder_erasure(open_storage(self._settings, admin))
-        if not erased_ms:
+    def _skip_harmful_records(self, number: int, stored_offset: int) -> int:
+        """Return from where workers may read a partition again: after the last erasure, and after the last undo.
+
+        Kafka may have lost the mark of that erasure, and the list of its records. And it may have marks that are undone.
+        """
+        erased_ms = read_folder_erasure(open_storage(self._settings, KafkaAdmin.connect(self._settings.kafka)))
+        last = self._inputs.last_rebuild
+        may_have_undone_marks = last.keeps_below or last.undone_deletions
+        seeded_ms = max((one.seed for one in last.tables if may_have_undone_marks), default=0)
+        after_undo = min(self._find_offset_since(number, seeded_ms), stored_offset)
+        return max(self._find_offset_since(number, erased_ms), after_undo)
+
+    def _find_offset_since(self, number: int, time_ms: int) -> int:
+        if not time_ms:
             return 0
         place = (self._step.table.topic, number)
-        later_record = admin.first_since({place: erased_ms}).get(place)
+        later_record = KafkaAdmin.connect(self._settings.kafka).first_since({place: time_ms}).get(place)
         return later_record[0] if later_record else self._former.origin_log.end_offsets[number]
 
     # --- the seeds

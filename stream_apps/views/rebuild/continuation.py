@@ -91,8 +91,10 @@ def _find_obstacles(
     source: "SnapshotViews", view: PlannedView, tables: Sequence["TablePlanner"], sources: PlanSources
 ) -> Iterator[str]:
     settings = sources.settings
-    if view.division != sources.deployed.deployment.division:
-        yield "the deployment was resized after the snapshot"
+    division = sources.deployed.deployment.division
+    # A new generation can begin at any `version_base`.
+    if (view.division.number, view.division.tasks) != (division.number, division.tasks):
+        yield "the snapshot has other tasks, because of a resize, or because `fluvial init` has preceded the restore"
     counts = {
         spec.name: spec.partitions for spec in topic_specs(sources.catalog, settings.kafka, settings.worker.group)
     }
