@@ -94,10 +94,10 @@ class Merge:
         """The offsets before which all records have left."""
         return np.array([queue.next_offset for queue in self._queues], np.int64)
 
-    @property
-    def has_confirmed_records(self) -> bool:
-        """Whether it has records that need no newer ends."""
-        return any(queue.pieces[0].is_confirmed for queue in self._queues if queue.pieces)
+    def count_backlog(self) -> int:
+        """Return `count_unfetched`, plus the records that it holds although they need no newer ends."""
+        pieces = (piece for queue in self._queues for piece in queue.pieces)
+        return self.count_unfetched() + sum(piece.end - piece.begin for piece in pieces if piece.is_confirmed)
 
     def count_unfetched(self) -> int:
         """Return how many offsets it lacks before the ends."""

@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,7 @@ from fluvial.stream_apps.tasks.topic_guard import require_same_shape
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.messages.forwarded_marks import read_forwarded_marks
 from fluvial.stream_apps.views.routing.mark_queue import MarkQueue
+from fluvial.stream_apps.views.routing.merging import Merge
 from fluvial.stream_apps.views.routing.packing import Packer
 from fluvial.stream_apps.views.routing.positions import read_stored_offsets, router_group
 from fluvial.stream_apps.views.routing.reading import MergeReader
@@ -35,6 +37,10 @@ log = logging.getLogger(__name__)
 
 # Under traffic, records collect for so long, because each round costs every task a batch.
 ROUND_SECONDS = 0.1
+# In a backlog, packs collect up to these limits. One fetch may let few records leave the merge, and each task gets only a part.
+TASK_ROUND_BYTES = 8 << 20
+MAX_ROUND_BYTES = 32 << 20
+MAX_ROUND_SECONDS = 5.0
 # Without records, it looks for added partitions at this interval.
 IDLE_SECONDS = 2.0
 REQUEST_SECONDS = 5.0
@@ -107,17 +113,35 @@ class Router:
         is_idle = not self._marks and np.array_equal(merge.fetched_offsets, self._packer.next_offsets)
         if is_idle and not await reader.fetch(range(len(merge.fetched_offsets)), IDLE_SECONDS):
             return
-        # Only a second look at the ends shows that nothing earlier than the new records is missing.
-        await self._read_to_ends(reader)
-        self.unrouted = merge.count_unfetched()
-        packs = await asyncio.to_thread(lambda: self._packer.pack_merged(merge.take(), self.unrouted))
-        await self._publish([*packs, *self._marks.take_due(self._packer.next_offsets.tolist())])
+        await self._publish(await self._collect_round(reader))
         failpoints.hit("worker.between-publish-and-ack")
         self._note_position()
-        if not (self.unrouted or merge.has_confirmed_records or self._marks):
+        if not (self.unrouted or self._marks):
             with suppress(TimeoutError):
                 async with asyncio.timeout(ROUND_SECONDS):
                     await self.is_urgent.wait()
+
+    async def _collect_round(self, reader: MergeReader) -> list[ProducerRecord]:
+        """Return the next packs, and the marks that follow them."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + MAX_ROUND_SECONDS
+        free_bytes = min(TASK_ROUND_BYTES * self.route.table.division.tasks, MAX_ROUND_BYTES)
+        packs: list[ProducerRecord] = []
+        while True:
+            # Only a second look at the ends shows that nothing earlier than the new records is missing.
+            await self._read_to_ends(reader)
+            new_packs = await asyncio.to_thread(self._pack_next, reader.merge)
+            packs += new_packs
+            free_bytes -= sum(len(pack.value or b"") for pack in new_packs)
+            marks = self._marks.take_due(self._packer.next_offsets.tolist())
+            if marks or not self.unrouted or free_bytes <= 0 or clock() >= deadline:
+                # So the packs of a task arrive together.
+                return [*sorted(packs, key=attrgetter("partition")), *marks]
+
+    def _pack_next(self, merge: Merge) -> list[ProducerRecord]:
+        merged = merge.take()
+        self.unrouted = merge.count_backlog()
+        return self._packer.pack_merged(merged, self.unrouted)
 
     async def _read_to_ends(self, reader: MergeReader) -> None:
         ends = await asyncio.to_thread(self._read_ends)
