@@ -14,9 +14,10 @@ from fluvial.formats.division import Division
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.routing.positions import count_unrouted, set_router_start
 from fluvial.transport.admin import KafkaAdmin, partition_counts, partitions_of
-from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
 from fluvial.transport.gaps import GapPolicy
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import ProducerRecord, Publisher
@@ -49,10 +50,14 @@ def route_acknowledged_records(settings: Settings, catalog: Catalog, name: str) 
 
 def _wait_for_router(settings: Settings, table: SqlTable, ends: Mapping[int, int], stall_seconds: float) -> bool:
     """Return whether it has reached some ends."""
+    deployment = read_deployment(settings)
+    name = TABLE_PREFIX + table.name
+    is_rebuilding = name in deployment.rebuilds and deployment.rebuilds[name].is_unfinished
+    generations = [deployment.generation(name)] if is_rebuilding else None
     progress = GroupProgress(settings.kafka)
     least_lag = sum(ends.values())
     advanced_at = time.monotonic()
-    while lag := count_unrouted(progress, settings, table, ends):
+    while lag := count_unrouted(progress, settings, table, ends, generations):
         if lag < least_lag:
             least_lag = lag
             advanced_at = time.monotonic()

@@ -4,7 +4,7 @@ They are the committed offsets of a consumer group without members, so all tools
 repetitions. All functions block, and raise `TransportError` if Kafka does not answer.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing
 from itertools import zip_longest
 
@@ -28,12 +28,21 @@ def set_router_start(settings: Settings, table: SqlTable, offsets: Sequence[int]
         group.write(table.topic, offsets, generation)
 
 
-def count_unrouted(progress: GroupProgress, settings: Settings, table: SqlTable, ends: Mapping[int, int]) -> int:
-    """Return how many offsets before some ends of a table's topic, by partition, are not yet in its task topic."""
+def count_unrouted(
+    progress: GroupProgress,
+    settings: Settings,
+    table: SqlTable,
+    ends: Mapping[int, int],
+    generations: Collection[int] | None = None,
+) -> int:
+    """Return how many offsets before some ends of a table's topic, by partition, are not yet in its task topic.
+
+    During a rebuild of the table, only the commits of some ``generations`` count: its tasks ignore the packs of former routers.
+    """
     if not table.division.is_routed:
         return 0
     positions = progress.positions(router_group(settings, table), [table.topic])
-    offsets = {at.partition: at.next_offset for at in positions}
+    offsets = {at.partition: at.next_offset for at in positions if generations is None or at.revision in generations}
     return sum(max(end - offsets.get(partition, 0), 0) for partition, end in ends.items())
 
 

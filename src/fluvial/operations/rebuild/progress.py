@@ -20,7 +20,7 @@ from fluvial.stream_apps.usage import count_changed_rows
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TableStep
-from fluvial.stream_apps.views.routing.positions import router_group
+from fluvial.stream_apps.views.routing.positions import count_unrouted
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.groups import GroupProgress
@@ -152,9 +152,8 @@ class RebuildProgress:
             for component in components
             if component is not None and component["generation"] == self._deployment.generation(name)
         }
-        positions = GroupProgress(self._settings.kafka).positions(router_group(self._settings, table), [table.topic])
-        offsets = {at.partition: at.next_offset for at in positions if at.revision in generations}
-        return sum(max(end - offsets.get(partition, 0), 0) for partition, end in enumerate(ends))
+        progress = GroupProgress(self._settings.kafka)
+        return count_unrouted(progress, self._settings, table, dict(enumerate(ends)), generations)
 
     def _backlog(self, deployed: Deployed, name: str, operator: str, topic: str) -> Backlog:
         if self._stretches is None:

@@ -58,20 +58,21 @@ def capture_snapshot(settings: Settings, store: CheckpointStore, reason: str) ->
     """
     # First, so that an erasure during the other reads outdates the snapshot.
     erasure_number = read_erasure_number(settings, store)
-    now = time.time()
-    taken_ms = int(1_000 * now)
+    begun_ms = int(1_000 * time.time())
     deployment = read_deployment(settings)
     checkpoints = load_checkpoints(settings, store, deployment)
     rows = capture_rows(settings, store.storage, checkpoints, deployment)
     logs = read_logs(settings, sorted({one.topic for one in checkpoints})) if checkpoints else {}
     tails, tail_gap = capture_tails(settings, logs, _find_tail_starts(checkpoints, logs))
+    # After the tails: an undo takes back each DELETE from this time on, so the snapshot must have none of their marks.
+    now = time.time()
     tables = group_by_table(choose_tables(checkpoints, deployment).values())
-    times = [_find_complete_time(settings, own, logs.get(own[0].topic, Log()), taken_ms) for own in tables.values()]
+    times = [_find_complete_time(settings, own, logs.get(own[0].topic, Log()), begun_ms) for own in tables.values()]
     summary = SnapshotSummary(
         id=format_id(now),
         reason=reason,
-        taken_ms=taken_ms,
-        complete_through_ms=None if None in times else min(filter(None, times), default=taken_ms),
+        taken_ms=int(1_000 * now),
+        complete_through_ms=None if None in times else min(filter(None, times), default=begun_ms),
         erasure_number=erasure_number,
         tables={name: _summarize_table(partitions, deployment) for name, partitions in tables.items()},
         unsaved_views=rows.gaps,
@@ -167,7 +168,7 @@ def _read_schemas(settings: Settings, tables: Mapping[str, Sequence[ListedTable]
     return schemas
 
 
-def _find_complete_time(settings: Settings, partitions: Sequence[ListedTable], log: Log, taken_ms: int) -> int | None:
+def _find_complete_time(settings: Settings, partitions: Sequence[ListedTable], log: Log, begun_ms: int) -> int | None:
     """Return the time of the first record that a table lacks; None if the log does not continue the table."""
     topic = partitions[0].topic
     if not log.end_offsets or any(one.topic_id not in ("", log.topic_id) for one in partitions):
@@ -176,7 +177,7 @@ def _find_complete_time(settings: Settings, partitions: Sequence[ListedTable], l
     offsets = {number: stored_offsets.get(number, first) for number, first in enumerate(log.first_offsets)}
     origin = remove_division_number(topic)
     if origin == topic:
-        return _find_first_change(settings, topic, log, offsets, taken_ms)
+        return _find_first_change(settings, topic, log, offsets, begun_ms)
     histories = [TableHistory.from_json(one.component["history"]) for one in partitions]
     origin_log = read_logs(settings, [origin]).get(origin)
     if origin_log is None or any(history.origin_id not in ("", origin_log.topic_id) for history in histories):
@@ -184,7 +185,7 @@ def _find_complete_time(settings: Settings, partitions: Sequence[ListedTable], l
     has_all_tasks = len(partitions) == len(log.end_offsets)
     routed_offsets = dict(enumerate(find_least_offsets(one.origin_offsets for one in histories if has_all_tasks)))
     origin_offsets = {number: routed_offsets.get(number, 0) for number in range(len(origin_log.end_offsets))}
-    complete_ms = _find_first_change(settings, origin, origin_log, origin_offsets, taken_ms)
+    complete_ms = _find_first_change(settings, origin, origin_log, origin_offsets, begun_ms)
     # Only the task topic has the deletions.
     return complete_ms and _find_first_change(settings, topic, log, offsets, complete_ms)
 
@@ -200,9 +201,9 @@ def changes_rows(topic: str, record: PlainRecord) -> bool:
 
 
 def _find_first_change(
-    settings: Settings, topic: str, log: Log, offsets: Mapping[int, int], taken_ms: int
+    settings: Settings, topic: str, log: Log, offsets: Mapping[int, int], begun_ms: int
 ) -> int | None:
-    """Return the time of the first record from some offsets on that `changes_rows`, but at most ``taken_ms``."""
+    """Return the time of the first record from some offsets on that `changes_rows`, but at most ``begun_ms``."""
     if not all(log.first_offsets[number] <= offset <= log.end_offsets[number] for number, offset in offsets.items()):
         return None
     unfinished = [(topic, number) for number, offset in offsets.items() if offset < log.end_offsets[number]]
@@ -212,7 +213,7 @@ def _find_first_change(
         for (_, number), end in stable_ends.items()
         if offsets[number] < end
     }
-    complete_ms = taken_ms
+    complete_ms = begun_ms
     for number, record in read_range(settings.kafka, topic, ranges) if ranges else ():
         may_precede_events = ranges[number][1] < stable_ends[topic, number]
         if may_precede_events or changes_rows(topic, record):
