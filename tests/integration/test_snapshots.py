@@ -1,6 +1,7 @@
 """Undo, erasure, backups and recovery with snapshots, as docs/recovery.md describes them."""
 
 import asyncio
+import os
 import re
 import shutil
 import time
@@ -11,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from fluvial.errors import StorageError
+from fluvial.operations.cluster import ClusterSpec
 from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.snapshots import capture, keeper
 from fluvial.run.snapshot_tasks import SnapshotTasks
@@ -21,6 +23,7 @@ from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.fake_registry import fake_registry
 from support.minio import minio_server
+from support.servers import disposable_cluster
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -202,20 +205,35 @@ def test_lost_kafka_is_restored_from_the_newer_storage_and_only_once(views):
     assert views.differences() == {}
 
 
-def test_backup_in_s3_is_restored_into_new_deployments(views, tmp_path):
-    with minio_server(tmp_path / "minio") as minio:
+@pytest.mark.skipif(os.environ.get("FLUVIAL_TEST_SERVERS", "local") != "local", reason="starts local servers")
+def test_backup_in_s3_is_restored_onto_new_servers(views, tmp_path):
+    def restore(commands, orders, expected_text):
+        assert expected_text in commands.run("storage", "restore", minio.url, "--yes").out
+        assert f"n={orders}" in commands.run("sql", "SELECT 'n=' || sum(n) FROM spent").out
+        assert "ada" in commands.run("sql", "FROM notes_copy").out
+
+    spec = ClusterSpec(ports="any", broker_heap_mb=512, node_heap_mb=768)
+    with minio_server(tmp_path / "minio") as minio, disposable_cluster(tmp_path / "cluster", spec) as cluster:
         Commands({**views.commands.environment, **minio.environment}, tmp_path).run("storage", "backup", minio.url)
-        cluster = configured(views.settings, storage={"url": f"{minio.url}-new"})
-        for has_early_workers in (False, True):
-            with separate_deployment(cluster, "restored") as settings:
-                run = Commands(environment(settings, **minio.environment), tmp_path).run
-                if has_early_workers:
-                    run("init")
-                    run("sql", "INSERT INTO orders VALUES (-1, 'a', now(), 1)")
-                    run("run", "--until-caught-up")
-                run("storage", "restore", minio.url, "--yes")
-                assert f"n={MANY_ORDERS + has_early_workers}" in run("sql", "SELECT 'n=' || sum(n) FROM spent").out
-                assert "ada" in run("sql", "FROM notes_copy").out
+        shutil.rmtree(tmp_path / "storage")
+        servers = cluster.settings
+        settings = configured(
+            views.settings,
+            kafka={"brokers": servers.kafka.brokers},
+            registry={"url": servers.registry.url},
+            cassandra={"contact_points": servers.cassandra.contact_points, "port": servers.cassandra.port},
+            storage={"url": f"{minio.url}-new"},
+        )
+        assert views.catalog.tables["orders"].topic not in existing_topics(settings.kafka)
+        restore(Commands(environment(settings, **minio.environment), tmp_path), MANY_ORDERS, "continue its state")
+
+        # Like Compose and the chart, this one creates other tasks, and starts its workers before the restore.
+        with separate_deployment(configured(settings, worker={"parallelism": 3}), "early") as early_settings:
+            early = Commands(environment(early_settings, **minio.environment), tmp_path)
+            early.run("init")
+            early.run("sql", "INSERT INTO orders VALUES (-1, 'a', now(), 1)")
+            early.run("run", "--until-caught-up")
+            restore(early, MANY_ORDERS + 1, "will get the tasks of the backup")
 
 
 def test_script_accepts_the_losses_of_a_restore_in_the_next_apply(views, tmp_path):

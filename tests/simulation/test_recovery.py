@@ -1,14 +1,24 @@
 """Any mistake can be undone, and any system can be lost; see `support.simulated.recovery`."""
 
 from functools import partial
+from unittest import mock
 
 import pytest
 
-from fluvial.cli import change
+from fluvial.cli import change, storage
+from fluvial.declare.durations import DAY_MS
+from fluvial.operations.erase.deletion import EventDeletion
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import settle_division
+from fluvial.operations.rebuild import early_tasks
+from fluvial.operations.rebuild.changes import PlanOptions
+from fluvial.operations.snapshots import capture
+from fluvial.operations.snapshots.keeper import open_keeper
+from fluvial.stream_apps.views.routing.positions import set_router_start
+from support.deletions import select_events
 from support.deployment import configured
-from support.simulated.recovery import BACKUP, SYSTEMS, Recovery
+from support.expiring import START_MS
+from support.simulated.recovery import BACKUP, RECENT_DAYS, SYSTEMS, Recovery
 
 pytestmark = pytest.mark.extended
 
@@ -70,8 +80,12 @@ def require_equal_views(deployment):
 class NewServers(Recovery):
     """Begins without task topics, and is restored with ``worker.parallelism``."""
 
-    async def set_parallelism(self):
-        self.settings = configured(self.settings, worker={"parallelism": 3})
+    async def set_parallelism(self, tasks="3"):
+        self.settings = configured(self.settings, worker={"parallelism": int(tasks)})
+
+    async def require_lists(self):
+        async with self._traffic:
+            await self._require_stored_views()
 
     async def resize(self):
         """Simulated workers only learn the ids of topics when they start."""
@@ -93,11 +107,50 @@ class InitializedServers(NewServers):
         await super()._start_services()
 
 
-class BackupOfLists(InitializedServers):
+class EarlyWorkers(InitializedServers):
+    """They store new orders and a snapshot before the restore."""
+
+    async def _restore(self, source):
+        await self._send_orders(6)
+        await self._wait_until_none(lambda: [] if sum(one["rows"] for one in self._read_lists()) >= 6 else ["no lists"])
+        await self._run(lambda: open_keeper(self.settings).take("daily"))
+        await self._run(self._interrupt_restore)
+        output = await super()._restore(source)
+        await self.require_lists()
+        return output
+
+    def _interrupt_restore(self):
+        """Do nothing: the first attempt is killed at a random moment."""
+
+
+class HalfReplacedTasks(EarlyWorkers):
+    def _interrupt_restore(self):
+        with mock.patch.object(early_tasks, "delete_checkpoints", side_effect=EOFError), pytest.raises(EOFError):
+            storage.restore(BACKUP, yes=True)
+
+
+class DeclinedRestore(EarlyWorkers):
+    """The user declines the plan after the tasks are replaced, and goes on with the new orders for a while."""
+
+    def _interrupt_restore(self):
+        with mock.patch.object(change, "apply_changes"):
+            storage.restore(BACKUP, yes=True)
+        self.settings = configured(self.settings, worker={"parallelism": None})
+        change.apply(incomplete=True, yes=True)
+        assert sum(one["rows"] for one in self._read_lists()) >= 6
+        self.settings = configured(self.settings, worker={"parallelism": 3})
+
+
+class SurvivingCassandra(InitializedServers):
+    def _empty(self, systems):
+        super()._empty(set(systems) - {"cassandra"})
+
+
+class BackupOfLists(SurvivingCassandra):
     """Like one of 0.4, the backup has no snapshots. So the frozen rows must still be in Cassandra."""
 
     def _empty(self, systems):
-        super()._empty(set(systems) - {"cassandra"})
+        super()._empty(systems)
         self._delete_files(f"{BACKUP.lstrip('/')}/snapshots")
         self._delete_files(f"{BACKUP.lstrip('/')}/views")
 
@@ -107,16 +160,63 @@ class BackupOfLists(InitializedServers):
     [
         pytest.param(NewServers, [], "continue its state", marks=pytest.mark.soak),
         pytest.param(BackupOfLists, [], f"rows from {BACKUP}", marks=pytest.mark.soak),
-        (InitializedServers, [], "the snapshot has other tasks"),
-        (InitializedServers, [("resize",)], "continue its state"),
+        (EarlyWorkers, [], "continue its state"),
+        pytest.param(DeclinedRestore, [], "continue its state", marks=pytest.mark.soak),
+        pytest.param(SurvivingCassandra, [], "continue its state", marks=pytest.mark.soak),
+        (HalfReplacedTasks, [("resize",), ("set_parallelism", "4")], "continue its state"),
+        pytest.param(
+            EarlyWorkers,
+            [("resize",), ("set_parallelism", "1"), ("resize",), ("set_parallelism",)],
+            "continue its state",
+            marks=pytest.mark.soak,
+        ),
+        pytest.param(InitializedServers, [("resize",)], "continue its state", marks=pytest.mark.soak),
     ],
 )
 def test_backup_is_restored_onto_servers_with_a_parallelism(kind, steps, expected_text, seed):
-    deployment = kind(seed, [("set_parallelism",), *steps, ("lose", *SYSTEMS)])
+    deployment = kind(seed, [("set_parallelism",), *steps, ("lose", *SYSTEMS), ("resize",), ("require_lists",)])
 
     require_equal_views(deployment)
 
+    assert deployment.division.tasks == deployment.settings.worker.parallelism
     assert any(expected_text in line for line in deployment.trace.lines)
+
+
+class ConcurrentDeletion(RoutedRecovery):
+    def _delete_all(self):
+        EventDeletion(self.settings, self.catalog, "orders").run(lambda tables, _: select_events(tables, "true"))
+        self._orders = [order for order in self._orders if order["placed"] < START_MS - max(RECENT_DAYS) * DAY_MS]
+
+    async def delete_during_snapshot(self):
+        capture_tails = capture.capture_tails
+
+        def delete_and_capture(*arguments):
+            self._delete_all()
+            return capture_tails(*arguments)
+
+        await self._wait_until_none(lambda: [] if self.faults_ended else ["faults may repeat the command"])
+        async with self._traffic:
+            with mock.patch.object(capture, "capture_tails", delete_and_capture):
+                snapshot = await self._run(lambda: self._print(open_keeper(self.settings).take("daily").id))
+        assert "take back the DELETE" not in await self._restore(snapshot=snapshot)
+
+    async def delete_during_rebuild(self):
+        """A router from before the rebuild has committed orders that the seeds lack."""
+        async with self._traffic:
+            await self._stop_services()
+            await self._run(partial(change.apply_changes, None, PlanOptions(rebuild=("orders",), waits=False), None))
+            await self._send_orders(3)
+            table = self.catalog.with_division(self.division).tables["orders"]
+            ends = [log.end for log in self.kafka.topics["orders"]]
+            await self._run(partial(set_router_start, self.settings, table, ends))
+            await self._run(self._delete_all)
+            await self._start_services()
+        await self._run(partial(change.apply, yes=True))
+
+
+@pytest.mark.parametrize("step", ["delete_during_snapshot", "delete_during_rebuild"])
+def test_concurrent_deletion_has_its_whole_effect(step, seed):
+    require_equal_views(ConcurrentDeletion(seed, [(step,)]))
 
 
 class UnerasedRecovery(Recovery):

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -179,12 +180,14 @@ def restore(
     Example: fluvial storage restore --snapshot 20260301-093000-123456
     """
     from fluvial.cli.change import apply_changes
+    from fluvial.diagnostics.progress import no_report
     from fluvial.operations.files.backup import open_backup
     from fluvial.operations.files.restore import open_own_storage
     from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
     from fluvial.operations.rebuild.restoring import Restore, load_catalog_of
     from fluvial.operations.snapshots.folder import SnapshotFolder
     from fluvial.operations.snapshots.records import record_pending_restore
+    from fluvial.run.waiting import Services
     from fluvial.stream_apps.checkpoints.opening import lease_files
     from fluvial.stream_apps.loading import load_catalog
 
@@ -213,6 +216,12 @@ def restore(
             typer.echo(line)
         if restoring.needs_setup and not yes:
             _confirm("Set up what is missing?")
+        if restoring.new_division is not None:
+            if not yes:
+                _confirm("Replace the tasks?")
+            services = Services(settings, catalog, no_report)
+            restoring.replace_tasks(partial(services.wait_until_gone, services.members()))
+            restoring = Restore(settings, catalog, folder, saved)
         for repaired_folder in restoring.prepare():
             typer.echo(f"The list of {repaired_folder} is written again.")
         if options := restoring.extend_options(PlanOptions(incomplete=incomplete)):

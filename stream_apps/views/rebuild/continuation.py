@@ -94,7 +94,7 @@ def _find_obstacles(
     division = sources.deployed.deployment.division
     # A new generation can begin at any `version_base`.
     if (view.division.number, view.division.tasks) != (division.number, division.tasks):
-        yield "the snapshot has other tasks, because of a resize, or because `fluvial init` has preceded the restore"
+        yield "the snapshot has other tasks, as from before a resize"
     counts = {
         spec.name: spec.partitions for spec in topic_specs(sources.catalog, settings.kafka, settings.worker.group)
     }

@@ -4,7 +4,7 @@ Each run begins with what it finds, so one that was interrupted is finished by t
 """
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
 
@@ -18,6 +18,7 @@ from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import adopt_division
 from fluvial.operations.provision.table_subjects import read_table_schemas
 from fluvial.operations.rebuild.changes import PlanOptions
+from fluvial.operations.rebuild.early_tasks import choose_replacement, replace_early_tasks, stop_early_tasks
 from fluvial.operations.rebuild.kept_partitions import count_origin_partitions, with_kept_partitions
 from fluvial.operations.rebuild.snapshot_views import SnapshotViews
 from fluvial.operations.snapshots.erasures import spread_erasure_number
@@ -87,6 +88,7 @@ class Restore:
 
     Attributes:
         tables: those that are rebuilt from other rows than their present ones.
+        new_division: that of these rows, if `replace_tasks` must precede the restore.
     """
 
     def __init__(
@@ -108,6 +110,8 @@ class Restore:
             self._schemas = {name: next(read_table_schemas(registry, one), {}) for name, one in subjects.items()}
         self._damaged_steps = survey.list_damaged_steps()
         self.tables = survey.choose_tables() if snapshot is None else self._choose_undone_tables(snapshot)
+        restored = [partition for table in self.tables.values() for partition in table.partitions]
+        self.new_division = choose_replacement(settings, catalog, survey, restored) if backup else None
         self._empty_servers = list(self._find_empty_servers())
         self._losses = [] if self._empty_servers else describe_losses(find_losses(settings, catalog))
         self._losses += [f"the newest checkpoints of {topic}" for topic in survey.list_set_back_topics()]
@@ -131,6 +135,9 @@ class Restore:
         for name in survey.list_unrestored_drops() if self._snapshot is None else ():
             yield f"Table {name} was dropped, and only returns from a snapshot or backup that no erasure has followed."
         yield from self._empty_servers
+        if self.new_division is not None:
+            yield "The deployment will get the tasks of the backup. Its present state and snapshots are discarded first."
+            yield "Kafka has all their records. Views stand still until this command or `fluvial apply` has finished."
         if survey.is_storage_lost:
             yield f"{survey.storage} is lost, and will be set up again. Make sure that storage.url is right and mounted."
         elif survey.replaces_storage:
@@ -150,6 +157,14 @@ class Restore:
         if self.tables and (self._snapshot is None or self.needs_setup):
             yield "Afterwards, repeat any undo that is newer than these rows, and any erasure that Kafka has lost."
 
+    def replace_tasks(self, wait_for_services: Callable[[], None]) -> None:
+        """Give the deployment the `new_division`; see `early_tasks`. Another run must follow."""
+        assert self.new_division is not None
+        settings = self._with_former_partitions()
+        deployment = stop_early_tasks(settings, self._catalog, self._survey.deployment)
+        wait_for_services()
+        replace_early_tasks(settings, self._catalog, deployment, self.new_division)
+
     def prepare(self) -> list[str]:
         """Create what is missing on the servers and in the storage. Return the folders whose lists are written again."""
         settings = self._settings
@@ -161,8 +176,7 @@ class Restore:
             adopt_division(settings, self._catalog, self._list_partitions(), divisions)
         )
         if self._empty_servers:
-            of_views = self._snapshot_views.count_partitions() if self._snapshot_views else {}
-            kafka = with_kept_partitions(settings, self._catalog, {**of_views, **self._count_partitions()}).kafka
+            kafka = self._with_former_partitions().kafka
             provision(kafka, settings.registry, settings.cassandra, group, catalog)
         repaired_folders = self._survey.repair_storage()
         if self._snapshot is None or self.needs_setup:
@@ -218,6 +232,10 @@ class Restore:
         )
         self._restored_rows = self._survey.select_intact_rows(undo.choose_rows())
         return undo.choose_tables(intact)
+
+    def _with_former_partitions(self) -> Settings:
+        of_views = self._snapshot_views.count_partitions() if self._snapshot_views else {}
+        return with_kept_partitions(self._settings, self._catalog, {**of_views, **self._count_partitions()})
 
     def _count_partitions(self) -> Mapping[str, int]:
         """Return how many partitions the topic of each stored table has had."""

@@ -43,9 +43,8 @@ def delete_other_divisions(settings: Settings, catalog: Catalog) -> None:
     if deployment.is_sealed or not outdated:
         return
     with Housekeeping(log, "the topics of the former tasks stay").attempt():
-        _delete_topics(settings, catalog, set(outdated.values()))
-    with Housekeeping(log, "the consumer groups of the former routers stay").attempt():
-        _delete_router_groups(settings, catalog, set(outdated.values()))
+        delete_division_topics(settings, catalog, set(outdated.values()))
+    delete_router_groups(settings, catalog, set(outdated.values()))
     # Their workers leave the moved components out of the next checkpoints.
     of_pipelines = {
         place.topic
@@ -55,7 +54,8 @@ def delete_other_divisions(settings: Settings, catalog: Catalog) -> None:
     delete_checkpoints(settings, sorted({place.topic for place in outdated} - of_pipelines))
 
 
-def _delete_topics(settings: Settings, catalog: Catalog, numbers: Collection[int]) -> None:
+def delete_division_topics(settings: Settings, catalog: Catalog, numbers: Collection[int]) -> None:
+    """Delete the task topics and shuffle topics of some divisions. Blocking."""
     admin = KafkaAdmin.connect(settings.kafka)
     names = settings.worker.pipelines
     versions = [
@@ -70,11 +70,12 @@ def _delete_topics(settings: Settings, catalog: Catalog, numbers: Collection[int
     delete_topics(admin.client, sorted(counts))
 
 
-def _delete_router_groups(settings: Settings, catalog: Catalog, numbers: Collection[int]) -> None:
+def delete_router_groups(settings: Settings, catalog: Catalog, numbers: Collection[int]) -> None:
     """Kafka's tools would show a growing lag for them, and other worker groups would keep old records for them."""
     versions = (catalog.with_division(Division(number, 1)) for number in numbers)
     if groups := [router_group(settings, table) for one in versions for table in one.routed_tables.values()]:
-        KafkaAdmin.connect(settings.kafka).delete_groups(groups)
+        with Housekeeping(log, "the consumer groups of the former routers stay").attempt():
+            KafkaAdmin.connect(settings.kafka).delete_groups(groups)
 
 
 def _has_other_readers(settings: Settings, admin: KafkaAdmin, topic: str, partitions: int) -> bool:
