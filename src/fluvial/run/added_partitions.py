@@ -21,12 +21,19 @@ class PartitionWatch:
 
     def __init__(self, revision: Revision) -> None:
         self._counts = _count_partitions(revision)
+        self.first_deployment = revision.deployment
         self.revision = revision
 
     async def follow(self, revision: Revision) -> None:
         """Also watch the new inputs of a revision."""
         self._counts = await asyncio.to_thread(_count_partitions, revision) | self._counts
         self.revision = revision
+
+    def was_resized(self) -> bool:
+        """Return whether the division has changed since the start, so that an error may be about deleted topics. Blocking."""
+        with suppress(FluvialError):
+            return read_deployment(self.revision.settings).division != self.first_deployment.division
+        return False
 
     def list_grown_topics(self) -> list[str]:
         """Return the inputs that have more partitions now; none if Kafka does not answer. Blocking."""

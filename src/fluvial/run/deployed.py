@@ -37,10 +37,15 @@ def run_deployed(settings: Settings, catalog: Catalog, name: str, service: Servi
         return
     except FluvialError as error:
         # Many checks can be the first to notice them, so the error does not decide.
-        if not (topics := partitions.list_grown_topics()):
+        topics = partitions.list_grown_topics()
+        if not topics and not partitions.was_resized():
             raise
         log.error("%s", error)
-    _wait_for_apply(settings, name, topics, partitions.revision.deployment.revision)
+    if topics:
+        _wait_for_apply(settings, name, topics, partitions.revision.deployment.revision)
+    else:
+        restart = partial(wait_for_revision, settings, partitions.first_deployment.revision)
+        run_service(settings, _idle(settings, name, "a resize has replaced the topics"), restart)
 
 
 def _wait_for_apply(settings: Settings, name: str, topics: Sequence[str], revision: int) -> None:
