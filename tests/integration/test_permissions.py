@@ -361,11 +361,11 @@ def test_views_and_their_changes_need_no_other_permissions(secured: Secured, tmp
         worker_log = tmp_path / "fluvial-worker-1.log"
         until(lambda: "waiting for `fluvial apply`" in worker_log.read_text(), 300, "the worker notices the partition")
         # Version 0.4 has not created it.
-        task_acls = AclBindingFilter("topic", "team-c.visits.tasks.", "prefixed", None, None, "any", "any")
+        task_acls = AclBindingFilter("topic", "team-c.visits.fluvial-tasks.", "prefixed", None, None, "any", "any")
         assert admin.delete_acls([task_acls])[task_acls].result(60)
         until(lambda: not admin.describe_acls(task_acls).result(60), 60)
         refusal = administrator.run("apply", "--yes", code=1).err
-        assert "User:fluvial-worker lacks the permission Read for topic team-c.visits.tasks.1" in refusal
+        assert "User:fluvial-worker lacks the permission Read for topic team-c.visits.fluvial-tasks.1" in refusal
         administrator.run("init", "--quiet", "--rights", "create")
         assert "the workers have caught up" in administrator.run("apply", "--yes").err
 

@@ -88,7 +88,7 @@ def test_running_workers_follow_resizes_and_interruptions(cluster_settings: Sett
         own_topics = {
             one for one in existing_topics(views.settings.kafka) if one.startswith(views.settings.kafka.topic(""))
         }
-        internal_topics = {topic for topic in own_topics if ".tasks." in topic or topic.endswith(".shuffle")}
+        internal_topics = {topic for topic in own_topics if ".fluvial-tasks." in topic or topic.endswith(".shuffle")}
         assert internal_topics == views.catalog.with_division(division).plans().keys()
 
 

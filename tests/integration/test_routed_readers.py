@@ -77,7 +77,7 @@ def test_commands_reach_routed_and_unrouted_records(cluster_settings, tmp_path):
         # The reports of these rows lack the customer.
         publish_orders(views, range(62, 63), amount="other text")
         publish_orders(views, range(61, 62), amount="erased text")
-        assert f"{topic}.tasks.1" in run("erase", "--key", "customer=c1", "--yes").out
+        assert f"{topic}.fluvial-tasks.1" in run("erase", "--key", "customer=c1", "--yes").out
         assert views.read("total")["n"].to_pylist() == [count_orders(views)] == [53]
         assert "instead of the log" in run("audit", "total", "--recompute").out
         letters = run("dead-letters", "list", "--format", "json").out
@@ -142,7 +142,7 @@ def test_readers_follow_resizes(cluster_settings, tmp_path):
         assert "are equal" in run("audit", "--recompute").out
         until(lambda: [table.rows for table in observer.observe().stored_tables] == [52], 120)
         groups = [group.group for group in kafka_status(settings.kafka).groups if group.topic == topic]
-        assert groups == [f"{settings.worker.group}.router.{topic}.tasks.2"]
+        assert groups == [f"{settings.worker.group}.router.{topic}.fluvial-tasks.2"]
         assert [one for one in examine(settings, views.catalog) if one.area in ("stores", "views", "partitions")] == []
 
 
@@ -172,4 +172,6 @@ def test_audit_notices_a_row_that_a_resize_has_lost(cluster_settings, tmp_path, 
         audit = views.commands.run("audit", "total", "--recompute", code=1).out
         assert "n is 20, should be 21" in audit
         groups = KafkaAdmin.connect(settings.kafka).list_groups().states
-        assert [group for group in groups if topic in group] == [f"{settings.worker.group}.router.{topic}.tasks.2"]
+        assert [group for group in groups if topic in group] == [
+            f"{settings.worker.group}.router.{topic}.fluvial-tasks.2"
+        ]

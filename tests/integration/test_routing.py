@@ -69,7 +69,7 @@ def test_first_apply_begins_with_the_parallelism(cluster_settings: Settings, tmp
         Commands(environment(settings), tmp_path).run("apply", "--yes", "--no-wait")
 
         assert read_deployment(settings).division == Division(1, 3)
-        assert count_partitions(settings.kafka, settings.kafka.topic("orders.tasks.1")) == 3
+        assert count_partitions(settings.kafka, settings.kafka.topic("orders.fluvial-tasks.1")) == 3
         assert settle_division(as_partitioned, catalog).division == Division(1, 3)
         other_group = configured(settings, worker={"group": f"{settings.worker.group}-other"})
         assert choose_first_division(other_group, catalog, DeploymentRecord()) == Division(2, 3)

@@ -77,7 +77,7 @@ def test_a_failed_resize_leaves_nothing(failure, monkeypatch):
 
     assert run(deployment) == []
     assert not deployment.division.is_routed
-    assert "orders.tasks.1" in deployment.kafka.topics.keys() - deployment.brokers.topic_ids.keys()
+    assert "orders.fluvial-tasks.1" in deployment.kafka.topics.keys() - deployment.brokers.topic_ids.keys()
 
 
 def test_workers_of_other_tables_also_wait_after_added_partitions():

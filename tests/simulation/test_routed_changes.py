@@ -73,7 +73,7 @@ class RoutedChanges(OperatedViews):
         await self._send_orders()
         await self._wait_until_none(partial(self.list_unrouted, self._list_ends()), poll_seconds=0.01)
         self._lose()
-        for log in self.kafka.topics["orders.tasks.1"]:
+        for log in self.kafka.topics["orders.fluvial-tasks.1"]:
             log.records = []
             log.start = log.end
         await self._wait_until_none(lambda: [] if self._gap_hint else ["no worker has noticed the gap"])

@@ -29,7 +29,7 @@ class RoutedViews(OperatedViews):
     def list_overtaken_records(self) -> list[list[PlainRecord]]:
         """Return for each forwarded mark the earlier orders that no pack before it has covered."""
         by_mark = []
-        for task_log in self.kafka.topics["orders.tasks.1"]:
+        for task_log in self.kafka.topics["orders.fluvial-tasks.1"]:
             covered: dict[int, int] = {}
             for record in task_log.records:
                 if record.value is not None:

@@ -10,7 +10,7 @@ SLOT_BITS = 12
 # The group of a router has this between the workers' group and the task topic.
 ROUTER_INFIX = ".router."
 # A task topic has this between the table's topic and the number of its division, so one prefixed ACL covers all divisions.
-TASK_INFIX = ".tasks."
+TASK_INFIX = ".fluvial-tasks."
 _TASK_SUFFIX = re.compile(re.escape(TASK_INFIX) + r"[1-9]\d*$")
 MAX_PACK_BYTES = 8 << 20
 # The records of task topics.

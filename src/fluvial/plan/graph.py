@@ -86,7 +86,7 @@ class Catalog:
             run_pass(graph)
         for topic in filter(is_task_topic, graph.schemas):
             raise PipelineError(
-                f"topic {topic}: names that end in .tasks.NUMBER are reserved for the task topics of tables",
+                f"topic {topic}: names that end in .fluvial-tasks.NUMBER are reserved for the task topics of tables",
                 hint="choose another name; with source=External(…), it can be a copy of that topic",
             )
         self.pipelines = graph.pipelines

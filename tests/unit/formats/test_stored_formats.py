@@ -70,7 +70,7 @@ def process_mark():
 
 
 def receive_pack():
-    records = columns_of("orders.tasks.1", 0, [PlainRecord(7, 0, None, b"", [("fluvial-format", b"99")])], 8)
+    records = columns_of("orders.fluvial-tasks.1", 0, [PlainRecord(7, 0, None, b"", [("fluvial-format", b"99")])], 8)
     decode_and_validate(records, Mock(), Mock(is_routed=True), max_ahead_ms=0, upstream_partitions=0)
 
 

@@ -48,7 +48,7 @@ def test_sixty_members_keep_most_partitions_of_many_topics():
 
 
 def test_each_joining_member_gets_tasks_and_narrow_result_topics():
-    tasks = dict.fromkeys(["likes.tasks.1", "users.tasks.1", "fluvial.all-views.1.shuffle"], 4)
+    tasks = dict.fromkeys(["likes.fluvial-tasks.1", "users.fluvial-tasks.1", "fluvial.all-views.1.shuffle"], 4)
     results = {f"fluvial.view{number}": 1 for number in range(12)}
     for topics in (tasks, results):
         members = {}

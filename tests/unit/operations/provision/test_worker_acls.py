@@ -19,7 +19,7 @@ FORMER = [
     "topic sales literal User:w * all allow",
     "topic sales literal User:analyst * read allow",
 ]
-TASKS = "topic sales.tasks. prefixed User:w * all allow"
+TASKS = "topic sales.fluvial-tasks. prefixed User:w * all allow"
 ROUTERS = "group fluvial-worker.router. prefixed User:w * read allow"
 
 
@@ -37,11 +37,14 @@ def check(lines: list[str]) -> str:
     ("lines", "missing"),
     [
         ([], ""),
-        (FORMER, "Read for topic sales.tasks.12"),
-        ([*FORMER, TASKS], "Read for group fluvial-worker.router.sales.tasks.12"),
+        (FORMER, "Read for topic sales.fluvial-tasks.12"),
+        ([*FORMER, TASKS], "Read for group fluvial-worker.router.sales.fluvial-tasks.12"),
         ([*FORMER, TASKS, ROUTERS], ""),
         ([*FORMER, ROUTERS, "topic * literal User:* * all allow"], ""),
-        ([*FORMER, TASKS, ROUTERS, "topic sales. prefixed User:* * write deny"], "Write for topic sales.tasks.12"),
+        (
+            [*FORMER, TASKS, ROUTERS, "topic sales. prefixed User:* * write deny"],
+            "Write for topic sales.fluvial-tasks.12",
+        ),
         ([*FORMER, TASKS, ROUTERS, "topic sales. prefixed User:* 127.0.0.2 write deny"], ""),
     ],
 )
@@ -55,6 +58,6 @@ def test_names_of_task_topics_cannot_be_declared() -> None:
         return Catalog([Declaration((replace(pipeline, source=topic),))])
 
     pipeline = load_catalog(Settings()).declarations[0].pipelines[0]
-    assert "sales.tasks.v1" in plan("sales.tasks.v1").event_topics
+    assert "sales.tasks.1" in plan("sales.tasks.1").event_topics
     with pytest.raises(PipelineError, match="reserved for the task topics"):
-        plan("sales.tasks.1")
+        plan("sales.fluvial-tasks.1")

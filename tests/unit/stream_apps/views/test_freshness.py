@@ -83,13 +83,15 @@ def test_routed_view_waits_for_the_router_and_then_for_its_packs():
 
     def observe(time_ms, routed, packs, published):
         metadata = encode_positions({"v": ViewPosition(published, 5)})
-        workers = {"readings.tasks.1": [GroupPosition("readings.tasks.1", 0, published, 0, packs, metadata)]}
+        workers = {
+            "readings.fluvial-tasks.1": [GroupPosition("readings.fluvial-tasks.1", 0, published, 0, packs, metadata)]
+        }
         routers = {"readings": [GroupPosition("readings", 0, routed, 0, 10)]}
         tracker.update(Offsets(time_ms, {}, workers, {"fluvial.v": []}, routers=routers))
         return tracker.freshness.complete_through, tracker.freshness.waiting_for
 
     assert observe(100, routed=9, packs=3, published=3) == (None, "the router of readings[0]")
-    assert observe(200, routed=10, packs=4, published=3) == (None, "the worker of readings.tasks.1[0]")
+    assert observe(200, routed=10, packs=4, published=3) == (None, "the worker of readings.fluvial-tasks.1[0]")
     assert observe(300, routed=10, packs=4, published=4) == (300, None)
 
 

@@ -94,10 +94,10 @@ def brokers(monkeypatch):
 @pytest.mark.parametrize("commit", [5, 100], ids=["outdated", "routed"])
 def test_routed_topic_keeps_what_any_task_has_not_stored(brokers, group, commit, offsets, origin_id, expected):
     brokers.division = Division(2, 2)
-    brokers.commits[f"{group}.router.meters.tasks.1"] = {PLACE: commit}
+    brokers.commits[f"{group}.router.meters.fluvial-tasks.1"] = {PLACE: commit}
     brokers.checkpoints[group] = [checkpoints_at({"table:meters": 9}) for _ in offsets]
     for task, stored in enumerate(brokers.checkpoints[group]):
-        stored.place = StateId("meters.tasks.2", task, 0)
+        stored.place = StateId("meters.fluvial-tasks.2", task, 0)
         component = stored.complete()[0].manifest.values["components"]["table:meters"]
         component["history"] = {"origin_offsets": [offsets[task]], "origin_id": origin_id}
 

@@ -19,7 +19,7 @@ def test_repeated_and_fenced_records_do_not_count():
     records = [PlainRecord(offset, 0, None, value) for offset, value in enumerate(values)]
     log = TaskLog(generation=1, counts={2: 0, 4: 0}, dead_offsets={0: {4, 6, 8}})
 
-    log.add(columns_of("orders.tasks.1", 0, records, len(records)))
+    log.add(columns_of("orders.fluvial-tasks.1", 0, records, len(records)))
 
     assert log.counts == {2: 6, 4: 8}
     assert log.dead_packs == {(0, 4): 0, (0, 6): 3}

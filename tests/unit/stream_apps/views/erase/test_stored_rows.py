@@ -39,8 +39,8 @@ def declare(column: str) -> Catalog:
         ("t", {"v": {}}, ["view v, which has rows of t without their email"]),
         ("t", {"absent": {SOURCE_HISTORY: WHOLE}}, ["files of table t that view absent keeps"]),
         ("u", {"table:u": {"history": WHOLE}}, ["table u, which is not declared"]),
-        ("t.tasks.1", {"table:t": {"history": WHOLE}}, ["files of table t from before a resize"]),
-        (seed_name("t.tasks.1", 1), {}, ["files of table t with which a rebuild begins"]),
+        ("t.fluvial-tasks.1", {"table:t": {"history": WHOLE}}, ["files of table t from before a resize"]),
+        (seed_name("t.fluvial-tasks.1", 1), {}, ["files of table t with which a rebuild begins"]),
         (seed_name("t", 1), {}, ["files of table t with which a rebuild begins"]),
     ],
 )

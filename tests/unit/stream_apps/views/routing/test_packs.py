@@ -238,7 +238,7 @@ def test_failing_expression_is_reported_at_its_pack():
     tasks.deliver(tasks.stages[0].flush(Flush(FlushReason.END_OF_RUN)).marks)
 
     [letter] = tasks.letters
-    assert letter["error_message"].startswith("cannot compute t.tasks.1[0]@1:")
+    assert letter["error_message"].startswith("cannot compute t.fluvial-tasks.1[0]@1:")
     assert letter["error_message"].endswith("kept in t.dead-letter")
 
 

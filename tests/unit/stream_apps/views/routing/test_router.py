@@ -50,7 +50,7 @@ def test_marks_keep_their_order_and_follow_all_earlier_records():
 
 def open_routers(router):
     routers = Routers(Mock(), Settings(), Mock(), None)
-    router.route.table.task_topic = "orders.tasks.1"
+    router.route.table.task_topic = "orders.fluvial-tasks.1"
     routers._running["task"] = Mock(router=router, plan=Mock(origin_topic="orders"), has_lost_task=False)
     return routers
 
