@@ -232,7 +232,8 @@ class _Move:
             await self.former.wait_until_stopped()
             if self._admin.find_partition_counts(self._counts) != self._counts:
                 raise ChangeError("partitions were added during the resize", hint=AGAIN_HINT)
-        settled = await self.former.settle(publisher, grown_at_ms)
+        # Kept until after the switch: dropping the stages deletes their cached files, while the views would wait.
+        settled = self._settled = await self.former.settle(publisher, grown_at_ms)
         await self.former.require_no_erasure()
         # After added partitions, the stages may end before the seals.
         ends = self._admin.end_offsets(list(settled.stages))
