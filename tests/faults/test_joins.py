@@ -130,7 +130,7 @@ def test_tables_equal_sql_after_kills_a_late_payment_and_a_change(shop):
         shop.wait_for(lambda: [alert["state"] for alert in shop.rows(session, "alerts")], ["firing"])
         shop.publish(payments=[payment(-1, MINUTE, "o-1")])
         shop.wait_for(lambda: [alert["state"] for alert in shop.rows(session, "alerts")], ["withdrawn"])
-        assert shop.differences(session) == []
+        shop.wait_for(lambda: shop.differences(session), [])  # the alert says nothing about the other pipeline
         shop.processes.stop("worker")
         shop.processes.stop("sink")
         shop.commands.run("audit", "--recompute")
