@@ -191,7 +191,12 @@ class StoreCheck:
                 if marks.generation == self._deployment.generation(pipeline.name):
                     self._marks[pipeline.name] = Marks(marks.generation, new_topics, written)
                 losses += own
-            return losses
+            return self._drop_rebuilt(losses) if any(loss.stops_services for loss in losses) else losses
+
+    def _drop_rebuilt(self, losses: Sequence[Loss]) -> list[Loss]:
+        """A sink that has slept through the start of a rebuild sees the topics that `fluvial apply` has created again."""
+        recorded = read_deployment(self._settings)
+        return [one for one in losses if recorded.raised_by(one.pipeline) <= self._deployment.raised_by(one.pipeline)]
 
     def store_marks(self) -> None:
         """Write the marks of the last `find_losses`."""
