@@ -107,7 +107,7 @@ def test_added_partitions_move_the_state(cluster_settings: Settings, tmp_path: P
         views.catch_up()
 
         assert "copy their state into 3 tasks" in output
-        assert "rebuild" not in output
+        assert {read_deployment(views.settings).generation(view.name) for view in views.catalog.views} == {0}
         assert views.differences() == {}
 
 
