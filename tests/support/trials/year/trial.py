@@ -169,9 +169,9 @@ class YearTrial(LongTrial):
             "view added, another left out": self._add_and_leave_out,
             "views changed": self._change_views,
             "person erased": self._erase_person,
-            "partitions added": self._grow_with_rebuild,
+            "partitions added": self._grow_without_routers,
             "view dropped, another back": self._drop_and_bring_back,
-            "resized": self._grow_with_resize,
+            "partition added to a routed table": self._grow_with_routers,
             "views added to routed tables": self._add_after_resize,
         }
         self._office.send_visit("climber", application.TOO_MANY_FLOORS)
@@ -198,11 +198,11 @@ class YearTrial(LongTrial):
         self._start_command("erase", "--key", f"person={application.ERASED_PERSON}", "--yes")
         self._disturb_command("erase")
 
-    def _grow_with_rebuild(self) -> None:
-        """The state cannot move while a view is left out."""
+    def _grow_without_routers(self) -> None:
+        """This causes a resize."""
         self._add_partitions("readings", "transfers")
 
-    def _grow_with_resize(self) -> None:
+    def _grow_with_routers(self) -> None:
         before = read_deployment(self.settings)
         self._add_partitions("repairs")
         after = read_deployment(self.settings)
