@@ -23,7 +23,6 @@ from fluvial.operations.snapshots.model import (
 from fluvial.operations.snapshots.records import read_applied_declarations
 from fluvial.operations.snapshots.saved_views import capture_rows
 from fluvial.operations.snapshots.tails import capture_tails
-from fluvial.plan.digests import SELECT_OF
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.checkpoints.reading import read_all_checkpoints, read_topic, select_newest
@@ -32,8 +31,7 @@ from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
-from fluvial.stream_apps.rebuilds import drop_moved_components, list_needed_seeds
-from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
+from fluvial.stream_apps.rebuilds import drop_moved_components, list_needed_seeds, select_sql_components
 from fluvial.stream_apps.views.messages.deletion_marks import DELETION_HEADER
 from fluvial.stream_apps.views.tables.history import TableHistory, find_accepted_retention
 from fluvial.stream_apps.views.tables.origin_offsets import find_least_offsets
@@ -91,37 +89,25 @@ def read_erasure_number(settings: Settings, store: CheckpointStore) -> int:
 
 
 def load_checkpoints(settings: Settings, store: CheckpointStore, deployment: DeploymentRecord) -> list[SavedCheckpoint]:
-    """Return all from which workers would continue tables and views."""
+    """Return all from which workers would continue tables and views. The state of pipelines is large, and shares no files."""
     places = [
         place
         for place, manifest in select_newest(read_all_checkpoints(settings)).items()
         if not place.is_seed or place.topic in list_needed_seeds(deployment, place.topic.partition("@")[0])
-        if _select_sql_components(drop_moved_components(manifest.values, deployment))
+        if select_sql_components(drop_moved_components(manifest.values, deployment))
     ]
     checkpoints = [
         SavedCheckpoint(
             place.topic.partition("@")[0],
             place.partition,
             "seed" if place.is_seed else "checkpoint",
-            {**state, "components": replace_segments(_select_sql_components(state))},
+            {**state, "components": replace_segments(select_sql_components(state))},
         )
         for group in store.load_in_groups(sorted(places, key=str))
         for place, state in group.items()
         if state is not None
     ]
     return [*checkpoints, *(_load_other_lists(store.storage, checkpoints) if store.storage else ())]
-
-
-def _select_sql_components(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Leave out pipelines, whose state is large, and has no files to share."""
-    descriptions = state.get("declared", {})
-    return {
-        name: component
-        for name, component in state["components"].items()
-        if name.startswith(TABLE_PREFIX)
-        or SELECT_OF + name in descriptions.get(name, {})
-        or not component.keys().isdisjoint((SHARES, SOURCE_HISTORY))
-    }
 
 
 def _load_other_lists(storage: FileStorage, checkpoints: Sequence[SavedCheckpoint]) -> Iterator[SavedCheckpoint]:
