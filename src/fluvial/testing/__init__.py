@@ -14,12 +14,14 @@ def test_rows_are_correct_after_failures():
 from typing import TYPE_CHECKING, Any
 
 from fluvial.testing.inputs import ExternalRecord, InvalidEvent
-from fluvial.testing.memory import LateEvent, Result, run
+from fluvial.testing.memory import LateEvent, Result
+from fluvial.testing.running import run
+from fluvial.testing.timeline import At
 
 if TYPE_CHECKING:
     from fluvial.testing.checks import simulate
 
-__all__ = ["ExternalRecord", "InvalidEvent", "LateEvent", "Result", "run", "simulate"]
+__all__ = ["At", "ExternalRecord", "InvalidEvent", "LateEvent", "Result", "run", "simulate"]
 
 
 def __getattr__(name: str) -> Any:

@@ -60,6 +60,17 @@ class EncodedEvent:
     time_ms: int
 
 
+def read_once(given: Any) -> Any:
+    """Return an input that can be inspected: an iterable of items becomes a list, and anything else stays."""
+    has_items = isinstance(given, Iterable) and not isinstance(given, Mapping | str | bytes) and not _is_frame(given)
+    return list(given) if has_items else given
+
+
+def name_inputs(given: Any, topic: str | None) -> Mapping[Any, TopicInput]:
+    """Return inputs by topic or table. Without a dict they belong to ``topic``, where None stands for the only one."""
+    return given if isinstance(given, Mapping) else {topic: given}
+
+
 def encode_rows(given: Any, topic: str, schema: Mapping[str, Any], schema_id: int) -> list[EncodedEvent]:
     """Return the records of a SQL table's rows, which are converted as in `fluvial.Fluvial.publish`.
 

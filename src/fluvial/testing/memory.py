@@ -1,10 +1,9 @@
 """A worker in memory: events in, the rows of the tables out, by the code that runs in production."""
 
 import json
-import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from itertools import pairwise
@@ -17,7 +16,7 @@ from fluvial.declare.declaration import Declaration
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import SCHEMA_DIR, DatumWriter, StaticSchemas, read_datum
+from fluvial.formats.avro.schema import DatumWriter, StaticSchemas, read_datum
 from fluvial.formats.avro.sql_types import SQL_TABLE
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
@@ -43,10 +42,8 @@ from fluvial.stream_apps.pipelines.repair.slices import Offsets, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
-from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
-from fluvial.testing.rounds import divide_into_rounds
 from fluvial.testing.view_tables import ViewTable
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -189,64 +186,6 @@ class Result:
         return next(iter(self.tables.values()))
 
 
-def run(
-    declared: Pipeline | Declaration,
-    events: "TopicInput | Mapping[str, TopicInput]",
-    *,
-    until: datetime | str | None = None,
-    topic: str | None = None,
-    schema_dir: Path = SCHEMA_DIR,
-    lookups: Mapping[str, TopicInput] | None = None,
-) -> Result:
-    """Run a pipeline, or all of a declaration, on events and return the rows, alerts, late events and dead letters.
-
-    The rows are those to which the tables converge: late events are repaired, unless a pipeline declares ``late="drop"``.
-    Views are refreshed before a record replaces or deletes a row, up to 16 times for each table.
-
-    Args:
-        declared: a pipeline whose event's Avro file is in ``schema_dir``, or a declaration, which names its own directory.
-        events: the events by field, in the order in which the topic has them; times are datetimes, texts like
-            ``2026-03-01T12:00:00Z`` or epoch milliseconds. Or a table of PyArrow, pandas, polars or DuckDB. With several
-            topics, a dict of such events by topic or table. Under the name of an `External` topic, its raw records: each is an
-            `ExternalRecord`, or only its value.
-        until: how far the time of all keys advances after the last event, which closes windows. Only final rows reach the
-            pipelines that read another pipeline. For views, it is ``now()`` and decides which rows are past their
-            ``retention``; by default the present.
-        topic: the topic of the events, instead of a dict.
-        lookups: the versions of each lookup by its name: key, fields, and ``valid_from`` (by default 1970) or ``deleted``.
-
-    Raises:
-        PipelineError: the declaration reads no such topic, or several and none is named.
-        LookupsError: it has no such lookup.
-        SchemaError: an event or a version does not fit its schema.
-    """
-    deployment = Deployment(Catalog([declaration_of(declared, schema_dir)]))
-    for notice in deployment.catalog.notices:
-        sys.stderr.write(f"fluvial: {notice}\n")
-    with announced_compilation(lambda message: sys.stderr.write(f"fluvial: {message}\n")):
-        worker = MemoryWorker(deployment, lookups_in_memory(deployment, lookups or {}), milliseconds(until))
-        by_topic, not_copied = deployment.read_inputs(events if isinstance(events, Mapping) else {topic: events})
-        result = _run_in_rounds(worker, deployment, by_topic, milliseconds(until))
-    return replace(result, dead_letters=[*not_copied, *result.dead_letters])
-
-
-def _run_in_rounds(
-    worker: "MemoryWorker", deployment: Deployment, records: Mapping[str, Sequence[EncodedEvent]], until_ms: int | None
-) -> Result:
-    tables = {table.topic: table for table in deployment.catalog.tables.values()}
-    later_rounds = []
-    for topic, own in records.items():
-        first, *others = divide_into_rounds(tables.get(topic), deployment.schemas[topic], own)
-        worker.publish_records(topic, first)
-        later_rounds += [(topic, other) for other in others]
-    if until_ms is not None:
-        worker.publish_ticks(until_ms)
-    for topic, changes in later_rounds:
-        worker.catch_up()
-        worker.publish_records(topic, changes)
-    return worker.run()
-
-
 def declaration_of(declared: Pipeline | Declaration, schema_dir: Path) -> Declaration:
     """Return a declaration, or that of a single pipeline."""
     return declared if isinstance(declared, Declaration) else Declaration((declared,), schema_dir=schema_dir)
@@ -320,9 +259,7 @@ class MemoryWorker:
         self._deployment = deployment
         clock_ms = int(1000 * time.time()) if clock_ms is None else clock_ms
         #: The broker time of the next records. Views read it as ``now()``.
-        self.now_ms = ANY_TIME_MS
-        if any(view.has_clock for view in deployment.catalog.views):
-            self.now_ms = clock_ms
+        self.now_ms = clock_ms if self._needs_clock() else ANY_TIME_MS
         self._max_ahead_ms = ANY_TIME_MS - self.now_ms
         self._lookups = lookups
         self._stages = {
@@ -386,6 +323,9 @@ class MemoryWorker:
             [invalid for _, invalid in sorted(self._invalid, key=itemgetter(0))],
             [alert for _, alert in sorted(self._alerts.items()) if alert["state"] != WITHDRAWN],
         )
+
+    def _needs_clock(self) -> bool:
+        return any(view.has_clock for view in self._deployment.catalog.views)
 
     def _new_stage(self, topic: str, partition: int) -> PartitionStage:
         plan = self._deployment.plans[topic]

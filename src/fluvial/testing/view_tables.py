@@ -2,7 +2,10 @@
 
 import math
 from functools import partial
+from itertools import compress
 from typing import Any
+
+import pyarrow as pa
 
 from fluvial.stream_apps.operators.protocol import ResultChanges
 from fluvial.stream_apps.views.messages.result_records import ViewChanges
@@ -42,6 +45,18 @@ class ViewTable:
                 self._rows[primary_key] = row
             else:
                 del self._rows[primary_key]
+
+    def advance_clock(self, now_ms: int) -> None:
+        """Remove the rows that have expired by a later time."""
+        self._now_ms = now_ms
+        time = self._layout.time
+        if not self._layout.retention_ms or time is None:
+            return
+        times = {key: row[time] for key, row in self._rows.items() if row[time] is not None}
+        if times:
+            is_expired = find_expired(self._layout, pa.table({time: list(times.values())}), now_ms)
+            for key in compress(times, is_expired):
+                del self._rows[key]
 
     def list_rows(self) -> list[dict[str, Any]]:
         """Return the rows sorted by the key, by the declared order or else the time, and by the other columns."""
