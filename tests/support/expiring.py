@@ -24,8 +24,12 @@ START_MS = int(1000 * START.timestamp())
 RETENTION_MS = 48 * MINUTE_MS
 
 
-def declare_expiring(select, earlier=(), retention_ms=RETENTION_MS):
-    return replace(declare(select, **dict(earlier)), tables=(replace(READINGS, retention_ms=retention_ms), ORDERS))
+def declare_expiring(select, earlier=(), retention_ms=RETENTION_MS, on_expiry=None):
+    """``on_expiry`` is that of the last view."""
+    declaration = declare(select, **dict(earlier))
+    *views, last = declaration.views
+    tables = (replace(READINGS, retention_ms=retention_ms), ORDERS)
+    return replace(declaration, tables=tables, views=(*views, replace(last, on_expiry=on_expiry)))
 
 
 def draw_accepted_view(seed, depth, grammar_class, retention_ms=RETENTION_MS):
@@ -64,9 +68,9 @@ class ExpiringCluster(Cluster):
         self.now_ms = START_MS + minutes * MINUTE_MS
         return self.run()
 
-    def erase(self, column, value):
+    def erase(self, column, value, table=None):
         for place, stage in self._stages.items():
-            if stage.plan.tables:
+            if stage.plan.tables and table in (None, place[0]):
                 record = ErasureMark.of(column, [value]).as_record(stage.plan, stage.partition)
                 self._append(place, record.key, None, record.headers)
 
@@ -94,11 +98,14 @@ class ExpiringCluster(Cluster):
         horizons = {"readings": self.list_tables()[0].history.horizon_ms}
         return rebuilt, Completeness(view, horizons, frozen_times, self.now_ms)
 
-    def check_rows(self, frozen_rows=None):
+    def check_rows(self, frozen_rows=None, erased_key=b""):
         """Compare view v with SQL over all accepted events, including the expired ones."""
         [view] = self.deployment.catalog.select_views("v")
         rows = [tuple(row.values()) for row in self.run().tables["v"]]
-        with closing(PrefixQuery(view, self._logs, self._new_stage)) as query:
+        logs = {
+            place: [one for one in log if one.key != erased_key or not one.value] for place, log in self._logs.items()
+        }
+        with closing(PrefixQuery(view, logs if erased_key else self._logs, self._new_stage)) as query:
             expected = query.compute(query.whole_logs)
         if frozen_rows is not None:
             column = [one.name for one in view.columns].index(frozen_rows.column)

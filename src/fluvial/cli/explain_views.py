@@ -9,6 +9,7 @@ from fluvial.declare.durations import format_duration
 from fluvial.serving.output.text_tables import aligned_lines
 from fluvial.settings import Settings, WorkerSettings
 from fluvial.stream_apps.views.plan.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
+from fluvial.stream_apps.views.plan.expiry.kept_events import list_kept_columns
 from fluvial.stream_apps.views.plan.nodes import Exchange
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import SHARD
@@ -49,6 +50,8 @@ def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "
         "grows_with": list(dict.fromkeys(growth)),
         "stored_columns": {table: view.fields_of(table) for table in view.tables},
         "table_retentions_ms": {name: table.retention_ms for name, table in view.tables.items() if table.retention_ms},
+        "on_expiry": view.declared.on_expiry,
+        "kept_columns": list_kept_columns(view),
         "keeps_frozen_totals": lifetimes.needs_all_totals(),
         "stored_steps": [number for node, number in numbers.items() if name_stored_rows(node)],
         "memory_mb": settings.view_memory_mb,
@@ -145,6 +148,11 @@ def _format_retention(view: dict[str, Any]) -> str:
 def _format_expiry(view: dict[str, Any]) -> list[str]:
     retentions = view["table_retentions_ms"]
     lines = [f"{table} keeps its events for {format_duration(retentions[table])}" for table in retentions]
+    lines += [
+        f"the view keeps these columns of the expired events of {table} for ever: {', '.join(columns) or 'none'}"
+        for table, columns in view["kept_columns"].items()
+        if table in retentions
+    ]
     lines += [f"step {step['step']} keeps {step['keeps']}" for step in view["steps"] if step["keeps"]]
     if view["keeps_frozen_totals"]:
         lines.append("the first totals of expired events stay for ever, for rebuilds")

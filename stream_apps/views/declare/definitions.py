@@ -12,6 +12,9 @@ from fluvial.formats.division import Division
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.declare.functions import Function
 
+# What a view does about the expired events that its query needs.
+OnExpiry = Literal["freeze", "keep"]
+
 
 @dataclass(frozen=True, slots=True)
 class Location:
@@ -201,6 +204,7 @@ class View:
         order: the columns by which each partition of its table is sorted, with their directions.
         bucket: the span of time that a partition covers; None derives it.
         renames: its table may have columns under former names, whose values frozen rows keep.
+        on_expiry: None if it must be exact without keeping expired events.
         functions: the Python functions that it may call. The planner sets them.
     """
 
@@ -219,6 +223,8 @@ class View:
     bucket: Literal["none", "day", "month", "year"] | None = None
     bucket_location: Location = field(default=Location(), compare=False, repr=False)
     renames: tuple[ColumnRename, ...] = field(default=(), kw_only=True, repr=False)
+    on_expiry: OnExpiry | None = field(default=None, kw_only=True)
+    on_expiry_location: Location = field(default=Location(), kw_only=True, compare=False, repr=False)
     is_materialized: bool = field(default=True, kw_only=True)
     column_names: tuple[str, ...] = field(default=(), kw_only=True)
     written: str = field(default="", kw_only=True, compare=False, repr=False)

@@ -4,7 +4,15 @@ import re
 from dataclasses import replace
 
 from fluvial.declare.durations import DAY_MS
-from fluvial.stream_apps.views.declare.definitions import Location, Macro, SqlTable, View, ViewAlert, check_name
+from fluvial.stream_apps.views.declare.definitions import (
+    Location,
+    Macro,
+    OnExpiry,
+    SqlTable,
+    View,
+    ViewAlert,
+    check_name,
+)
 from fluvial.stream_apps.views.declare.grammar import check_syntax
 from fluvial.stream_apps.views.declare.habits import STATEMENT_HABITS, refuse_habit
 from fluvial.stream_apps.views.declare.layout_options import read_bucket, read_order
@@ -16,7 +24,7 @@ from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
 _HINT = "write CREATE TABLE name (…) or CREATE MATERIALIZED VIEW name AS SELECT …"
 _ALERT_OPTIONS = ("severity", "value", "bound")
-_VIEW_OPTIONS = ("key", "order", "time", "bucket", "retention", RENAMED_FROM, "alert", *_ALERT_OPTIONS)
+_VIEW_OPTIONS = ("key", "order", "time", "bucket", "retention", "on_expiry", RENAMED_FROM, "alert", *_ALERT_OPTIONS)
 _SEVERITIES = ("info", "warning", "critical")
 # Cassandra's greatest time to live.
 _MAX_RETENTION_DAYS = 20 * 365
@@ -88,6 +96,8 @@ def _read_view(cursor: Cursor, name: Token) -> View:
         view = replace(view, bucket=read_bucket(bucket), bucket_location=bucket.location)
     if retention := options.get("retention"):
         view = replace(view, retention_ms=_read_retention(retention, view), retention_location=retention.location)
+    if on_expiry := options.get("on_expiry"):
+        view = replace(view, on_expiry=_read_on_expiry(on_expiry), on_expiry_location=on_expiry.location)
     if renamed_from := options.get(RENAMED_FROM):
         view = replace(view, renames=read_renames(renamed_from))
     return view
@@ -136,6 +146,17 @@ def _read_retention(option: Option, view: View) -> int:
         hint = "to end old alerts, add a condition such as event_time > now() - INTERVAL 1 DAY"
         option.location.refuse("an alert has no retention, because it would keep firing without its row", hint)
     return retention_ms
+
+
+def _read_on_expiry(option: Option) -> OnExpiry:
+    choices: dict[str, OnExpiry] = {"freeze": "freeze", "keep": "keep"}
+    if (choice := choices.get(str(option.value).lower())) is None:
+        option.location.refuse(
+            f"on_expiry is {option.value!r}",
+            "write on_expiry = 'freeze' to let expired events keep their matches in joins, "
+            "or on_expiry = 'keep' to keep what the view needs of them",
+        )
+    return choice
 
 
 def _read_alert(options: dict[str, Option]) -> ViewAlert | None:

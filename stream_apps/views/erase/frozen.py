@@ -17,7 +17,7 @@ from fluvial.stream_apps.views.messages.result_records import publish_deletions
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
-from fluvial.stream_apps.views.plan.nodes import Recompute
+from fluvial.stream_apps.views.plan.nodes import KeptEvents, Recompute
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.results import view_schema
 from fluvial.stream_apps.views.read.versions import VERSION
@@ -63,15 +63,17 @@ def delete_frozen_rows(settings: Settings, view: PlannedView, table: SubjectView
 
 def list_frozen_remains(view: PlannedView, field: str, horizons: Mapping[str, int]) -> Iterator[Remaining]:
     """Yield what a view may keep of an id's expired events. ``horizons`` has those of its tables."""
-    completeness = Completeness(view, horizons, {}, int(1000 * time.time()))
+    steps = [step for part in view.parts for step in list_first_steps(part) if step.list_erasable_columns(field)]
+    # Kept events are removed like those that have not expired, which corrects all that follows from them.
+    kept = dict.fromkeys(step.digest for step in steps if isinstance(step.node, KeptEvents))
+    completeness = Completeness(view, horizons, kept, int(1000 * time.time()))
     events = " and ".join(f"{name} before {iso_from_ms(horizon_ms)}" for name, horizon_ms in horizons.items())
     if not completeness.is_whole and set(view.key).isdisjoint(id_columns_of_view(view, field)):
         yield Remaining(
             f"the share of its expired events ({events}) in the frozen rows and totals of {view.name}",
             "you drop the view. Without these events, it cannot be taken out",
         )
-    steps = (step for part in view.parts for step in list_first_steps(part))
-    erased = {step.node for step in steps if step.list_erasable_columns(field)}
+    erased = {step.node for step in steps}
     for node, bounds in completeness.bounds.items():
         has_id = any(
             field == part.describe_column(column)

@@ -43,6 +43,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Accumulate,
     ClockFilter,
     Exchange,
+    KeptEvents,
     Map,
     Node,
     Recompute,
@@ -107,7 +108,9 @@ class PartMove:
             return
         for name, copy in previous._copies.items():
             node = self.new.view.nodes[name.node]
-            if isinstance(node, Recompute) and node not in self.new.frontiers.cutoffs:
+            # An event without a key gets another task once it has expired.
+            follows_table = isinstance(node, KeptEvents) and not node.traits.partitioning
+            if isinstance(node, Recompute) and node not in self.new.frontiers.cutoffs and not follows_table:
                 self._copies[name] = copy
         self._computed = {number for number in previous._computed if not has_expired_input(self.new, number)}
 
@@ -120,6 +123,8 @@ class PartMove:
                 self._compute_node(old, number, is_settled=is_settled)
             elif isinstance(node, ClockFilter | Map):
                 self._copy_by_row(old, number)
+            elif isinstance(node, KeptEvents):
+                self._copy_kept_events(old, number)
             elif isinstance(node, Recompute):
                 self._copy_gathered(number, "node", old.list_runners(number), self.new.list_runners(number))
                 if sources := [state.runner for state in old.list_frozen(number)]:
@@ -218,6 +223,21 @@ class PartMove:
             self._copy_store(
                 _StoreName(number), [one.stores[0] for one in sources], [one.stores[0] for one in targets], choose
             )
+
+    def _copy_kept_events(self, old: Part, number: int) -> None:
+        """An event follows its key, or else its row in the table. An expired one without a key can be in any task."""
+        node = self.new.view.nodes[number]
+        choose: ChooseTasks
+        if key := node.traits.partitioning:
+            choose = partial(self._choose_by_key, node.traits.place, key)
+        else:
+            choose = partial(_choose_by_id, self._index_input(number, self._indexes.pop(number, None)), ID)
+        copies = {"node": (old.list_runners(number), self.new.list_runners(number))}
+        if frozen := old.list_frozen(number):
+            copies["frozen"] = ([one.runner for one in frozen], [one.runner for one in self.new.list_frozen(number)])
+        for role, (sources, targets) in copies.items():
+            source_stores = [runner.stores[0] for runner in sources]
+            self._copy_store(_StoreName(number, role), source_stores, [one.stores[0] for one in targets], choose)
 
     def _index_input(self, number: int, previous: TaskIndex | None) -> TaskIndex:
         source = self.new.find_input(number)

@@ -8,6 +8,7 @@ from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.folding import WindowAggregateRunner
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner
+from fluvial.stream_apps.views.nodes.keeping import KeptEventsRunner
 from fluvial.stream_apps.views.nodes.map_queue import MapRunner
 from fluvial.stream_apps.views.nodes.merging import MergeRunner
 from fluvial.stream_apps.views.nodes.outer_joining import OuterJoinRunner
@@ -33,6 +34,7 @@ _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
     nodes.Exchange: ExchangeRunner,
     nodes.Fold: WindowAggregateRunner,
     nodes.Join: RecomputeRunner,
+    nodes.KeptEvents: KeptEventsRunner,
     nodes.Leaders: AppendOnlyTopNRunner,
     nodes.Map: MapRunner,
     nodes.Merge: MergeRunner,

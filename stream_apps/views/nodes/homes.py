@@ -20,7 +20,7 @@ import pyarrow as pa
 from fluvial.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import I64, U8, Spans
-from fluvial.stream_apps.views.plan.nodes import HOME, ID, SCOPE, SHUFFLE, Exchange, Node, Scan
+from fluvial.stream_apps.views.plan.nodes import HOME, ID, SCOPE, SHUFFLE, Exchange, KeptEvents, Node, Scan
 from fluvial.stream_apps.views.plan.placement import find_key, is_partial, trace_ids
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
@@ -114,8 +114,8 @@ def derive_node_homes(view: PlannedView, node: Node, task: int, homes: Homes | N
     if homes.count == 1:
         return NodeHomes(task, constant=0)
     columns = (HOME,) if node in trace_ids(view.nodes[-1]) else ()
-    if isinstance(node, Scan):
-        primary_key = view.tables[node.table].primary_key
+    if isinstance(node, Scan | KeptEvents):
+        primary_key = view.tables[node.traits.place].primary_key
         return NodeHomes(task, 0, [partial(_find_by_table_id, homes, primary_key)], columns)
     keys = [node.key] if isinstance(node, Exchange) else [find_key(node, side) for side in range(len(node.inputs))]
     find = _find_by_shuffle_key if node.traits.place == SHUFFLE else _find_by_record_key

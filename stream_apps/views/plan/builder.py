@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.declare.definitions import OnExpiry, SqlTable
 from fluvial.stream_apps.views.declare.functions import find_stored_names
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import (
@@ -76,6 +76,7 @@ class Builder:
         planned_queries: how often a query or subquery was planned.
         faults: those that the view has in the versions before 4.
         is_correcting: whether it avoids them. A first pass only records them; a second one then plans version 4.
+        on_expiry: the option of the view whose query it is planning.
     """
 
     def __init__(self) -> None:
@@ -85,6 +86,7 @@ class Builder:
         self.planned_queries = 0
         self.faults: set[Fault] = set()
         self.is_correcting = False
+        self.on_expiry: OnExpiry | None = None
 
     def corrects(self, fault: Fault) -> bool:
         """Record that a fault applies to the view, and return whether to avoid it in this plan."""

@@ -19,6 +19,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Distinct,
     Exchange,
     Fold,
+    KeptEvents,
     Leaders,
     Map,
     Merge,
@@ -77,6 +78,8 @@ def describe_node(view: PlannedView, node: Node) -> str:
         return f"repartition by {_list_columns(view, node.key)}" if node.key else "repartition to one partition"
     if isinstance(node, ClockFilter):
         return f"compare {view.describe_column(node.accesses[0].position or '')} with the clock"
+    if isinstance(node, KeptEvents):
+        return "keep the events beyond their retention"
     if isinstance(node, Distinct):
         return f"distinct {_list_columns(view, node.groups)}"
     if isinstance(node, Fold) and node.mapping is not None:
@@ -91,14 +94,14 @@ def name_strategy(node: Node) -> str:
     """Return how a node finds its changed rows."""
     if isinstance(node, Fold):
         return "compiled"
-    if isinstance(node, Total | Merge | Leaders | DeltaJoin | RunningWindow | ClockFilter):
+    if isinstance(node, Total | Merge | Leaders | DeltaJoin | RunningWindow | ClockFilter | KeptEvents):
         return "incremental"
     return "recomputed" if isinstance(node, Recompute) else "per batch"
 
 
 def name_stored_rows(node: Node) -> str | None:
     """Return which of its rows a node keeps on disk."""
-    if isinstance(node, Fold | Accumulate | Leaders | Reduce):
+    if isinstance(node, Fold | Accumulate | Leaders | Reduce | KeptEvents):
         return "output"
     if isinstance(node, DeltaJoin | Merge | ClockFilter):
         return "input"
@@ -115,6 +118,8 @@ def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
         return list(_total_costs(view, node))
     if isinstance(node, ClockFilter):
         return [Cost("a change reads nothing, and an epoch reads the rows that are due")]
+    if isinstance(node, KeptEvents):
+        return [Cost("a change reads nothing")]
     if node.kind == "merge":
         return [Cost("a change reads one partial result per partition")]
     if node.kind == "merge panes":

@@ -26,6 +26,7 @@ STORED_CLASSES: Mapping[type, str] = {
     nodes.Exchange: "Exchange",
     nodes.Fold: "Fold",
     nodes.Join: "Join",
+    nodes.KeptEvents: "KeptEvents",
     nodes.Leaders: "Leaders",
     nodes.Map: "Map",
     nodes.Merge: "Merge",

@@ -42,6 +42,7 @@ Kind = Literal[
     "except",
     "intersect",
     "join",
+    "keep",
     "merge",
     "merge panes",
     "ranking",
@@ -52,6 +53,8 @@ Kind = Literal[
     "whole query",
     "window",
 ]
+# Those whose output has fewer rows than there are events.
+SUMMARIZING_KINDS = ("aggregate", "merge", "merge panes", "top", "total")
 
 _COLUMN = re.compile(r"\b__c\d+\b")
 
@@ -391,6 +394,16 @@ class ClockFilter(Recompute):
 
     clock: str
     bounds: Mapping[str, str]
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class KeptEvents(Recompute):
+    """Stores the events of a `Scan` beyond their retention, and passes them on with their ids. It has no statement.
+
+    It also stores the column ``record_key``, by which events are erased and moved to other tasks.
+    """
+
+    record_key: str | None
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -14,6 +14,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     SHUFFLE,
     ClockFilter,
     Exchange,
+    KeptEvents,
     Map,
     Node,
     Recompute,
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 def find_key(node: Node, side: int = 0) -> tuple[str, ...] | None:
     """Return the columns of an input that decide the task of a gathered node's rows; None for any other node."""
-    if not isinstance(node, Recompute) or isinstance(node, ClockFilter):
+    if not isinstance(node, Recompute) or isinstance(node, ClockFilter | KeptEvents):
         return None
     for source, access in zip(node.inputs, node.accesses, strict=True):
         if source.traits.partitioning is None or not set(source.traits.partitioning) <= set(access.scope):
@@ -38,7 +39,7 @@ def find_key(node: Node, side: int = 0) -> tuple[str, ...] | None:
 
 def is_partial(node: Node) -> bool:
     """Return whether several tasks compute results for one scope of a node. A later node merges these."""
-    return isinstance(node, Recompute) and not isinstance(node, ClockFilter) and find_key(node) is None
+    return isinstance(node, Recompute) and not isinstance(node, ClockFilter | KeptEvents) and find_key(node) is None
 
 
 def needs_partitioner(view: "PlannedView", place: str) -> bool:

@@ -98,6 +98,7 @@ class PlannedView:
         earlier_plans: its ``nodes`` in the earlier versions, by version.
         faults: those of its plans before version 4. Without any, it skips that version.
         declared_layout: the one that its options ask for, if it has any of these.
+        former_layout: the one that it has without its ``on_expiry``, which must not replace its table.
         place_columns: that of the last node with the `PLACE` of a row, if its table has one.
         division: the one whose topics it uses.
     """
@@ -119,6 +120,7 @@ class PlannedView:
     earlier_plans: Mapping[int, tuple[Node, ...]] = field(default_factory=dict)
     faults: frozenset[Fault] = frozenset()
     declared_layout: ViewLayout | None = None
+    former_layout: ViewLayout | None = None
     place_columns: tuple[str, ...] = ()
     division: Division = field(default_factory=Division)
 
@@ -184,7 +186,7 @@ class PlannedView:
     @cached_property
     def layout(self) -> ViewLayout:
         """How its table and result topic store its rows."""
-        return derive_layout(self.original)
+        return self.former_layout or derive_layout(self.original)
 
     @cached_property
     def parts(self) -> "tuple[PlannedView, ...]":

@@ -11,12 +11,13 @@ from fluvial.stream_apps.views.plan.builder import Builder, exchange
 from fluvial.stream_apps.views.plan.checked_totals import check_totals
 from fluvial.stream_apps.views.plan.clock_checks import check_clock_is_planned
 from fluvial.stream_apps.views.plan.declared_layout import LayoutChooser, resolve_order
+from fluvial.stream_apps.views.plan.expiry.kept_events import keep_events, passes_on_single_events
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.from_clause import tables_in
 from fluvial.stream_apps.views.plan.function_calls import parse_view
 from fluvial.stream_apps.views.plan.lossy_types import inline_lossy_columns, is_lossy, loses_values
 from fluvial.stream_apps.views.plan.names import Field, Relation
-from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Node, Scan, is_time
+from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Scan, is_time
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.pruning import prune_columns
@@ -50,13 +51,14 @@ def plan_view(
 ) -> PlannedView:
     """Return the plan of a view that can read some tables, and the ``earlier`` views. Of these, some are ``materialized``."""
     builder = Builder()
+    builder.on_expiry = view.on_expiry
     readables = {
         table.name.lower(): Readable(partial(_describe_table, table), partial(_read_table, builder, table))
         for table in tables
     }
     planner = QueryPlanner(builder, readables)
     upstream = find_upstream(view, earlier)
-    scannable = list(materialized)
+    scannable = [other for other in materialized if view.on_expiry != "keep" or not passes_on_single_events(other)]
     if has_collation([parse_query(other.select) for other in upstream]):
         scannable = []
     plan_first_versions = partial(_plan_first_versions, planner, view, tables, upstream, result_topic)
@@ -72,6 +74,9 @@ def plan_view(
         corrected = _add_version_4(planner, planned, scannable) if planned else None
         # If the faults leave no plan, or wrong types of columns, no table can be kept. All versions are corrected then.
         planned = corrected or plan_first_versions()
+    if view.on_expiry == "keep":  # without a `Fold`, the same query would get other time buckets
+        without_option = plan_view(replace(view, on_expiry=None), tables, earlier, result_topic)
+        planned = replace(planned, former_layout=without_option.layout)
     return add_versions_5_and_6(replace(planned, faults=frozenset(builder.faults)), materialized)
 
 
@@ -222,7 +227,7 @@ def _describe_table(table: SqlTable | PlannedView) -> list[tuple[str, str]]:
 def _read_table(builder: Builder, table: SqlTable) -> Relation:
     scan = builder.scan(table)
     columns = {name: column for column, name in scan.fields.items()}
-    node: Node = scan
+    node = keep_events(scan, table) if builder.on_expiry == "keep" else scan
     if table.identity and table.key not in table.identity:
         # Each partition drops its own repetitions. Without the record key in the identity, others are in other partitions.
         choices = [[columns[name] for name in ((part,) if isinstance(part, str) else part)] for part in table.identity]

@@ -11,6 +11,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Accumulate,
     ClockFilter,
     Exchange,
+    KeptEvents,
     Map,
     Node,
     Recompute,
@@ -55,6 +56,8 @@ def _prune_node(node: Node, needed: Set[str]) -> tuple[Node, set[str]]:
             reads |= set(node.key)
         case ClockFilter():
             reads |= columns_in(node.clauses)
+        case KeptEvents():
+            reads |= columns_in(node.record_key or "")
         case Accumulate():
             reads = columns_in(*node.groups, repr(node.partials))
         case Recompute():

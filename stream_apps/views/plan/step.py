@@ -37,6 +37,8 @@ def describe_view(view: PlannedView) -> dict[str, str]:
         parts["bucket"] = layout.bucket or "none"
     if view.declared.retention_ms:
         parts["retention"] = format_duration(view.declared.retention_ms)
+    if view.declared.on_expiry:
+        parts["on_expiry"] = view.declared.on_expiry
     if alert := view.declared.alert:
         parts["alert"] = f"{alert.severity}, value {alert.value or 'none'}, bound {alert.bound or 'none'}"
     for name, table in view.tables.items():

@@ -10,7 +10,7 @@ from fluvial.stream_apps.views.plan.builder import Builder
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.lossy_types import is_lossy
 from fluvial.stream_apps.views.plan.names import Field, Relation
-from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Map, Node, Recompute, Scan, Traits, ViewScan
+from fluvial.stream_apps.views.plan.nodes import DeltaJoin, KeptEvents, Map, Node, Recompute, Scan, Traits, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
@@ -23,7 +23,7 @@ def is_worth_scanning(view: PlannedView) -> bool:
         return False
     has_events = any(isinstance(node, Scan) and not node.traits.is_changing for node in view.nodes)
     stateful = (node for node in view.nodes if isinstance(node, Recompute) and node.inputs)
-    return any(not (has_events and isinstance(node, DeltaJoin)) for node in stateful)
+    return any(not (has_events and isinstance(node, DeltaJoin | KeptEvents)) for node in stateful)
 
 
 def keeps_types(view: PlannedView) -> bool:

@@ -15,7 +15,7 @@ from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.nodes.homes import Homes
 from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
-from fluvial.stream_apps.views.plan.nodes import ID, SCOPE
+from fluvial.stream_apps.views.plan.nodes import ID, SCOPE, KeptEvents
 from fluvial.stream_apps.views.rebuild.rewriting import ChoosePartitions
 from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -58,6 +58,9 @@ class FrozenMove:
             moved_scopes = [np.concatenate(parts) for parts in scope_parts]
             for stored_rows in store.scan():
                 rows = self._renumber(stored_rows, SOURCE_ID if store is stores[-1] else ID)
+                if isinstance(self._step.node, KeptEvents):
+                    rows = self._renumber(rows, ID)
+                    rows = with_columns(rows, {SCOPE: rows[ID]})
                 for target, own_rows in self._divide(rows, partition, moved_scopes):
                     scopes = numbers_of(own_rows, SCOPE)
                     scope_parts[target].append(np.unique(scopes))

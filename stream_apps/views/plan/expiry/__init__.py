@@ -5,7 +5,9 @@ links           finds the times that tie the output of a node to its inputs
 frontiers       which rows can still change, and so which stored rows can go
 completeness    which rows can be computed again
 first_steps     the nodes that keep a frozen state
-lifetimes       how long each node keeps its rows; refuses views that need expired events
+lifetimes       how long each node keeps its rows, and which nodes need expired events
+kept_events     plans on_expiry = 'keep'
+choices         refuses a view that needs expired events, and offers the values of on_expiry that work
 
 All bounds are epoch microseconds, like positions. Horizons and clocks are epoch milliseconds.
 """

@@ -13,7 +13,17 @@ from fluvial.stream_apps.views.plan.expiry.links import (
     list_preserved_sides,
     rejects_old_rows,
 )
-from fluvial.stream_apps.views.plan.nodes import UNLIMITED, ClockFilter, Fold, Map, Node, Recompute, Scan, ViewScan
+from fluvial.stream_apps.views.plan.nodes import (
+    UNLIMITED,
+    ClockFilter,
+    Fold,
+    KeptEvents,
+    Map,
+    Node,
+    Recompute,
+    Scan,
+    ViewScan,
+)
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.deployment import FrozenRows
 
@@ -58,6 +68,8 @@ class Completeness:
         if time is None:
             return None
         events = Frontiers(part, self._horizons, self._clock_ms).bounds[node.inputs[0]]
+        if isinstance(node, KeptEvents):
+            return dict.fromkeys(events, time)
         columns = (link.columns[0] for link in list_links(node, part.types))
         return next(({column: time} for column in columns if column in events or _is_bucket(node, column)), {})
 
@@ -77,7 +89,7 @@ class Completeness:
             return self._follow_clock(node, incomplete[0], part.types)
         if isinstance(node, Fold):
             return fold_bounds(node, incomplete[0], part.types, find_next_value)
-        if isinstance(node, Recompute):
+        if isinstance(node, Recompute) and not isinstance(node, KeptEvents):
             return _follow_statement(node, inputs, part.types)
         common = [column for column in node.columns if all(column in bounds for bounds in incomplete)]
         return {column: max(bounds[column] for bounds in incomplete) for column in common}

@@ -12,6 +12,7 @@ from fluvial.stream_apps.views.plan.digests import digest_plan
 from fluvial.stream_apps.views.plan.nodes import (
     Accumulate,
     ClockFilter,
+    KeptEvents,
     Leaders,
     Map,
     Node,
@@ -53,6 +54,8 @@ class FirstStep:
     def key_column(self) -> str | None:
         """The column with the record key, if the node relies on having all rows of each key."""
         partitioning = self.node.inputs[0].traits.partitioning or ()
+        if isinstance(self.node, KeptEvents):
+            return next(iter(partitioning), None)
         return next((column for column in partitioning if column in self.node.accesses[0].scope), None)
 
     @property
@@ -64,7 +67,8 @@ class FirstStep:
 
     def list_erasable_columns(self, field: str) -> list[str]:
         """Return the columns with a field of the table, if the frozen rows of one value can go without changing others."""
-        erasable = self.node.inputs[0].columns if isinstance(self.node, Leaders) else self.node.accesses[0].scope
+        has_single_events = isinstance(self.node, Leaders | KeptEvents)
+        erasable = self.node.inputs[0].columns if has_single_events else self.node.accesses[0].scope
         return [column for column, name in self.scan.fields.items() if name == field and column in erasable]
 
 

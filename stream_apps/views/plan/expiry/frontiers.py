@@ -19,6 +19,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     ClockFilter,
     DeltaJoin,
     Fold,
+    KeptEvents,
     Map,
     Node,
     Recompute,
@@ -69,6 +70,8 @@ class Frontiers:
             return bound_event_time(part, node, self._horizons)
         if isinstance(node, ViewScan):
             return scan_bounds(node, self.bounds[node.view.nodes[-1]])
+        if isinstance(node, KeptEvents):  # an erasure can remove any of them
+            return {}
         if not inputs or not all(inputs):
             return {}
         if isinstance(node, Map):

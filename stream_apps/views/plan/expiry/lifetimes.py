@@ -3,36 +3,16 @@
 from collections.abc import Iterable
 from functools import lru_cache
 
-from fluvial.declare.durations import format_duration
-from fluvial.stream_apps.views.plan.costs import describe_node, name_stored_rows
+from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.plan.expiry.frontiers import Cutoff, Frontiers, NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.links import rejects_old_rows
-from fluvial.stream_apps.views.plan.nodes import ClockFilter, Node, Recompute, Scan
+from fluvial.stream_apps.views.plan.nodes import SUMMARIZING_KINDS, ClockFilter, KeptEvents, Node, Recompute, Scan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 # The last millisecond of 2023, a Sunday. The current day, week, month and year reach furthest back then.
 SAMPLE_CLOCK_MS = 1_704_067_199_999
-_SUMMARIZING_KINDS = ("aggregate", "merge", "merge panes", "top", "total")
-_JOIN_HINT = (
-    "aggregate the events in a subquery before the join, or limit the time between both sides, "
-    "as in b.t BETWEEN a.t AND a.t + INTERVAL 1 HOUR; both tables then need a retention"
-)
-_WINDOW_HINT = "add a time bucket to PARTITION BY, or order by the event time and limit the frame"
-_GROUP_HINT = (
-    "group by a time bucket of the events too, as in date_trunc('day', t); or keep to count, sum, avg, min, max, "
-    "stddev, arg_min and arg_max of the table's own rows; before a total, use lag instead of lead"
-)
-_HINTS = {
-    "clock": "compare the event time with a time within the retention, or filter totals by hour or day instead",
-    "join": _JOIN_HINT,
-    "subquery": _JOIN_HINT,
-    "ranking": _WINDOW_HINT,
-    "window": _WINDOW_HINT,
-    "session": "group by the session, and keep to count, sum, avg, min and max",
-    "top": "rank the table's own rows with QUALIFY row_number() OVER (…) <= N, or rank within a time bucket",
-}
 
 
 class Lifetimes:
@@ -52,22 +32,14 @@ class Lifetimes:
         # The nodes that still have a row for each expired event.
         self._detailed: set[Node] = set()
         for node in (node for part in view.parts for node in part.nodes if node in self.derived):
-            summarizes = isinstance(node, Recompute) and node.kind in _SUMMARIZING_KINDS
+            summarizes = isinstance(node, Recompute) and node.kind in SUMMARIZING_KINDS
             if isinstance(node, Scan) or not (summarizes or self._detailed.isdisjoint(node.sources)):
                 self._detailed.add(node)
 
-    def check(self) -> None:
-        """Raise a `PipelineError` if a node of the view needs expired events."""
-        view = self._view
-        for node in view.nodes:
-            if isinstance(node, Recompute) and self._needs_expired_events(node):
-                tables = " and ".join(f"{one.name} ({format_duration(one.retention_ms)})" for one in self._tables)
-                view.declared.location.refuse(
-                    f"view {view.name} needs events beyond the retention of {tables}, "
-                    f"in its step '{describe_node(view, node)}'",
-                    f"{_HINTS.get(node.kind, _GROUP_HINT)}. Or read only recent events, "
-                    "as in WHERE t > now() - INTERVAL 1 HOUR; or remove the retention",
-                )
+    def find_need(self) -> Recompute | None:
+        """Return the first of the view's own nodes that needs expired events, if there is one."""
+        stateful = (node for node in self._view.nodes if isinstance(node, Recompute))
+        return next(filter(self._needs_expired_events, stateful), None)
 
     def _needs_expired_events(self, node: Recompute) -> bool:
         if isinstance(node, ClockFilter) and node in self._detailed and rejects_old_rows(node):
@@ -86,6 +58,8 @@ class Lifetimes:
 
     def describe(self, node: Node) -> str | None:
         """Return how long a node keeps what follows from expired events; None if it stores nothing of them."""
+        if isinstance(node, KeptEvents):
+            return None  # see `list_kept_columns`
         stores = [cutoff for rows, cutoff in self._list_stores(node) if rows in self.derived]
         cutoffs = [cutoff for cutoff in stores if cutoff is not None]
         if not stores:
@@ -105,7 +79,7 @@ class Lifetimes:
         frozen = {digest: cutoff.time if cutoff else None for digest, cutoff in cutoffs.items()}
         completeness = Completeness(view, self._horizons, frozen, SAMPLE_CLOCK_MS)
         if completeness.is_whole or not any(
-            cutoffs[one.digest] and one.node.kind in _SUMMARIZING_KINDS for one in steps
+            cutoffs[one.digest] and one.node.kind in SUMMARIZING_KINDS for one in steps
         ):
             return False
         return not self.frontiers.bounds[last] or completeness.find_incomplete_rows() is None
@@ -121,4 +95,4 @@ def _list_lasting_totals(view: PlannedView) -> tuple[str, ...]:
     if not Lifetimes(view).needs_all_totals():
         return ()
     steps = (step for part in view.parts for step in list_first_steps(part))
-    return tuple(step.digest for step in steps if step.node.kind in _SUMMARIZING_KINDS)
+    return tuple(step.digest for step in steps if step.node.kind in SUMMARIZING_KINDS)

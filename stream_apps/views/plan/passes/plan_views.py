@@ -10,7 +10,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING
 
 from fluvial.plan.drafts import GraphDraft
-from fluvial.stream_apps.views.declare.definitions import View
+from fluvial.stream_apps.views.declare.definitions import OnExpiry, View
 from fluvial.stream_apps.views.declare.renames import resolve_renames
 from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -70,21 +70,23 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
 
     @cache
     def plan(name: str) -> PlannedView:
+        return plan_with_option(name, by_name[name].on_expiry)
+
+    def plan_with_option(name: str, on_expiry: OnExpiry | None) -> PlannedView:
         result_topic = graph.kafka.topic(f"fluvial.{name}")
         with refusing_oversized(by_name[name]):
             resolved = resolver.resolve(by_name[name])
             materialized = [plan(other.name) for other in resolved.upstream if other.name in by_name]
-            return plan_view(resolved.view, resolved.tables, resolved.upstream, result_topic, materialized)
+            view = replace(resolved.view, on_expiry=on_expiry)
+            return plan_view(view, resolved.tables, resolved.upstream, result_topic, materialized)
 
     def add_view(view: View) -> None:
         planned = plan(view.name)
         resolve_renames(view.renames, [column.name for column in planned.columns])  # reports their mistakes
         if any(table.retention_ms for table in planned.tables.values()):
-            from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes  # loads Numba and Kafka's clients
+            from fluvial.stream_apps.views.plan.expiry.choices import choose_plan  # loads Numba and Kafka's clients
 
-            Lifetimes(planned).check()
-            # A retention needs no rebuild, so the view may still run with the steps before version 6.
-            Lifetimes(planned.in_version(4)).check()
+            planned = choose_plan(planned, partial(plan_with_option, view.name))
         graph.notices += [
             f"{view.location}: view {view.name} recomputes a {node.description}; each change reads all rows of that query, "
             f"in one partition (see `fluvial explain {view.name}`)"

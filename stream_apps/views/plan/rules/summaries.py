@@ -15,6 +15,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Accumulate,
     DeltaJoin,
     Exchange,
+    KeptEvents,
     Leaders,
     Map,
     Node,
@@ -103,4 +104,4 @@ def can_be_read_again(node: Node) -> bool:
     """Return whether only an erasure removes rows of a node, and its partition can compute them all from what it stores."""
     if isinstance(node, Map):
         return not node.multiplies and can_be_read_again(node.inputs[0])
-    return isinstance(node, Scan | DeltaJoin) and not node.traits.is_changing
+    return isinstance(node, Scan | KeptEvents | DeltaJoin) and not node.traits.is_changing

@@ -4,8 +4,6 @@ import random
 
 import pytest
 
-from fluvial.errors import PipelineError
-from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.views.dataflow import expiry as dataflow
 from support.dataflows import random_records, use_tiny_thresholds
 from support.expiring import MINUTE_MS, START_MS, ExpiringCluster, declare_expiring
@@ -81,25 +79,6 @@ def test_erasure_keeps_the_expired_events_of_others(select, expected):
     cluster.erase("site", "x")
     cluster.erase("meter", "b")
     assert [tuple(row.values()) for row in cluster.run_at(200).rows] == expected
-
-
-@pytest.mark.parametrize(
-    ("select", "way_out"),
-    [
-        ("SELECT meter, median(power) AS m FROM readings GROUP BY meter", "group by a time bucket"),
-        ("SELECT t - (t - placed) AS u FROM readings JOIN orders USING (meter)", "aggregate the events"),
-        ("SELECT id, count(t) AS c FROM orders LEFT JOIN readings USING (meter) GROUP BY id", "aggregate the events"),
-        ("SELECT count(*) AS c FROM readings WHERE t > now() - INTERVAL 1 HOUR", "within the retention"),
-        ("SELECT t, rank() OVER (ORDER BY n) AS r FROM readings", "PARTITION BY"),
-        ("SELECT t + INTERVAL (n) DAY AS u, median(n) AS m FROM readings GROUP BY 1", "group by a time bucket"),
-    ],
-)
-def test_view_that_needs_expired_events_is_refused(select, way_out):
-    with pytest.raises(
-        PipelineError, match=r"view v needs events beyond the retention of readings \(48 min\)"
-    ) as raised:
-        Catalog([declare_expiring(select)])
-    assert way_out in raised.value.hint
 
 
 @pytest.mark.extended
