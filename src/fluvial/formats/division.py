@@ -7,6 +7,7 @@ from typing import Any
 
 # The *slot* of a routed record is the offset of its pack, followed by so many bits for its index in that.
 SLOT_BITS = 12
+MAX_PACK_RECORDS = 1 << SLOT_BITS
 # The group of a router has this between the workers' group and the task topic.
 ROUTER_INFIX = ".router."
 # A task topic has this between the table's topic and the number of its division, so one prefixed ACL covers all divisions.

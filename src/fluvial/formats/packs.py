@@ -5,31 +5,40 @@ For a stage, it is one event with one offset. Each record in it has a *slot*: th
 
 import io
 import struct
-from collections.abc import Mapping
-from dataclasses import dataclass
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
 import fastavro
 import numpy as np
 
-from fluvial.formats.columnar.records import I64, U8, RecordColumns, RowError, Spans
+from fluvial.errors import CorruptRecordBatchError
+from fluvial.formats.columnar.records import I64, U8, RecordColumns, RowError, Spans, take_records
 from fluvial.formats.columnar.strings import compact_strings
-from fluvial.formats.division import PACK_SCHEMA, SLOT_BITS
+from fluvial.formats.division import MAX_PACK_RECORDS, PACK_SCHEMA, SLOT_BITS
+from fluvial.transport.record_batches import parse, walk
 
-MAX_PACK_RECORDS = 1 << SLOT_BITS
 # The length of the value of a record that no pack can hold.
 TOO_LARGE = -2
+# That of the only entry of a stored pack whose contents are one record batch of the origin. `Pack.decode` lists its records.
+RECORD_BATCH = -3
 # ``lengths`` are those of the key, the value and Kafka's header section. −1 is null.
 ENTRY = np.dtype([("offset", "<i8"), ("timestamp", "<i8"), ("partition", "<i4"), ("lengths", "<i4", 3)])
 KEY, VALUE, HEADERS = range(3)
 _PARSED_SCHEMA = fastavro.parse_schema(PACK_SCHEMA)
+_STORED_FIELDS = [stored["name"] for stored in PACK_SCHEMA["fields"]]
 _FRAME = struct.Struct(">BI")
 _MAX_VARINT_BYTES = 5
 
 
 @dataclass(frozen=True, slots=True)
 class Pack:
-    """All records for one task between two offsets of each partition. See `PACK_SCHEMA`."""
+    """All records for one task between two offsets of each partition. See `PACK_SCHEMA`.
+
+    Attributes:
+        starts: where the keys, values and headers of a decoded pack are in its contents, as int64[3, n]. It is not stored.
+    """
 
     generation: int
     origin_id: str
@@ -38,10 +47,23 @@ class Pack:
     next_offsets: I64
     entries: np.ndarray
     contents: U8
+    starts: I64 = field(default_factory=lambda: np.zeros((3, 0), np.int64))
+
+    @property
+    def is_record_batch(self) -> bool:
+        """Whether its contents are a record batch."""
+        return len(self.entries) == 1 and bool(self.entries["lengths"][0, VALUE] == RECORD_BATCH)
+
+    def end_after_records(self) -> Self:
+        """Return a pack that covers no offsets after those of its records."""
+        ends = walk(self.contents.tobytes()).next_offset if self.is_record_batch else self.entries["offset"] + 1
+        next_offsets = self.first_offsets.copy()
+        np.maximum.at(next_offsets, self.entries["partition"].astype(np.int64), ends)
+        return replace(self, next_offsets=next_offsets)
 
     def encode(self, schema_id: int) -> bytes:
         """Return the value of its record."""
-        fields = {name: getattr(self, name) for name in self.__slots__}
+        fields = {name: getattr(self, name) for name in _STORED_FIELDS}
         fields |= {name: array.tobytes() for name, array in fields.items() if isinstance(array, np.ndarray)}
         stream = io.BytesIO()
         stream.write(_FRAME.pack(0, schema_id))
@@ -57,25 +79,40 @@ class Pack:
             fields: Any = fastavro.schemaless_reader(stream, _PARSED_SCHEMA, None)
             types: dict[str, Any] = {"first_offsets": "<i8", "next_offsets": "<i8", "entries": ENTRY, "contents": "u1"}
             pack = cls(**fields | {name: np.frombuffer(fields[name], kind) for name, kind in types.items()})
-            pack._check_bounds()
+            pack._check_partitions()
+            return pack._open_record_batch(fields["contents"]) if pack.is_record_batch else pack._locate_records()
         except (EOFError, IndexError, OverflowError) as error:
             raise ValueError("it is incomplete") from error
-        return pack
+        except CorruptRecordBatchError as error:
+            raise ValueError(error.message) from error
 
-    def _check_bounds(self) -> None:
-        """Compiled code reads the contents without checks."""
+    def _check_partitions(self) -> None:
         partitions = self.entries["partition"]
-        lengths = _list_lengths(self.entries)
         if len(self.first_offsets) != len(self.next_offsets) or len(partitions) > MAX_PACK_RECORDS:
             raise ValueError("its sizes are invalid")
         if ((partitions < 0) | (partitions >= len(self.next_offsets))).any():
             raise ValueError("a partition is invalid")
+
+    def _locate_records(self) -> Self:
+        """Compiled code reads the contents without checks."""
+        lengths = _list_lengths(self.entries)
         if np.maximum(lengths, 0).sum() != len(self.contents):
             raise ValueError("its lengths do not match its contents")
+        starts = _find_starts(lengths)
         if lengths[HEADERS].any():
-            header_lengths = measure_headers(self.contents, _find_starts(lengths)[HEADERS])
+            header_lengths = measure_headers(self.contents, starts[HEADERS])
             if not np.array_equal(header_lengths, lengths[HEADERS]):
                 raise ValueError("its headers are invalid")
+        return replace(self, starts=starts)
+
+    def _open_record_batch(self, content: bytes) -> Self:
+        partition = int(self.entries["partition"][0])
+        headers = walk(content)
+        if len(headers) != 1 or headers.records[0] > MAX_PACK_RECORDS:
+            raise ValueError("its record batch is invalid")
+        records = parse("its origin", partition, 0, content, headers, np.zeros(1, np.int64), 0)
+        starts = np.stack([records.key.start, records.value.start, records.header_start])
+        return replace(self, entries=_list_entries(records, partition), contents=records.value.buffer, starts=starts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +150,7 @@ def open_packs(records: RecordColumns, origin_topic: str) -> tuple[PackedRecords
     slots = [(offset << SLOT_BITS) + np.arange(len(pack.entries)) for offset, pack in packs.items()]
     lengths = _list_lengths(entries)
     np.maximum(lengths, -1, out=lengths)
-    starts = _find_starts(lengths)
+    starts = _join_starts(list(packs.values()))
     unpacked = RecordColumns(
         topic=origin_topic,
         partition=records.partition,
@@ -127,24 +164,46 @@ def open_packs(records: RecordColumns, origin_topic: str) -> tuple[PackedRecords
     return PackedRecords(packs, unpacked, entries), errors
 
 
-def copy_records(records: RecordColumns, partitions: I64, max_bytes: int) -> tuple[np.ndarray, U8, I64]:
+def _join_starts(packs: Sequence[Pack]) -> I64:
+    """Return `Pack.starts` in the concatenated contents."""
+    shifts = np.cumsum([0, *(len(pack.contents) for pack in packs)]).tolist()
+    parts = (np.where(pack.starts < 0, -1, pack.starts + shift) for pack, shift in zip(packs, shifts, strict=False))
+    return np.concatenate([np.zeros((3, 0), np.int64), *parts], axis=1)
+
+
+def compact_records(records: RecordColumns, rows: I64) -> RecordColumns:
+    """Return a copy of some records, in a buffer without any other bytes."""
+    selected = take_records(records, rows)
+    entries, contents, _ = copy_records(selected, records.partition, sys.maxsize)
+    lengths = _list_lengths(entries)
+    starts = _find_starts(lengths)
+    keys = Spans(contents, starts[KEY], lengths[KEY])
+    values = Spans(contents, starts[VALUE], lengths[VALUE])
+    return replace(selected, key=keys, value=values, header_start=starts[HEADERS])
+
+
+def copy_records(records: RecordColumns, partitions: I64 | int, max_bytes: int) -> tuple[np.ndarray, U8, I64]:
     """Return the entries and contents of records, and the n + 1 bounds of these contents. Larger ones become `TOO_LARGE`."""
-    buffer = records.value.buffer
-    starts = np.column_stack([records.key.start, records.value.start, records.header_start.clip(min=0)])
-    header_lengths = measure_headers(buffer, records.header_start)
-    lengths = np.column_stack([records.key.length, records.value.length, header_lengths])
-    sizes = records.key.length.clip(min=0) + records.value.length.clip(min=0) + header_lengths
+    entries = _list_entries(records, partitions)
+    lengths = entries["lengths"]
+    sizes = records.key.length.clip(min=0) + records.value.length.clip(min=0) + lengths[:, HEADERS]
     oversized_rows = np.flatnonzero(sizes > max_bytes)
     lengths[oversized_rows] = (-1, TOO_LARGE, 0)
     sizes[oversized_rows] = 0
+    starts = np.column_stack([records.key.start, records.value.start, records.header_start.clip(min=0)])
+    parts = Spans(records.value.buffer, starts.ravel(), lengths.astype(np.int64).ravel())
+    return entries, compact_strings(parts).buffer, np.append(0, np.cumsum(sizes))
+
+
+def _list_entries(records: RecordColumns, partitions: I64 | int) -> np.ndarray:
     entries = np.empty(len(records), ENTRY)
     entries["offset"] = records.offset
     entries["timestamp"] = records.timestamp
     entries["partition"] = partitions
-    for part in (KEY, VALUE, HEADERS):
-        entries["lengths"][:, part] = lengths[:, part]
-    contents = compact_strings(Spans(buffer, starts.ravel(), lengths.ravel())).buffer
-    return entries, contents, np.append(0, np.cumsum(sizes))
+    entries["lengths"][:, KEY] = records.key.length
+    entries["lengths"][:, VALUE] = records.value.length
+    entries["lengths"][:, HEADERS] = measure_headers(records.value.buffer, records.header_start)
+    return entries
 
 
 def measure_headers(buffer: U8, starts: I64) -> I64:
@@ -185,9 +244,9 @@ def _list_lengths(entries: np.ndarray) -> I64:
     return np.ascontiguousarray(entries["lengths"].T, np.int64)
 
 
-def _find_starts(lengths: I64) -> tuple[I64, I64, I64]:
-    """Return where keys, values and headers start. Absent headers start at −1."""
+def _find_starts(lengths: I64) -> I64:
+    """Return where adjacent keys, values and headers start, as int64[3, n]. Absent headers start at −1."""
     sizes = np.maximum(lengths, 0)
     header_starts = np.cumsum(sizes.sum(axis=0)) - sizes[HEADERS]
     value_starts = header_starts - sizes[VALUE]
-    return value_starts - sizes[KEY], value_starts, np.where(sizes[HEADERS] > 0, header_starts, -1)
+    return np.stack([value_starts - sizes[KEY], value_starts, np.where(sizes[HEADERS] > 0, header_starts, -1)])

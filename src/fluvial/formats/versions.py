@@ -73,7 +73,7 @@ FEED_CURSOR = StoredFormat("feed cursor", 1)
 MARK = StoredFormat("mark", 3)
 ALERT_CORRECTION = StoredFormat("alert correction", 1, "version")
 SHUFFLE_MESSAGE = StoredFormat("shuffle message", 2)
-PACK = StoredFormat("pack", 1)
+PACK = StoredFormat("pack", 2)
 RESULT_RECORD = StoredFormat("result record", 1)
 COMMIT_METADATA = StoredFormat("commit metadata", 1)
 

@@ -22,6 +22,7 @@ from aiokafka.errors import KafkaConnectionError
 
 from fluvial.diagnostics.logs import KAFKA_CLIENT
 from fluvial.errors import FluvialError, SettingsError, TransportError
+from fluvial.formats.division import MAX_PACK_RECORDS
 from fluvial.settings import KafkaSettings, RegistrySettings
 from fluvial.tls import client_tls
 
@@ -244,6 +245,7 @@ def librdkafka_producer_config(kafka: KafkaSettings) -> dict[str, Any]:
         "compression.type": kafka.compression,
         "message.max.bytes": kafka.max_request_bytes,
         "batch.size": BATCH_BYTES,
+        "batch.num.messages": MAX_PACK_RECORDS,  # so that routers can forward whole batches
         "socket.timeout.ms": timeout_ms,
         "socket.connection.setup.timeout.ms": timeout_ms,
         # A broker gives up waiting for replicas before the producer gives up the broker.

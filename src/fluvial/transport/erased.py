@@ -12,13 +12,13 @@ import secrets
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Literal
 
 import numpy as np
 
-from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
+from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans, take_records
 from fluvial.formats.versions import ERASURE_ENTRY, FORMAT_FIELD
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.results.layout import EXACT
@@ -356,16 +356,7 @@ def without_erased(records: RecordColumns, erased: ErasedOffsets) -> RecordColum
 
 def select_records(records: RecordColumns, rows: I64) -> RecordColumns:
     """Return some of the records."""
-    if len(rows) == len(records):
-        return records
-    return replace(
-        records,
-        offset=records.offset[rows],
-        timestamp=records.timestamp[rows],
-        key=records.key.take(rows),
-        value=records.value.take(rows),
-        header_start=records.header_start[rows],
-    )
+    return records if len(rows) == len(records) else take_records(records, rows)
 
 
 def _packed(offsets: I64) -> str:

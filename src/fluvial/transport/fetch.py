@@ -20,10 +20,20 @@ from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.structs import ConsumerRecord, TopicPartition
 
 from fluvial.formats.columnar.records import I64, Mask, RecordColumns
-from fluvial.transport.record_batches import parse, readable, walk
+from fluvial.transport.record_batches import BatchHeaders, parse, readable, walk
 
 # The most that one system call reads from a broker's connection.
 RECEIVE_BYTES = 2 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedBatch:
+    """A record batch of ``count`` committed records, as the broker has sent it."""
+
+    content: memoryview
+    first_offset: int
+    next_offset: int
+    count: int
 
 
 class FetchedBatch:
@@ -43,6 +53,7 @@ class FetchedBatch:
         "_log_append_time",
         "first_offset",
         "held",
+        "list_encoded_batches",
         "log_end",
         "next_offset",
         "partition",
@@ -72,6 +83,8 @@ class FetchedBatch:
         self._columns = columns
         self._log_append_time = log_append_time
         self._acknowledge: Callable[[], None] | None = None
+        # Only batches that come straight from a broker have any. The first may begin before ``first_offset``.
+        self.list_encoded_batches: Callable[[], list[EncodedBatch]] = list
 
     def columns(self) -> RecordColumns:
         """Verify, decompress and parse the records. Run it in a thread; it releases the GIL.
@@ -250,8 +263,16 @@ class BatchRecords:
             return np.asarray(headers.log_append_time[within], np.bool_)
 
         batch = FetchedBatch(tp.topic, tp.partition, first, after, len(raw), columns, log_append_time, self._log_end)
+        batch.list_encoded_batches = partial(_list_encoded_batches, raw, headers, chosen)
         timestamp = int(headers.max_timestamp[-1])
         return ConsumerRecord(tp.topic, tp.partition, after - 1, timestamp, 0, None, batch, None, -1, len(raw), ())
+
+
+def _list_encoded_batches(raw: bytes, headers: BatchHeaders, chosen: I64) -> list[EncodedBatch]:
+    columns = (headers.start, headers.end, headers.base_offset, headers.next_offset, headers.records)
+    rows = zip(*(column[chosen].tolist() for column in columns), strict=True)
+    view = memoryview(raw)
+    return [EncodedBatch(view[start:end], first, after, count) for start, end, first, after, count in rows]
 
 
 def compile_kernels() -> None:

@@ -33,7 +33,7 @@ class TaskChooser:
     """Divides the keys of one table, whose records have an Avro schema, among some tasks."""
 
     def __init__(self, table: SqlTable, schema: Mapping[str, Any], tasks: int) -> None:
-        self._tasks = tasks
+        self.tasks = tasks
         names = list_record_key_columns(table)
         by_name = {column.name: column for column in table.columns}
         if SQL_TABLE in schema:
@@ -55,7 +55,7 @@ class TaskChooser:
         Raises:
             RegistryUnavailableError: a writer's schema is not known yet.
         """
-        if self._tasks == 1 or not self._names or not len(records):
+        if self.tasks == 1 or not self._names or not len(records):
             return np.zeros(len(records), np.int64)
         if self._decoder is None:
             self._decoder = Decoder(self._schema, _FormerNames(schemas, self._names))
@@ -68,19 +68,19 @@ class TaskChooser:
                 columns[column.name] = doubles(values.values.astype(np.float32), values.valid)
         tasks = self._hash(columns)
         if not events.ok.all():
-            tasks[~events.ok] = partition_for(records.key.take(~events.ok), self._tasks).clip(min=0)
+            tasks[~events.ok] = partition_for(records.key.take(~events.ok), self.tasks).clip(min=0)
         return tasks
 
     def for_rows(self, rows: pa.Table) -> I64:
         """Return the tasks of stored rows. They need only the columns of the record key."""
-        if self._tasks == 1 or not self._names or not len(rows):
+        if self.tasks == 1 or not self._names or not len(rows):
             return np.zeros(len(rows), np.int64)
         columns = {column.name: _as_decoded(as_array(rows[column.name]), column) for column in self._columns}
         return self._hash(self._rules.split_time(columns) if self._rules else columns)
 
     def _hash(self, columns: Mapping[str, Column]) -> I64:
         keys = self._rules.record_keys(columns) if self._rules else record_keys(columns, self._names)
-        return partition_for(keys, self._tasks)
+        return partition_for(keys, self.tasks)
 
 
 @dataclass(frozen=True, slots=True)

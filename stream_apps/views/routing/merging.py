@@ -10,6 +10,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import numpy as np
 
@@ -20,22 +21,30 @@ from fluvial.transport.truncations import find_truncations
 # About so many records leave at once.
 ROUND_RECORDS = 100_000
 BUFFER_BYTES = 8 << 20
+# In ``batch_tasks``, for a record that is no stand-in.
+SINGLE_RECORD = -1
 
 
 @dataclass(frozen=True, slots=True)
 class Merged:
-    """Records of several partitions in their common order, and the offsets before which all records have now left."""
+    """Records of several partitions in their common order, and the offsets before which all records have now left.
+
+    Attributes:
+        batch_tasks: the task of each stand-in among the records; see `whole_batches`.
+    """
 
     records: RecordColumns
     partitions: I64
+    batch_tasks: I64
     next_offsets: I64
 
 
 @dataclass(slots=True)
 class _Piece:
-    """The rows ``begin`` to ``end`` of a batch. ``times`` ascend, and are for the whole batch."""
+    """The rows ``begin`` to ``end`` of a batch. ``times`` ascend. They and ``batch_tasks`` are for the whole batch."""
 
     records: RecordColumns
+    batch_tasks: I64
     times: I64
     begin: int
     end: int
@@ -46,6 +55,10 @@ class _Piece:
     @property
     def size_bytes(self) -> float:
         return self.records.value.buffer.nbytes * (self.end - self.begin) / len(self.records)
+
+    @property
+    def offset_count(self) -> int:
+        return int(self.records.offset[self.end - 1] + 1 - self.records.offset[self.begin])
 
 
 @dataclass(slots=True)
@@ -97,7 +110,7 @@ class Merge:
     def count_backlog(self) -> int:
         """Return `count_unfetched`, plus the records that it holds although they need no newer ends."""
         pieces = (piece for queue in self._queues for piece in queue.pieces)
-        return self.count_unfetched() + sum(piece.end - piece.begin for piece in pieces if piece.is_confirmed)
+        return self.count_unfetched() + sum(piece.offset_count for piece in pieces if piece.is_confirmed)
 
     def count_unfetched(self) -> int:
         """Return how many offsets it lacks before the ends."""
@@ -120,19 +133,22 @@ class Merge:
             for piece in queue.pieces:
                 piece.is_confirmed = True
 
-    def add(self, records: RecordColumns) -> None:
-        """Take the next batch of a partition."""
+    def add(self, records: RecordColumns, batch_tasks: I64 | None = None) -> None:
+        """Take the next batch of a partition. With stand-ins, it needs its `Merged.batch_tasks`."""
         self._add_partitions(records.partition + 1)
         queue = self._queues[records.partition]
         begin = int(records.offset.searchsorted(queue.fetched_offset))
         queue.fetched_offset = max(queue.fetched_offset, records.next_offset)
         # No record has arrived after its successor. One that says so would hold back its partition.
         times = np.minimum.accumulate(records.timestamp[::-1])[::-1]
+        if batch_tasks is None:
+            batch_tasks = np.broadcast_to(SINGLE_RECORD, len(records))
+        cut_piece = partial(_Piece, records, batch_tasks, times)
         pieces = []
         for row in (begin + np.flatnonzero(find_truncations(records.key[begin:]))).tolist():
-            pieces += [_Piece(records, times, begin, row), _Piece(records, times, row, row + 1, is_truncation=True)]
+            pieces += [cut_piece(begin, row), cut_piece(row, row + 1, is_truncation=True)]
             begin = row + 1
-        pieces.append(_Piece(records, times, begin, len(records)))
+        pieces.append(cut_piece(begin, len(records)))
         for earlier in queue.pieces if len(times) else ():
             earlier.times = np.minimum(earlier.times, times[0])
         queue.pieces.extend(piece for piece in pieces if piece.begin < piece.end)
@@ -175,24 +191,25 @@ class Merge:
 
     def _merge(self, pieces: Sequence[_Piece]) -> Merged:
         if not pieces:
-            return Merged(columns_of(self._topic, 0, (), 0), np.zeros(0, np.int64), self.next_offsets)
+            no_rows = np.zeros(0, np.int64)
+            return Merged(columns_of(self._topic, 0, (), 0), no_rows, no_rows, self.next_offsets)
         order = np.argsort(np.concatenate([piece.times[piece.begin : piece.end] for piece in pieces]), kind="stable")
         counts = [piece.end - piece.begin for piece in pieces]
         buffers = [piece.records.value.buffer for piece in pieces]
         buffer = np.concatenate(buffers)
         shifts = np.repeat(np.cumsum([0, *map(len, buffers[:-1])]), counts)[order]
         columns = (np.concatenate(parts)[order] for parts in zip(*map(_list_columns, pieces), strict=True))
-        offsets, timestamps, key_starts, key_lengths, value_starts, value_lengths, header_starts = columns
+        offsets, timestamps, key_starts, key_lengths, value_starts, value_lengths, header_starts, batch_tasks = columns
         keys = Spans(buffer, key_starts + shifts, key_lengths)
         values = Spans(buffer, value_starts + shifts, value_lengths)
         header_starts = np.where(header_starts < 0, -1, header_starts + shifts)
         records = RecordColumns(self._topic, 0, offsets, timestamps, keys, values, header_starts, 0)
         partitions = np.repeat([piece.records.partition for piece in pieces], counts)[order]
-        return Merged(records, partitions, self.next_offsets)
+        return Merged(records, partitions, batch_tasks, self.next_offsets)
 
 
 def _list_columns(piece: _Piece) -> list[I64]:
     records = piece.records
     spans = (records.key.start, records.key.length, records.value.start, records.value.length)
-    columns = (records.offset, records.timestamp, *spans, records.header_start)
+    columns = (records.offset, records.timestamp, *spans, records.header_start, piece.batch_tasks)
     return [column[piece.begin : piece.end] for column in columns]

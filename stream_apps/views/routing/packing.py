@@ -1,19 +1,21 @@
 """Turns the records of a table's topic into packs for its tasks. It needs no Kafka."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
 
 from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.columnar.records import I64, RecordColumns
-from fluvial.formats.division import MAX_PACK_BYTES
-from fluvial.formats.packs import MAX_PACK_RECORDS, Pack, copy_records
+from fluvial.formats.columnar.records import I64, RecordColumns, take_records
+from fluvial.formats.division import MAX_PACK_BYTES, MAX_PACK_RECORDS
+from fluvial.formats.packs import RECORD_BATCH, VALUE, Pack, copy_records
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.routing.keys import TaskChooser
-from fluvial.stream_apps.views.routing.merging import Merge, Merged
+from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD, Merge, Merged
+from fluvial.stream_apps.views.routing.whole_batches import replace_whole_batches
+from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.format_header import FORMAT_HEADER
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import TICK_HEADER, null_value_longs
 from fluvial.transport.truncations import find_truncations
@@ -22,6 +24,9 @@ from fluvial.transport.truncations import find_truncations
 CONTENT_BYTES = 512 << 10
 # What a pack and Kafka add to a single record, apart from the offsets.
 _OVERHEAD_BYTES = 1_024
+# For each partition.
+_OFFSET_BYTES = 16
+_BATCH_HEADERS = ((FORMAT_HEADER, b"2"),)
 
 
 class Packer:
@@ -63,71 +68,82 @@ class Packer:
             packs += self.pack_merged(merge.take())
         return packs
 
+    def parse(self, batch: FetchedBatch) -> tuple[RecordColumns, I64 | None]:
+        """Return what `replace_whole_batches` does for a fetch, and raise like it."""
+        # The other half leaves room for the offsets of partitions that are added before it is packed.
+        max_bytes = self._count_free_bytes(len(self.next_offsets)) // 2
+        encoded_batches = [one for one in batch.list_encoded_batches() if len(one.content) <= max_bytes]
+        return replace_whole_batches(batch.columns(), encoded_batches, self._chooser, self._schemas)
+
     def pack_merged(self, merged: Merged, unrouted: int = 0) -> list[ProducerRecord]:
         """Return at least one pack for each task. Ticks and marks are left out.
 
         Raises:
             RegistryUnavailableError: a writer's schema is not known yet.
         """
-        rows, task_bounds = self._sort_by_task(merged.records)
-        max_bytes = self.max_pack_bytes - _OVERHEAD_BYTES - 2 * merged.next_offsets.nbytes
-        records = (
-            merged.records if self._tasks == 1 and len(rows) == len(merged.records) else _take(merged.records, rows)
-        )
+        rows, task_bounds = self._sort_by_task(merged)
+        is_sorted = self._tasks == 1 and len(rows) == len(merged.records)
+        records = merged.records if is_sorted else take_records(merged.records, rows)
+        max_bytes = self._count_free_bytes(len(merged.next_offsets))
         entries, contents, bounds = copy_records(records, merged.partitions[rows], max_bytes)
+        stand_ins = np.flatnonzero(merged.batch_tasks[rows] != SINGLE_RECORD)
+        entries["lengths"][stand_ins, VALUE] = RECORD_BATCH
         start_offsets = np.zeros_like(merged.next_offsets)
         start_offsets[: len(self.next_offsets)] = self.next_offsets
         packs = []
         for task, (task_begin, task_end) in enumerate(pairwise(task_bounds.tolist())):
             first_offsets = start_offsets
-            for begin, end in _cut_packs(bounds, task_begin, task_end):
-                own_entries = entries[begin:end]
-                next_offsets = merged.next_offsets if end == task_end else _advance(first_offsets, own_entries)
-                own_contents = contents[bounds[begin] : bounds[end]]
+            for begin, end in _cut_packs(bounds, stand_ins, task_begin, task_end):
                 pack = Pack(
-                    self._generation, self.origin_id, unrouted, first_offsets, next_offsets, own_entries, own_contents
+                    self._generation,
+                    self.origin_id,
+                    unrouted,
+                    first_offsets,
+                    merged.next_offsets,
+                    entries[begin:end],
+                    contents[bounds[begin] : bounds[end]],
                 )
-                packs.append(ProducerRecord(None, pack.encode(self.schema_id), partition=task))
-                first_offsets = next_offsets
+                if end < task_end:
+                    pack = pack.end_after_records()
+                headers = _BATCH_HEADERS if pack.is_record_batch else ()
+                packs.append(ProducerRecord(None, pack.encode(self.schema_id), headers, task))
+                first_offsets = pack.next_offsets
         self.next_offsets = merged.next_offsets
         return packs
 
-    def _sort_by_task(self, records: RecordColumns) -> tuple[I64, I64]:
+    def _count_free_bytes(self, partitions: int) -> int:
+        """Return the most contents of a pack."""
+        return self.max_pack_bytes - _OVERHEAD_BYTES - _OFFSET_BYTES * partitions
+
+    def _sort_by_task(self, merged: Merged) -> tuple[I64, I64]:
         """Return the rows to pack, and the bounds of each task among them."""
+        records = merged.records
         rows = np.flatnonzero(~null_value_longs(records, TICK_HEADER).valid)
         if self._table.has_change_data and len(rows) and find_truncations(records.key[:1])[0]:
             # `Merge` returns the copies of a truncation alone.
             return np.tile(rows, self._tasks), len(rows) * np.arange(self._tasks + 1)
         if self._tasks == 1 or not len(rows):
             return rows, np.array([0, *[len(rows)] * self._tasks])
-        tasks = self._chooser.for_records(records, self._schemas)[rows].astype(np.int16)  # for a radix sort
+        tasks = self._choose_tasks(merged)[rows].astype(np.int16)  # for a radix sort
         order = np.argsort(tasks, kind="stable")
         return rows[order], tasks[order].searchsorted(np.arange(self._tasks + 1))
 
-
-def _take(records: RecordColumns, rows: I64) -> RecordColumns:
-    return replace(
-        records,
-        offset=records.offset[rows],
-        timestamp=records.timestamp[rows],
-        key=records.key.take(rows),
-        value=records.value.take(rows),
-        header_start=records.header_start[rows],
-    )
+    def _choose_tasks(self, merged: Merged) -> I64:
+        single_rows = np.flatnonzero(merged.batch_tasks == SINGLE_RECORD)
+        if len(single_rows) == len(merged.records):
+            return self._chooser.for_records(merged.records, self._schemas)
+        tasks = merged.batch_tasks.copy()
+        tasks[single_rows] = self._chooser.for_records(take_records(merged.records, single_rows), self._schemas)
+        return tasks
 
 
-def _cut_packs(bounds: I64, begin: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yield at least one range of rows."""
+def _cut_packs(bounds: I64, stand_ins: I64, begin: int, end: int) -> Iterator[tuple[int, int]]:
+    """Yield at least one range of rows. A stand-in has one of its own."""
     while True:
         fitting_end = int(bounds.searchsorted(bounds[begin] + CONTENT_BYTES, side="right")) - 1
-        cut = min(max(fitting_end, begin + 1), begin + MAX_PACK_RECORDS, end)
+        next_stand_in = int(stand_ins[stand_ins.searchsorted(begin) :].min(initial=end))
+        cut = min(max(min(fitting_end, next_stand_in), begin + 1), begin + MAX_PACK_RECORDS, end)
         yield begin, cut
         if cut == end:
             return
         begin = cut
-
-
-def _advance(offsets: I64, entries: np.ndarray) -> I64:
-    next_offsets = offsets.copy()
-    np.maximum.at(next_offsets, entries["partition"].astype(np.int64), entries["offset"] + 1)
-    return next_offsets

@@ -5,9 +5,10 @@ import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 
 from fluvial.errors import TransportError
-from fluvial.formats.columnar.records import RecordColumns, before_offset
+from fluvial.formats.columnar.records import I64, RecordColumns, before_offset
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.routing.merging import Merge, Merged
+from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.reading import POLL_SECONDS, SILENCE_SECONDS, LogReader
 
 # Of all partitions together, before decompression.
@@ -19,7 +20,11 @@ FETCH_WAIT_MS = 500
 
 
 class MergeReader:
-    """Fills a merge from Kafka, while its ``log`` is open. ``prepare`` gets each batch first. Methods raise like `LogReader`."""
+    """Fills a merge from Kafka, while its ``log`` is open. Methods raise like `LogReader`.
+
+    Attributes:
+        parse: returns the arguments of `Merge.add` for a large fetch, in another thread. ``prepare`` then gets the records.
+    """
 
     def __init__(
         self,
@@ -31,6 +36,7 @@ class MergeReader:
         self._topic = topic
         self._prepare = prepare
         self._assigned_count = 0
+        self.parse: Callable[[FetchedBatch], tuple[RecordColumns, I64 | None]] = _parse_records
         self.merge = Merge(topic, first_offsets)
         partition_bytes = max(FETCH_BYTES // max(len(first_offsets), 2), MIN_PARTITION_BYTES)
         self.log = LogReader(kafka, {topic}, partition_bytes=partition_bytes, wait_ms=FETCH_WAIT_MS)
@@ -46,11 +52,11 @@ class MergeReader:
             return False
         # A broker would hold a request for idle partitions, and the next one would wait behind it.
         self.log.select([])
-        parsed: Iterable[RecordColumns] = (batch.columns() for batch in batches)
+        parsed: Iterable[tuple[RecordColumns, I64 | None]] = map(_parse_records, batches)
         if sum(batch.size_bytes for batch in batches) > SMALL_FETCH_BYTES:
-            parsed = await asyncio.to_thread(list, parsed)
-        for records in parsed:
-            self.merge.add(self._prepare(records))
+            parsed = await asyncio.to_thread(list, map(self.parse, batches))
+        for records, batch_tasks in parsed:
+            self.merge.add(self._prepare(records), batch_tasks)
         return True
 
     async def fill(self) -> None:
@@ -64,6 +70,10 @@ class MergeReader:
                     f"no records of {self._topic}[{partitions[0]}] received for {SILENCE_SECONDS:.0f} s",
                     hint="check Kafka with `fluvial status`, and whether a producer has an open transaction",
                 )
+
+
+def _parse_records(batch: FetchedBatch) -> tuple[RecordColumns, None]:
+    return batch.columns(), None
 
 
 async def read_merged(

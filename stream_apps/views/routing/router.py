@@ -101,6 +101,7 @@ class Router:
         self._packer.next_offsets = first_offsets
         self._note_position()
         reader = MergeReader(self.route.settings.kafka, self._topic, first_offsets.tolist(), self._collect_marks)
+        reader.parse = self._packer.parse
         async with reader.log:
             while True:
                 await self._run_round(reader)

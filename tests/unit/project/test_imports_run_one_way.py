@@ -68,6 +68,7 @@ MEMBERS = {
         "stream_apps.checkpoints.snapshots",
         "stream_apps.operators.batch",
         "stream_apps.operators.flush",
+        "transport.record_batches",
     ),
 }
 PARTS = {name: name for names in LAYERS for name in names}

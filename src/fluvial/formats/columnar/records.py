@@ -213,6 +213,18 @@ def before_offset(records: RecordColumns, end: int) -> RecordColumns:
     )
 
 
+def take_records(records: RecordColumns, rows: I64) -> RecordColumns:
+    """Return the records in some rows, sharing their buffer."""
+    return replace(
+        records,
+        offset=records.offset[rows],
+        timestamp=records.timestamp[rows],
+        key=records.key.take(rows),
+        value=records.value.take(rows),
+        header_start=records.header_start[rows],
+    )
+
+
 def take_columns(columns: Mapping[str, Column], rows: I64) -> dict[str, Column]:
     """Return the given rows of all columns; see `take`."""
     return {name: take(column, rows) for name, column in columns.items()}

@@ -2,106 +2,29 @@
 
 import random
 from contextlib import nullcontext, suppress
-from functools import cache
 
 import numpy as np
 import pytest
 
-from fluvial.declare.declaration import Declaration
 from fluvial.errors import DeadLetterLimitError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.schema import StaticSchemas
-from fluvial.formats.division import Division
 from fluvial.formats.packs import Pack
 from fluvial.operations.snapshots import tails
-from fluvial.plan.graph import Catalog
-from fluvial.settings import Settings, WorkerSettings
+from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.messages.forwarded_marks import read_forwarded_marks, via_router
 from fluvial.stream_apps.views.messages.marks import mark_record
 from fluvial.stream_apps.views.plan.nodes import ID
 from fluvial.stream_apps.views.routing import packing
 from fluvial.stream_apps.views.routing.keys import TaskChooser
-from fluvial.stream_apps.views.routing.merging import Merged
-from fluvial.stream_apps.views.routing.packing import Packer
+from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD, Merged
 from fluvial.stream_apps.views.runtime.schedule import RECORD_OVERHEAD_BYTES
-from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.testing.inputs import encode_rows
 from fluvial.testing.memory import Deployment
-from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.partitioner import partition_for
-
-NOW_MS = 1_800_000_000_000
-DAY_MS = 86_400_000
-EVENTS = """
-CREATE TABLE t (k VARCHAR NOT NULL, n INTEGER) WITH (key = 'k');
-CREATE MATERIALIZED VIEW v AS SELECT k, count(*) AS events FROM t GROUP BY k;
-"""
-
-
-@cache
-def declare(sql: str, tasks: int) -> Catalog:
-    declarations = [DECLARATION] if "iot_" in sql else []
-    return Catalog([*declarations, Declaration.from_sql(sql)]).with_division(Division(1, tasks))
-
-
-class Tasks:
-    """The stages of a table, with their logs and dead letters."""
-
-    def __init__(self, sql=EVENTS, tasks=3, erased=None, name="t"):
-        catalog = declare(sql, tasks)
-        self.table = catalog.tables[name]
-        self.schema = catalog.schema_of(self.table.topic)
-        self.schemas = StaticSchemas({1: self.schema})
-        topic = self.table.task_topic
-        self.factory = StageFactory(
-            WorkerSettings(dead_letter_run=20),
-            catalog.plans(),
-            {topic: Decoder(self.schema, self.schemas)},
-            {topic: tasks},
-            DeploymentRecord(),
-            skipped_by_views=dict.fromkeys(["table:t", "v"], erased or {}),
-        )
-        self.stages = [self.factory.new_stage(topic, task) for task in range(tasks)]
-        self.logs = [[] for _ in range(tasks)]
-        self.letters = []
-
-    @property
-    def tables(self):
-        return [stage.operators_of(TableOperator)[0].table for stage in self.stages]
-
-    def encode(self, rows, time_ms=NOW_MS):
-        return [PlainRecord(0, time_ms, one.key, one.value) for one in encode_rows(rows, "t", self.schema, 1)]
-
-    def new_packer(self, first_offsets=(), generation=0):
-        return Packer(self.table, self.schema, self.schemas, first_offsets, generation)
-
-    def route(self, *logs):
-        self.deliver(self.new_packer().pack(fetch(log, partition) for partition, log in enumerate(logs)))
-
-    def deliver(self, records, time_ms=NOW_MS):
-        for one in records:
-            stage = self.stages[one.partition]
-            log = self.logs[one.partition]
-            log.append(PlainRecord(len(log), time_ms, one.key, one.value, one.headers))
-            output = stage.process(columns_of(stage.plan.topic, one.partition, log[-1:], len(log)))
-            self.letters += [letter.fields for letter in output.dead + output.failures]
-
-    def read(self, column):
-        return sorted(value for table in self.tables for rows in table.scan() for value in rows[column].to_pylist())
-
-    def count(self, outcome):
-        return sum(stage.ledger()["v"][outcome] for stage in self.stages)
-
-
-def fetch(log, partition=0):
-    return columns_of("t", partition, [one._replace(offset=offset) for offset, one in enumerate(log)], len(log))
+from support.routed_tasks import DAY_MS, NOW_MS, Tasks, declare, fetch
 
 
 @pytest.mark.parametrize("number", range(3))
@@ -245,7 +168,7 @@ def test_failing_expression_is_reported_at_its_pack():
 def test_backlog_before_the_router_is_one_of_its_tasks():
     tasks = Tasks(tasks=1)
     log = tasks.encode([{"k": "a" * 100, "n": n} for n in range(3)])
-    merged = Merged(fetch(log), np.zeros(3, np.int64), np.array([3]))
+    merged = Merged(fetch(log), np.zeros(3, np.int64), np.full(3, SINGLE_RECORD), np.array([3]))
 
     tasks.deliver(tasks.new_packer().pack_merged(merged, unrouted=500))
 
