@@ -39,7 +39,7 @@ MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `
 | `<topic>.source.position` | how far that source is copied; compacted, one partition | none: JSON |
 | `social.deletions` | deleted posts; created by [`fluvial feed`](../feeds.md#deletions) | `fluvial.social.PostDeletion` |
 | `fluvial.feeds.cursors` | positions of feeds; created by `fluvial feed`; compacted, one partition | none: JSON |
-| `TABLE.fluvial-tasks.N` | with `worker.parallelism`: its records in [packs](formats.md#packs), by task | internal |
+| `TABLE.fluvial-tasks.N` | unless its partitions are the tasks: its records in [packs](formats.md#packs), by task | internal |
 | `fluvial.all-views.shuffle` | repartitioned rows. A view of 0.3 uses `fluvial.VIEW.shuffle` until it is rebuilt | internal |
 | `<worker.group>.checkpoints` | state of the workers; compacted | none: binary |
 | `<worker.group>.checkpoints.segments` | the files of tables and views, unless `storage.url` is set; compacted | none: binary |

@@ -6,6 +6,7 @@ It uses the servers of the present settings, and prints µs for each reading of 
 import asyncio
 import sys
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -20,10 +21,11 @@ from fluvial.plan.graph import Catalog
 from fluvial.run.memory import reuse_batch_memory
 from fluvial.settings import Settings, load_settings
 from fluvial.settings.loading import settings_from
-from fluvial.storage.log.bounds import read_logs
+from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.routing.merging import Merged
 from fluvial.stream_apps.views.routing.packing import Packer
-from fluvial.stream_apps.views.routing.reading import read_merged
+from fluvial.stream_apps.views.routing.reading import MergeReader
 from fluvial.transport.admin import admin_client
 from fluvial.transport.publisher import Publisher
 from support.deployment import configured, separate_deployment
@@ -41,6 +43,19 @@ async def publish_readings(settings: Settings, catalog: Catalog, events: int) ->
     await publisher.close()
 
 
+async def read_rounds(settings: Settings, topic: str, log: Log, packer: Packer | None) -> AsyncIterator[Merged]:
+    """Yield the records of a topic; with a packer, also stand-ins for whole batches."""
+    reader = MergeReader(settings.kafka, topic, log.first_offsets, lambda records: records)
+    if packer is not None:
+        reader.parse = packer.parse
+    reader.merge.set_ends(log.end_offsets)
+    async with reader.log:
+        while reader.merge or reader.merge.count_unfetched():
+            await reader.fill()
+            reader.merge.set_ends(log.end_offsets)
+            yield reader.merge.take()
+
+
 async def measure_copy(settings: Settings, catalog: Catalog, registry: Registry, method: str) -> float:
     """Return the CPU µs for each record."""
     table = catalog.tables["readings"]
@@ -48,8 +63,8 @@ async def measure_copy(settings: Settings, catalog: Catalog, registry: Registry,
     packer = Packer(table, catalog.schema_of(table.topic), registry, log.first_offsets)
     async with Publisher(settings.kafka, gapless=True) as publisher:
         started = time.process_time()
-        async for merged in read_merged(settings.kafka, table.topic, log.first_offsets, log.end_offsets):
-            if method == "packs":
+        async for merged in read_rounds(settings, table.topic, log, packer if method == "whole batches" else None):
+            if method in ("packs", "whole batches"):
                 await (await publisher.publish_records(table.task_topic, packer.pack_merged(merged)))
             elif method == "single records":  # even without their origins, and without decoding their keys
                 await (await publisher.publish(table.task_topic, merged.records.key, merged.records.value))
@@ -72,7 +87,7 @@ def main(servers: Settings, partitions: int = 16, events: int = 500_000) -> None
             ensure_topics(admin_client(settings.kafka), [spec for spec in specs if spec.name in names])
         asyncio.run(publish_readings(settings, loaded, events))
         for catalog in catalogs:
-            for method in ("only reading", "packs", "single records"):
+            for method in ("only reading", "whole batches", "packs", "single records"):
                 micros = min(asyncio.run(measure_copy(settings, catalog, registry, method)) for _ in range(3))
                 print(f"{catalog.division.tasks} tasks, {method}: {micros:.2f}")
 

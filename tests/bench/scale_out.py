@@ -79,7 +79,7 @@ class ScaleOut:
 
     def _measure_partitions(self, partitions: int) -> None:
         case = str(partitions)
-        with self._deploy(case, self._events, partitions, tasks=1) as application:
+        with self._deploy(case, self._events, partitions) as application:
             self._backfill(case, application)
             self._measure_delay(case, application)
 

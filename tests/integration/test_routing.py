@@ -1,4 +1,4 @@
-"""A deployment that begins with ``worker.parallelism``, on real servers."""
+"""A deployment that begins with routers, on real servers."""
 
 import asyncio
 import random
@@ -11,10 +11,13 @@ from fluvial import Declaration, Fluvial
 from fluvial.formats.division import Division
 from fluvial.operations.provision.divisions import choose_first_division, settle_division
 from fluvial.settings import Settings
+from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.transport.admin import count_partitions
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.format_header import FORMAT_HEADER
+from fluvial.transport.ranges import read_range
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.rooms import NOON, ROOM_MINUTE, SCHEMA
@@ -73,6 +76,27 @@ def test_first_apply_begins_with_the_parallelism(cluster_settings: Settings, tmp
         assert settle_division(as_partitioned, catalog).division == Division(1, 3)
         other_group = configured(settings, worker={"group": f"{settings.worker.group}-other"})
         assert choose_first_division(other_group, catalog, DeploymentRecord()) == Division(2, 3)
+
+
+@pytest.mark.extended
+def test_many_partitions_begin_with_one_task_and_their_batches_stay_whole(
+    cluster_settings: Settings, tmp_path: Path
+) -> None:
+    rng = random.Random(2)
+    with deployed_views(cluster_settings, tmp_path, SQL, partitions=5) as views:
+        assert read_deployment(views.settings).division == Division(1, 1)
+        publish(views, rng)
+        orders = [
+            {"customer": f"c{number % 30}", "amount": number, "note": f"{rng.random()}"} for number in range(20_000)
+        ]
+        views.publish("orders", orders)
+        views.catch_up()
+        assert views.differences() == {}
+
+        topic = views.settings.kafka.topic("orders.fluvial-tasks.1")
+        [end] = read_logs(views.settings, [topic])[topic].end_offsets
+        packs = [record for _, record in read_range(views.settings.kafka, topic, {0: (0, end)}) if record.value]
+        assert any(FORMAT_HEADER in dict(pack.headers) for pack in packs)
 
 
 @pytest.mark.extended

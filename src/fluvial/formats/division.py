@@ -14,6 +14,8 @@ ROUTER_INFIX = ".router."
 TASK_INFIX = ".fluvial-tasks."
 _TASK_SUFFIX = re.compile(re.escape(TASK_INFIX) + r"[1-9]\d*$")
 MAX_PACK_BYTES = 8 << 20
+# With more, a single worker is seconds behind: a refresh has a fixed cost for each view and task.
+MAX_TASKS_PER_WORKER = 4
 # The records of task topics.
 PACK_SCHEMA: dict[str, Any] = {
     "type": "record",
@@ -29,6 +31,11 @@ PACK_SCHEMA: dict[str, Any] = {
         {"name": "contents", "type": "bytes", "doc": "The key, value and headers of each record."},
     ],
 }
+
+
+def choose_default_tasks(partitions: int, present_tasks: int = 1) -> int:
+    """Return the tasks for new or added partitions, unless ``worker.parallelism`` is set. They must suit a single worker."""
+    return partitions if partitions <= MAX_TASKS_PER_WORKER else present_tasks
 
 
 def read_division_number(topic: str) -> int:

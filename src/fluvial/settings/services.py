@@ -43,7 +43,7 @@ class WorkerSettings(Section):
         ge=1,
         le=1024,
         description="number of tasks among which the keys of tables and views are divided; `fluvial apply` changes it. "
-        "unset: as deployed, which at first is one task for each partition",
+        "unset: as deployed, which at first is one for each of up to four partitions, and otherwise one",
     )
     repair: bool = Field(
         True, description='recompute rows after late events; false: as if all pipelines declared late="drop"'

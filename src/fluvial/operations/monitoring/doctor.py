@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from fluvial.diagnostics.counts import count_of
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
+from fluvial.formats.division import MAX_TASKS_PER_WORKER
 from fluvial.operations.monitoring.servers import SERVER_NAMES, next_step, unreachable
 from fluvial.operations.provision import Finding, SettingDifference
 from fluvial.operations.provision.deployment import declared_migrations
@@ -44,8 +45,6 @@ MAX_LISTED_LENGTH = 60
 MISSING = "missing"
 # How long before their expiry API keys are reported.
 EXPIRY_DAYS = 14
-# Of one table. A few leave room for further workers.
-MAX_TASKS_PER_WORKER = 4
 
 Level = Literal["ok", "note", "warning", "error"]
 

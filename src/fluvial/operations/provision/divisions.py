@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 
-from fluvial.formats.division import Division, read_division_number
+from fluvial.formats.division import Division, choose_default_tasks, read_division_number
 from fluvial.operations.provision.topics import ensure_topics, topic_specs
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
@@ -16,7 +16,7 @@ from fluvial.transport.deployment import DeploymentRecord, deployment_topic, rea
 
 
 def settle_division(settings: Settings, catalog: Catalog) -> Catalog:
-    """Return a catalog with the deployed division. A new deployment first gets the one for ``worker.parallelism``."""
+    """Return a catalog with the deployed division. A new deployment first gets one."""
     if not catalog.tables:
         return catalog
     deployment = read_deployment(settings)
@@ -65,11 +65,10 @@ def _find_lost_division(settings: Settings) -> Division | None:
 
 
 def choose_first_division(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Division:
-    """Return the division for ``worker.parallelism`` if no table has been provisioned yet, and otherwise the recorded one."""
+    """Return the division for the settings and topics if no table has been provisioned yet, and otherwise the recorded one."""
     if catalog.tables and (lost_division := _find_lost_division(settings)):
         return lost_division
-    tasks = settings.worker.parallelism
-    if tasks is None or not catalog.tables or deployment.division.is_routed:
+    if not catalog.tables or deployment.division.is_routed:
         return deployment.division
     admin = KafkaAdmin.connect(settings.kafka)
     catalog = catalog.with_division(Division())
@@ -79,9 +78,12 @@ def choose_first_division(settings: Settings, catalog: Catalog, deployment: Depl
     declared_counts = {
         spec.name: spec.partitions for spec in topic_specs(catalog, settings.kafka, settings.worker.group)
     }
-    counts = declared_counts | existing_counts
+    counts = {(declared_counts | existing_counts)[topic] for topic in topics}
+    parallelism = settings.worker.parallelism
+    tasks = parallelism or choose_default_tasks(max(counts))
+    needs_routers = counts != {tasks} if parallelism else tasks < max(counts)
     # That topic comes with the first table. From then on, a worker may have state, and only a resize is safe.
-    if segments in existing_counts or all(counts[topic] == tasks for topic in topics):
+    if segments in existing_counts or not needs_routers:
         return deployment.division
     if any(stored.place.topic in topics for stored in read_all_checkpoints(settings)):
         return deployment.division

@@ -3,12 +3,13 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+from fluvial.formats.division import choose_default_tasks
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import Change, ChangePlan, PlanOptions
 from fluvial.operations.rebuild.compare import lost_checkpoints
 from fluvial.operations.rebuild.deployed import Deployed, read_deployed
 from fluvial.operations.resize.decision import read_committed_division
-from fluvial.operations.resize.growth import find_growth_time
+from fluvial.operations.resize.growth import count_former_partitions, find_growth_time
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.rebuilds import select_sql_components
@@ -47,7 +48,8 @@ class ResizePlanner:
         has_only_grown = losses and not any(has_lost_records for _, has_lost_records in losses)
         if not has_only_grown or not self._can_move_after_growth():
             return None
-        tasks = self._settings.worker.parallelism or max(self._list_counts())
+        former_tasks = max(count_former_partitions(deployed, topic) for topic in self._topics)
+        tasks = self._settings.worker.parallelism or choose_default_tasks(max(self._list_counts()), former_tasks)
         change = _describe_resize(tuple(reason for reason, _ in losses), tasks)
         return ChangePlan((change,), deployment, tasks=tasks, is_first_step=True)
 
