@@ -47,6 +47,8 @@ class _PartitionIndex:
     entered_names: set[str] = field(default_factory=set)
     next_offset: int = 0
     reads: int = 0
+    # Each worker reads the manifests of all others, so parsing them at each read would grow with the square of the workers.
+    known_manifests: RecordsByKey = field(default_factory=dict)
 
     def add(self, record: StoredRecord) -> None:
         self.next_offset = record.offset + 1
@@ -63,10 +65,14 @@ class _PartitionIndex:
     def require_known_formats(self) -> None:
         """Refuse a partition with any checkpoint of a newer release: it is unknown which records and files that needs."""
         manifest_prefix = MANIFEST.encode()
-        for key, record in self.records.items():
-            if key.rpartition(b"|")[2].startswith(manifest_prefix):
+        manifests = {
+            key: one for key, one in self.records.items() if key.rpartition(b"|")[2].startswith(manifest_prefix)
+        }
+        for key, record in manifests.items():
+            if record != self.known_manifests.get(key):
                 topic, _, remainder = key.decode(errors="replace").partition("|")
                 require_known_manifest(record.value or b"", f"{topic}[{remainder.partition('|')[0]}]")
+        self.known_manifests = manifests
 
 
 class KeyIndex:
