@@ -23,7 +23,7 @@ def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: Depl
         return catalog
     deployment = deployment or read_deployment(settings)
     catalog = catalog.with_division(deployment.division)
-    views = [view for view in catalog.newest.views if any(other.route != view.route for other in view.versions)]
+    views = [view for view in catalog.newest.views if any(other.route != view.route for other in view.deployable_plans)]
     if not views:
         return catalog
     digests = read_recorded_digests(settings, views, deployment)

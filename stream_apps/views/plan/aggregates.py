@@ -4,19 +4,21 @@ SELECT meter, median(power) … GROUP BY meter    Recompute: reads the rows of e
 SELECT site, avg(power) … GROUP BY site         Total in each partition → Exchange by site → Recompute of the partial sums
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of, gather, is_gathered
+from fluvial.stream_apps.views.plan.arguments import compute_arguments
+from fluvial.stream_apps.views.plan.builder import Builder, columns_of, gather, is_gathered
+from fluvial.stream_apps.views.plan.compact.aggregates import compact_aggregation
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Map, Node, Recompute
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     column_of,
     find,
+    is_aggregate,
     print_expression,
     reference,
-    rewrite_children,
     signature,
     substitute,
 )
@@ -55,19 +57,17 @@ def plan_aggregation(
     ``grouping_sets`` has numbers of ``groups``, if there are several sets.
     """
     calls = list({signature(call): call for call in calls}.values())
-    # Arguments are computed beforehand, so that a failing one costs its own row and not the group.
-    arguments = [part for call in calls for part in find(list(call.values()), _can_vary)]
-    node, columns = builder.compute(node, [*groups, *arguments])
-    group_columns = columns[: len(groups)]
-    computed = dict(zip(map(signature, arguments), columns[len(groups) :], strict=True))
-    plain_calls = [rewrite_children(call, lambda part: substitute(part, computed)) for call in calls]
+    node, group_columns, plain_calls = compute_arguments(builder, node, groups, calls)
     sets = [[group_columns[number] for number in numbers] for numbers in grouping_sets] or [group_columns]
     key = tuple(dict.fromkeys(group_columns))
     texts = [print_expression(call) for call in plain_calls]
     results = builder.new_columns([node], texts, f"FROM __input0 {_group_by(sets, ())}")
     # A total cannot be pruned. An aggregate can, and `keep_partial_results` then makes a total of the rest.
     needs_pruning = builder.is_correcting and Fault.UNUSED_COLUMN in builder.faults
-    if len(sets) == 1 and not needs_pruning and all(is_total(builder, call) for call in plain_calls):
+    if builder.is_compacting and (compact := compact_aggregation(builder, node, key, plain_calls)):
+        rows, formulas = compact
+        node = _plan_formulas(builder, rows, group_columns, dict(zip(results, formulas, strict=True)), grouping_sets)
+    elif len(sets) == 1 and not needs_pruning and all(is_total(builder, call) for call in plain_calls):
         node = _plan_totals(builder, node, key, dict(zip(results, plain_calls, strict=True)))
     else:
         node = recompute_groups(builder, node, key, sets, results)
@@ -77,8 +77,19 @@ def plan_aggregation(
     return node, by_signature | dict(zip(map(signature, calls), results, strict=True))
 
 
-def _can_vary(expression: Tree) -> bool:
-    return bool(columns_of(expression)) or calls_function(expression)
+def _plan_formulas(
+    builder: Builder,
+    node: Node,
+    group_columns: Sequence[str],
+    formulas: Mapping[str, Tree],
+    grouping_sets: Sequence[Sequence[int]],
+) -> Node:
+    """Return the groups with a column for each formula, which is an expression of aggregates."""
+    groups = [reference(column) for column in group_columns]
+    node, results = plan_aggregation(builder, node, groups, find(list(formulas.values()), is_aggregate), grouping_sets)
+    computed = {column: print_expression(substitute(formula, results)) for column, formula in formulas.items()}
+    columns = (*dict.fromkeys(group_columns), *computed)
+    return Map(inputs=(node,), columns=columns, traits=node.traits, computed=computed)
 
 
 def _group_by(sets: Sequence[Sequence[str]], added: Sequence[str]) -> str:

@@ -22,6 +22,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Union,
     can_be_scope,
     columns_in,
+    is_enum,
     is_time,
 )
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError, Obstacle
@@ -77,6 +78,8 @@ class Builder:
         faults: those that the view has in the versions before 4.
         is_correcting: whether it avoids them. A first pass only records them; a second one then plans version 4.
         on_expiry: the option of the view whose query it is planning.
+        is_compacting: whether it is making the `compact` plan.
+        identities: for each scan of events, the columns that tell the events of a key apart.
     """
 
     def __init__(self) -> None:
@@ -87,6 +90,8 @@ class Builder:
         self.faults: set[Fault] = set()
         self.is_correcting = False
         self.on_expiry: OnExpiry | None = None
+        self.is_compacting = False
+        self.identities: list[set[str]] = []
 
     def corrects(self, fault: Fault) -> bool:
         """Record that a fault applies to the view, and return whether to avoid it in this plan."""
@@ -99,6 +104,10 @@ class Builder:
         self.types[column] = sql_type
         self.labels[column] = label
         return column
+
+    def can_group_by(self, sql_type: str) -> bool:
+        """Like `can_be_scope`, which released plans depend on. The compact plan also hashes enums."""
+        return can_be_scope(sql_type) or (self.is_compacting and is_enum(sql_type))
 
     def describe(self, inputs: Sequence[Node], query: str) -> tuple[tuple[str, str], ...]:
         """Return the names and types of the columns of a query over some nodes. Raises DuckDB's error if it is invalid."""
@@ -138,6 +147,9 @@ class Builder:
             not_null=not_null,
             is_changing=bool(table.primary_key),
         )
+        if table.identity:
+            names = [name for name in table.identity_columns if name != table.key] or table.identity_columns
+            self.identities.append({columns[name] for name in names})
         fields = {column: name for name, column in columns.items()}
         return Scan(columns=tuple(fields), traits=traits, table=table.name, fields=fields)
 
@@ -189,7 +201,7 @@ class Builder:
 
     def choose_access(self, columns: Iterable[str]) -> Access:
         """Return the access to all rows that agree in some columns. A time among them lets workers skip older files."""
-        scope = tuple(column for column in dict.fromkeys(columns) if can_be_scope(self.types[column]))
+        scope = tuple(column for column in dict.fromkeys(columns) if self.can_group_by(self.types[column]))
         return Access(scope, next((column for column in scope if is_time(self.types[column])), None))
 
 

@@ -3,7 +3,7 @@
 import re
 
 from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of
-from fluvial.stream_apps.views.plan.nodes import Node, can_be_scope, is_number, is_time
+from fluvial.stream_apps.views.plan.nodes import Node, is_number, is_time
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     column_of,
@@ -27,7 +27,7 @@ _NARROW_NUMBER = re.compile(r"TINYINT|SMALLINT|INTEGER|BIGINT|FLOAT|DOUBLE|DECIM
 def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
     """Return whether an expression over the columns of a node is known to succeed, for times of the years 1 to 9999."""
     if column := column_of(expression):
-        return can_be_scope(builder.types[column])
+        return builder.can_group_by(builder.types[column])
     if find(expression, lambda part: is_subquery(part) or part["class"] == "LAMBDA" or function_of(part) == "error"):
         return False
     if calls_function(expression):

@@ -28,7 +28,6 @@ from fluvial.stream_apps.views.plan.nodes import (
     Reach,
     Recompute,
     Traits,
-    can_be_scope,
     is_number,
     is_time,
 )
@@ -207,7 +206,7 @@ def _split_equality(builder: Builder, left: Node, right: Node, condition: Tree) 
             continue
         types = builder.list_types([left, right], pair)
         if types[0] == types[1]:
-            return pair if can_be_scope(types[0]) else None
+            return pair if builder.can_group_by(types[0]) else None
         if all(map(is_number, types)) or all(map(is_time, types)):
             common = builder.describe([], f"SELECT coalesce(NULL::{types[0]}, NULL::{types[1]})")[0][1]
             return [

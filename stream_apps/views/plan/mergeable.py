@@ -15,9 +15,10 @@ from fluvial.stream_apps.views.plan.windows import BY_ID
 
 _DESCENDING_PICKS = ("arg_max", "argmax", "max_by", "arg_max_null")
 _ASCENDING_PICKS = ("arg_min", "argmin", "min_by", "arg_min_null")
-_ORDERED_PICKS = ("first", "arbitrary", "any_value", "last")
-_SAMPLE_VARIANCES = ("variance", "var_samp", "stddev", "stddev_samp")
-_VARIANCES = (*_SAMPLE_VARIANCES, "var_pop", "stddev_pop")
+PICKS_BY_VALUE = (*_DESCENDING_PICKS, *_ASCENDING_PICKS)
+ORDERED_PICKS = ("first", "arbitrary", "any_value", "last")
+SAMPLE_VARIANCES = ("variance", "var_samp", "stddev", "stddev_samp")
+VARIANCES = (*SAMPLE_VARIANCES, "var_pop", "stddev_pop")
 _OF_BOOLEANS = {"bool_and": "{trues} = {count}", "bool_or": "{trues} > 0", "count_if": "{trues}", "countif": "{trues}"}
 # Their sort keys need not have the order of their comparisons.
 _UNSORTABLE = re.compile(r"INTERVAL|VARIANT|TIME WITH")
@@ -36,12 +37,12 @@ def is_mergeable(builder: Builder, call: Tree) -> bool:
     if not all(types) or any(map(_UNSORTABLE.search, types[1:])):
         return False
     if orders:
-        return function in _ORDERED_PICKS
-    if function in _VARIANCES:
+        return function in ORDERED_PICKS
+    if function in VARIANCES:
         return is_number(types[0])
     if function in _OF_BOOLEANS:
         return types == ["BOOLEAN"]
-    return function in (*_DESCENDING_PICKS, *_ASCENDING_PICKS) and len(arguments) == 2
+    return function in PICKS_BY_VALUE and len(arguments) == 2
 
 
 class MergeablePlanner(TotalPlanner):
@@ -59,7 +60,7 @@ class MergeablePlanner(TotalPlanner):
         function = function_of(call)
         condition = print_expression(call["filter"]) if call["filter"] else None
         aggregate = Partial(function, print_expression(arguments_of(call)[0]), condition)
-        if function in _VARIANCES:
+        if function in VARIANCES:
             return self._add_variance(aggregate)
         if function in _OF_BOOLEANS:
             return self._add_boolean(aggregate)
@@ -101,7 +102,7 @@ class MergeablePlanner(TotalPlanner):
             self._squared_deviations[value] = self._add_deviations(centre, count)
         squares = self._squared_deviations[value]
         variance = f"CASE WHEN {count} > 1 THEN {squares} / {count} WHEN {count} = 1 THEN 0 END"
-        if aggregate.function in _SAMPLE_VARIANCES:
+        if aggregate.function in SAMPLE_VARIANCES:
             variance = only_if(f"{count} > 1", f"{squares} / ({count} - 1)")
         return f"sqrt({variance})" if aggregate.function.startswith("stddev") else variance
 
@@ -135,7 +136,7 @@ def _list_required(call: Tree) -> list[str]:
     """Return the columns in which a null makes an aggregate skip its row."""
     function = function_of(call)
     columns = [print_expression(argument) for argument in arguments_of(call)]
-    if function in _ORDERED_PICKS:
+    if function in ORDERED_PICKS:
         return columns if function == "any_value" else []
     return columns[1:] if function.endswith("_null") else columns
 

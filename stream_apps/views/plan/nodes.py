@@ -79,6 +79,11 @@ def is_number(sql_type: str) -> bool:
     return bool(re.fullmatch(r"U?(TINYINT|SMALLINT|INTEGER|BIGINT)|HUGEINT|FLOAT|DOUBLE|DECIMAL\(\d+,\d+\)", sql_type))
 
 
+def is_enum(sql_type: str) -> bool:
+    """Return whether a type is an enum, which Arrow carries as a text."""
+    return sql_type.startswith("ENUM(") and sql_type.endswith(")")
+
+
 def can_be_scope(sql_type: str) -> bool:
     """Return whether equal values of a type have equal hashes. Intervals do not: 30 days equal a month."""
     sql_type = sql_type.removesuffix("[]")

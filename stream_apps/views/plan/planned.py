@@ -96,6 +96,8 @@ class PlannedView:
         alert_columns: of an alert, those of the last node with its key as a text, its time in ms, its value and its bound.
         version: that of the planner which has made ``nodes``; see `fluvial.stream_apps.views.plan.versions`.
         earlier_plans: its ``nodes`` in the earlier versions, by version.
+        compact_nodes: its ``nodes`` in the `compact` plan of version 6, if that is another one.
+        oldest_version: the plans before it do not suit the retention of its tables, so workers do not continue them.
         faults: those of its plans before version 4. Without any, it skips that version.
         declared_layout: the one that its options ask for, if it has any of these.
         former_layout: the one that it has without its ``on_expiry``, which must not replace its table.
@@ -118,6 +120,8 @@ class PlannedView:
     alert_columns: tuple[str, ...] = ()
     version: int = 1
     earlier_plans: Mapping[int, tuple[Node, ...]] = field(default_factory=dict)
+    compact_nodes: tuple[Node, ...] = ()
+    oldest_version: int = 1
     faults: frozenset[Fault] = frozenset()
     declared_layout: ViewLayout | None = None
     former_layout: ViewLayout | None = None
@@ -136,7 +140,18 @@ class PlannedView:
             return (self,)
         *plans, (version, nodes) = self.earlier_plans.items()
         previous = replace(self, version=version, nodes=nodes, earlier_plans=dict(plans))
-        return (*previous.versions, self)
+        return (*replace(previous, compact_nodes=(), oldest_version=1).versions, self)
+
+    @cached_property
+    def compact(self) -> "PlannedView":
+        """Itself with the plan that keeps the fewest events; see `fluvial.stream_apps.views.plan.compact`."""
+        return replace(self, nodes=self.compact_nodes, compact_nodes=()) if self.compact_nodes else self
+
+    @cached_property
+    def deployable_plans(self) -> "tuple[PlannedView, ...]":
+        """Itself with each plan that workers may continue. The preferred ones come last."""
+        earlier = (view for view in self.versions[:-1] if view.version >= self.oldest_version)
+        return (*earlier, *([self.compact] if self.compact_nodes else []), self)
 
     def with_plan(self, version: int, nodes: tuple[Node, ...]) -> "PlannedView":
         """Return itself with the plan of a later version."""
@@ -168,11 +183,11 @@ class PlannedView:
     @property
     def digests(self) -> set[str]:
         """The digests of the states from which workers can continue."""
-        return {digest for version in self.versions for digest in list_stored_forms(version.digest)}
+        return {digest for version in self.deployable_plans for digest in list_stored_forms(version.digest)}
 
     def as_deployed(self, digests: Collection[str]) -> "PlannedView":
         """Return the newest version that has one of some stored digests; itself if none has."""
-        return next((version for version in reversed(self.versions) if any(map(version.matches, digests))), self)
+        return next((plan for plan in reversed(self.deployable_plans) if any(map(plan.matches, digests))), self)
 
     def matches(self, stored_digest: str) -> bool:
         """Return whether a checkpoint or rebuild with a digest is of this version."""

@@ -10,6 +10,8 @@ from fluvial.stream_apps.views.plan.alerts import plan_alert
 from fluvial.stream_apps.views.plan.builder import Builder, exchange
 from fluvial.stream_apps.views.plan.checked_totals import check_totals
 from fluvial.stream_apps.views.plan.clock_checks import check_clock_is_planned
+from fluvial.stream_apps.views.plan.compact.first_rows import keep_first_events
+from fluvial.stream_apps.views.plan.compact.need import count_event_stores, scans_compact_plan
 from fluvial.stream_apps.views.plan.declared_layout import LayoutChooser, resolve_order
 from fluvial.stream_apps.views.plan.expiry.kept_events import keep_events, passes_on_single_events
 from fluvial.stream_apps.views.plan.faults import Fault
@@ -17,7 +19,7 @@ from fluvial.stream_apps.views.plan.from_clause import tables_in
 from fluvial.stream_apps.views.plan.function_calls import parse_view
 from fluvial.stream_apps.views.plan.lossy_types import inline_lossy_columns, is_lossy, loses_values
 from fluvial.stream_apps.views.plan.names import Field, Relation
-from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Scan, is_time
+from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Scan, ViewScan, is_time
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.pruning import prune_columns
@@ -34,7 +36,13 @@ from fluvial.stream_apps.views.plan.syntax import (
 from fluvial.stream_apps.views.plan.time_column import choose_time
 from fluvial.stream_apps.views.plan.top_rows import add_places
 from fluvial.stream_apps.views.plan.traversal import as_tree, count_tree_nodes, list_nodes, rewrite_nodes
-from fluvial.stream_apps.views.plan.versions import add_versions_5_and_6, plan_version_1, plan_version_2, plan_version_3
+from fluvial.stream_apps.views.plan.versions import (
+    add_versions_5_and_6,
+    finish_compact_plan,
+    plan_version_1,
+    plan_version_2,
+    plan_version_3,
+)
 from fluvial.stream_apps.views.plan.view_scans import is_worth_scanning, keeps_types, rename_outputs, scan_view
 from fluvial.stream_apps.views.plan.windows import plan_windows
 from fluvial.stream_apps.views.results.layout import NULL_TYPE
@@ -77,7 +85,34 @@ def plan_view(
     if view.on_expiry == "keep":  # without a `Fold`, the same query would get other time buckets
         without_option = plan_view(replace(view, on_expiry=None), tables, earlier, result_topic)
         planned = replace(planned, former_layout=without_option.layout)
-    return add_versions_5_and_6(replace(planned, faults=frozenset(builder.faults)), materialized)
+    planned = add_versions_5_and_6(replace(planned, faults=frozenset(builder.faults)), materialized)
+    return _add_compact_plan(planner, planned)
+
+
+def _add_compact_plan(planner: QueryPlanner, view: PlannedView) -> PlannedView:
+    """Plan a view of version 6 again, and keep that plan too if it stores fewer events.
+
+    With ``on_expiry``, the option decides about its own events. It may still have to scan the compact plans of other views.
+    """
+    event_stores = 0 if view.declared.on_expiry else count_event_stores(view)
+    if not event_stores and not scans_compact_plan(view):
+        return view
+    builder = planner.builder
+    builder.types = dict(view.types)
+    builder.labels = dict(view.labels)
+    builder.is_correcting = True
+    builder.is_compacting = view.declared.on_expiry is None
+    scanned = {node.view_name: node.view.compact for node in view.nodes if isinstance(node, ViewScan)}
+    try:
+        replanned = _replan(planner, view, scanned)
+    except (NotDivisibleError, PlanTooLargeError):
+        return view
+    if replanned is None:
+        return view
+    nodes = finish_compact_plan(builder, replanned)
+    both = replace(view, compact_nodes=nodes, types=builder.types, labels=builder.labels)
+    is_better = scans_compact_plan(view) or count_event_stores(both.compact) < event_stores
+    return both if is_better and both.compact.topics == view.topics else view
 
 
 def _add_version_4(planner: QueryPlanner, view: PlannedView, scannable: Sequence[PlannedView]) -> PlannedView | None:
@@ -214,6 +249,8 @@ def _replan(planner: QueryPlanner, view: PlannedView, scanned: Mapping[str, Plan
     check_clock_is_planned(view.declared, view.upstream, list_nodes(last))
     former_columns = (*view.outputs, *view.alert_columns, *view.place_columns)
     sources = dict(zip(former_columns, (*result.columns, *alert_columns, *place_columns), strict=True))
+    if builder.is_compacting:
+        last = rewrite_nodes(last, partial(keep_first_events, builder))
     last = plan_version_3(plan_version_2(builder, as_tree(last), set(sources.values()), view.tables))
     if not scanned and SHUFFLE in view.topics and last.traits.place != SHUFFLE:
         last = exchange(last, (ID,))  # the newest plan decides whether the shuffle topic exists for the others

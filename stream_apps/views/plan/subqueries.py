@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from fluvial.stream_apps.views.plan.compact.correlated import compact_correlated, compact_existence
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.filters import filter_here, plan_filter, split_condition
 from fluvial.stream_apps.views.plan.from_clause import Correlated, Environment, plan_from, tables_in, take_conditions
@@ -56,6 +57,8 @@ class SubqueryPlanner:
             plan = Correlated(inner.node, parse_query(f"SELECT {', '.join(columns)} FROM __input1"))
         except NotDivisibleError:  # it names columns of the outer query
             plan = self.plan_correlated(query, outer)
+            if self._builder.is_compacting and expression["subquery_type"] == "EXISTS" and has_only_where(query):
+                plan = compact_existence(self._builder, plan)
         self._plans.append(plan)
         return _with_query(expression, plan.query) | {_PLAN: len(self._plans) - 1}
 
@@ -87,9 +90,9 @@ class SubqueryPlanner:
                 query["modifiers"], lambda part: numbers.get((column_of(part) or "").lower()) or namespace.resolve(part)
             ),
         }
-        return Correlated(
-            inner.node, rewrite(query | dict.fromkeys(clauses), namespace.resolve) | clauses, conditions, names
-        )
+        resolved = rewrite(query | dict.fromkeys(clauses), namespace.resolve) | clauses
+        plan = Correlated(inner.node, resolved, conditions, names)
+        return compact_correlated(self._builder, plan) if self._builder.is_compacting else plan
 
     def filter_early(self, relation: Relation, conditions: list[Tree]) -> Relation:
         """Apply the conditions that name only a relation's columns, and remove them from the list."""

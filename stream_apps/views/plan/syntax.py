@@ -171,6 +171,13 @@ def print_expression(expression: Tree) -> str:
     return print_query(parse_query("SELECT 1") | {"select_list": [expression | {"alias": ""}]}).removeprefix("SELECT ")
 
 
+def print_order(value: str, order: Tree) -> str:
+    """Return an item of ``ORDER BY`` that sorts a value like a parsed item."""
+    direction = " DESC" if order["type"] == "DESCENDING" else ""
+    nulls = " NULLS FIRST" if order["null_order"] == "NULLS FIRST" else ""
+    return value + direction + nulls
+
+
 def reference(column: str) -> Tree:
     """Return the expression that is a column."""
     return {"class": "COLUMN_REF", "type": "COLUMN_REF", "alias": "", "column_names": [column]}

@@ -17,7 +17,6 @@ from fluvial.stream_apps.views.plan.nodes import (
     Node,
     Partial,
     Total,
-    can_be_scope,
     is_number,
 )
 from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, column_of, function_of, print_expression
@@ -41,7 +40,7 @@ def is_total(builder: Builder, call: Tree) -> bool:
         return True
     sql_type = builder.types.get(column_of(arguments[0]) or "", "")
     return (
-        can_be_scope(sql_type)
+        builder.can_group_by(sql_type)
         if function in ("min", "max")
         else function in ("sum", "avg", "mean") and is_number(sql_type)
     )

@@ -8,7 +8,7 @@ released version never changes. All plans of a view have the same result topic a
 3. Uses the shuffle topic of all views, and scans the views that it reads.
 4. Corrects the `faults` of the others. A view without any skips it.
 5. The plan of 0.4. It does less work in a backlog, and orders integer keys.
-6. Stores fewer rows, and sorts backlogs.
+6. Stores fewer rows, and sorts backlogs. It has a second, `compact` plan for views that would need expired events.
 
 Versions 2 to 4 are deployed too: since 0.4, a rebuild chooses one if no newer plan can continue the view's frozen states.
 """
@@ -19,6 +19,7 @@ from functools import partial
 
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.compact.stored_times import store_scope
 from fluvial.stream_apps.views.plan.mergeable import is_mergeable
 from fluvial.stream_apps.views.plan.nodes import Node, Recompute, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -59,14 +60,25 @@ def add_versions_5_and_6(view: PlannedView, upstream: Sequence[PlannedView]) -> 
         if isinstance(node, ViewScan):
             scanned = upstream_by_name[node.view_name].in_version(version)
             return replace(node, view=scanned, view_digest=scanned.plan_digest)
-        if isinstance(node, Recompute):
-            return order_scopes(builder.types, replace(node, batches_backlogs=True, sorts_backlogs=version >= 6))
-        return node
+        return _prepare_for_backlogs(version, builder, node)
 
     root_5 = rewrite_nodes(view.nodes[-1], partial(upgrade, 5))
     root_6 = rewrite_nodes(_plan_version_6(builder, root_5), partial(upgrade, 6))
     view = replace(view, types=builder.types, labels=builder.labels)
     return view.with_plan(5, list_nodes(root_5)).with_plan(6, list_nodes(add_keys_to_ids(view, root_6)))
+
+
+def finish_compact_plan(builder: Builder, view: PlannedView) -> tuple[Node, ...]:
+    """Apply the rules of versions 5 and 6 to a view whose nodes were planned with `Builder.is_compacting`."""
+    root = _apply(builder, view.nodes[-1], partial(_prepare_for_backlogs, 5))
+    root = _apply(builder, _plan_version_6(builder, root), partial(_prepare_for_backlogs, 6))
+    return list_nodes(add_keys_to_ids(view, rewrite_nodes(root, partial(store_scope, builder.types))))
+
+
+def _prepare_for_backlogs(version: int, builder: Builder, node: Node) -> Node:
+    if not isinstance(node, Recompute):
+        return node
+    return order_scopes(builder.types, replace(node, batches_backlogs=True, sorts_backlogs=version >= 6))
 
 
 def plan_version_1(builder: Builder, root: Node, outputs: Set[str], tables: Mapping[str, SqlTable]) -> Node:

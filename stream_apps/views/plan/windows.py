@@ -31,6 +31,7 @@ from fluvial.stream_apps.views.plan.syntax import (
     column_of,
     integer_of,
     print_expression,
+    print_order,
     reference,
     signature,
     substitute,
@@ -175,10 +176,7 @@ def plan_limit(builder: Builder, node: Node, orders: Sequence[Tree], limit: int,
     )
     # Without the table, a name would mean the result's column, in which an enum is a text.
     order_by = "ORDER BY " + ", ".join(
-        f"__input0.{print_expression(order['expression'])}"
-        + (" DESC" if order["type"] == "DESCENDING" else "")
-        + (" NULLS FIRST" if order["null_order"] == "NULLS FIRST" else "")
-        for order in (*orders, BY_ID)
+        print_order(f"__input0.{print_expression(order['expression'])}", order) for order in (*orders, BY_ID)
     )
 
     def take_first(rows: Node, limit_clause: str) -> Recompute:

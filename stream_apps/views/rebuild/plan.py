@@ -170,7 +170,9 @@ class ViewPlanner:
             needs = ExpiredInput(version, expired).list_losses(self._change_of_frozen_rows).values()
             return sum(map(bool, needs)), len(needs)
 
-        earlier = [one for one in self.view.versions[:-1] if any(table.list_continued_steps(one) for table in expired)]
+        earlier = [
+            one for one in self.view.deployable_plans[:-1] if any(table.list_continued_steps(one) for table in expired)
+        ]
         return min([self.view, *reversed(earlier)], key=count_losses)
 
     def plan(self, reasons: Sequence[str], damage: Damage, tables: "Sequence[TablePlanner]") -> tuple[Rebuild, Change]:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 
 from fluvial.stream_apps.views.plan.builder import columns_of
-from fluvial.stream_apps.views.plan.nodes import Fold, Map, ViewScan, is_time
+from fluvial.stream_apps.views.plan.nodes import Fold, Map, Node, ViewScan, columns_in, is_time
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
@@ -33,6 +33,8 @@ _ORDERED_ARGUMENTS = {
 }
 _MINUTE_US = 60_000_000
 _SAMPLED_MINUTES = 25 * 60
+# How long before the name of a bucket it can begin: not at all, by a time zone, or by a month if it is named after its end.
+_BUCKET_MARGINS_US = (0, _SAMPLED_MINUTES * _MINUTE_US, 33 * 24 * 60 * _MINUTE_US)
 # Distances that grow by half skip no bucket. So many reach from a microsecond to over a century.
 _GROWING_DISTANCES = 90
 
@@ -86,6 +88,31 @@ def _keeps_order(expression: Tree, column: str, sql_type: str) -> bool:
         return False
     [(_, result_type)] = describe(f"FROM (SELECT NULL::{sql_type} AS {column}) SELECT {print_expression(expression)}")
     return is_time(result_type)
+
+
+def find_source_bounds(rows: Node, buckets: Bounds, types: Mapping[str, str]) -> Bounds:
+    """Return the bounds of the times from which a node has computed some bounded buckets.
+
+    A window function changes whole days, so it changes no row whose time is before the first of these days.
+    """
+    sources: dict[str, int] = {}
+    for bucket, bound in buckets.items():
+        expression = _find_definition(rows, bucket)
+        for column in columns_in(expression).intersection(rows.columns):
+            for time in (bound - margin for margin in _BUCKET_MARGINS_US if is_time(types[column])):
+                following = move_bound(expression, {column: time}, types, find_next_value)
+                if following is not None and following <= bound:
+                    sources[column] = max(time, sources.get(column, time))
+                    break
+    return sources
+
+
+def _find_definition(node: Node, column: str) -> str:
+    """Return the expression that has given a column its value in each row; an empty text if there is none."""
+    if isinstance(node, Map) and column in node.computed:
+        return "" if node.multiplies else node.computed[column]
+    has_one_source = len(node.inputs) == 1 and column in node.inputs[0].columns
+    return _find_definition(node.inputs[0], column) if has_one_source else ""
 
 
 def map_bounds(node: Map, bounds: Bounds, types: Mapping[str, str], move: MoveBound) -> Bounds:

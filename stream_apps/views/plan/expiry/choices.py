@@ -5,8 +5,8 @@ from typing import NoReturn
 
 from fluvial.declare.durations import format_duration
 from fluvial.stream_apps.views.declare.definitions import OnExpiry, View
+from fluvial.stream_apps.views.plan.compact.choice import find_need, find_suitable_plan
 from fluvial.stream_apps.views.plan.expiry.kept_events import list_kept_columns
-from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes
 from fluvial.stream_apps.views.plan.nodes import ClockFilter, Recompute
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
@@ -34,13 +34,11 @@ def choose_plan(view: PlannedView, replan: Replan) -> PlannedView:
     Raises:
         PipelineError: it needs expired events, and its option does not provide them.
     """
-    if view.declared.on_expiry == "keep":
-        return view
-    # A retention needs no rebuild, so the view may still run with the steps before version 6.
-    for plan in (view, view.in_version(4)):
-        if (node := Lifetimes(plan).find_need()) is not None:
-            _refuse(plan, node, replan)
-    return view
+    suitable = find_suitable_plan(view)
+    if suitable is None:
+        part, node = next((part, node) for part in reversed(view.compact.parts) if (node := find_need(part)))
+        _refuse(part, node, replan)
+    return suitable
 
 
 def _refuse(view: PlannedView, node: Recompute, replan: Replan) -> NoReturn:

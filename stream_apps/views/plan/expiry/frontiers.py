@@ -10,7 +10,14 @@ This follows from the plan and the horizons alone. A changed declaration must no
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from fluvial.stream_apps.views.plan.expiry.bounds import Bounds, find_least_value, fold_bounds, map_bounds, scan_bounds
+from fluvial.stream_apps.views.plan.expiry.bounds import (
+    Bounds,
+    find_least_value,
+    find_source_bounds,
+    fold_bounds,
+    map_bounds,
+    scan_bounds,
+)
 from fluvial.stream_apps.views.plan.expiry.first_steps import reads_input_again, skip_maps
 from fluvial.stream_apps.views.plan.expiry.links import TimeLink, find_clock_bound, list_links, list_output_times
 from fluvial.stream_apps.views.plan.nodes import (
@@ -86,6 +93,8 @@ class Frontiers:
         frontier: dict[str, int] = {}
         for link in list_links(node, part.types):
             frontier |= self._follow_link(node, link, inputs)
+        if node.sorts_backlogs and node.kind in ("window", "ranking"):  # released plans keep their cutoffs
+            return {**find_source_bounds(node.inputs[0], frontier, part.types), **frontier}
         return frontier
 
     def _follow_clock(self, node: ClockFilter, bounds: Bounds, types: Mapping[str, str]) -> Bounds:

@@ -8,7 +8,7 @@ rows → Exchange → count(DISTINCT bidder) by ROLLUP (site)       becomes     
 
 from fluvial.stream_apps.views.plan.builder import Builder, exchange
 from fluvial.stream_apps.views.plan.mergeable import is_mergeable
-from fluvial.stream_apps.views.plan.nodes import Exchange, Node, Recompute, Union, can_be_scope
+from fluvial.stream_apps.views.plan.nodes import Exchange, Node, Recompute, Union
 from fluvial.stream_apps.views.plan.rules.distinct_counts import find_counted_column
 from fluvial.stream_apps.views.plan.rules.partial_results import list_aggregates, plan_grouping_sets
 
@@ -26,7 +26,7 @@ def has_distinct_sets(builder: Builder, node: Node) -> bool:
     counted = [find_counted_column(call) for call in list_aggregates(node) if not is_mergeable(builder, call)]
     if not counted or not set(key).isdisjoint(counted):
         return False
-    return all(column is not None and can_be_scope(builder.types[column]) for column in (*key, *counted))
+    return all(column is not None and builder.can_group_by(builder.types[column]) for column in (*key, *counted))
 
 
 def split_distinct_sets(builder: Builder, node: Node) -> Node:

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder
 from fluvial.stream_apps.views.plan.joins import plan_subquery
-from fluvial.stream_apps.views.plan.nodes import Distinct, Join, Map, Node, Partial, Recompute, can_be_scope, columns_in
+from fluvial.stream_apps.views.plan.nodes import Distinct, Join, Map, Node, Partial, Recompute, columns_in
 from fluvial.stream_apps.views.plan.rules.summaries import build_totals
 from fluvial.stream_apps.views.plan.subqueries import has_only_where
 from fluvial.stream_apps.views.plan.syntax import Tree, column_of, is_subquery, parse_expression
@@ -36,7 +36,7 @@ def _follows_from(builder: Builder, rows: Node, column: str, key: Set[str]) -> b
     computed = rows.computed if isinstance(rows, Map) else {}
     is_converted = any(computed.get(part, "").startswith(f"CAST({column} AS") for part in key)
     is_constant = not columns_in(computed.get(column, column))
-    return can_be_scope(builder.types[column]) and (column in key or is_converted or is_constant)
+    return builder.can_group_by(builder.types[column]) and (column in key or is_converted or is_constant)
 
 
 def split_nullable_in(builder: Builder, node: Node) -> Node:
@@ -48,7 +48,7 @@ def split_nullable_in(builder: Builder, node: Node) -> Node:
         return node
     outer, inner = node.inputs
     item = column_of(query["select_list"][0]) or ""
-    if item not in inner.columns or not can_be_scope(builder.types[item]) or builder.types[item].endswith("]"):
+    if item not in inner.columns or not builder.can_group_by(builder.types[item]) or builder.types[item].endswith("]"):
         return node
     outer, [value] = builder.compute(outer, [test["child"]])
     items = exchange_like(inner, _plan_distinct(builder, before_exchange(inner), (item,)))

@@ -24,7 +24,6 @@ from fluvial.stream_apps.views.plan.nodes import (
     Reduce,
     Scan,
     Total,
-    can_be_scope,
 )
 from fluvial.stream_apps.views.plan.rules.folds import can_fold
 
@@ -56,7 +55,7 @@ def drop_stored_input(builder: Builder, node: Node) -> Node:
     if type(node) is not Total or not can_be_read_again(source := node.inputs[0]):
         return node
     types = builder.types
-    if not all(can_be_scope(types[column]) for column in node.groups):
+    if not all(builder.can_group_by(types[column]) for column in node.groups):
         return node
     # Apart from a sum, an aggregate fails only where counting its argument would.
     fallible = (one if one.function == "sum" else replace(one, function="count") for one in node.partials.values())
@@ -68,7 +67,7 @@ def accumulate(
 ) -> Accumulate | None:
     """Return the totals within each partition; None if they need DuckDB, or a copy of their input."""
     types = builder.types
-    if not all(can_be_scope(types[column]) for column in groups):
+    if not all(builder.can_group_by(types[column]) for column in groups):
         return None
     if not all(can_fold(partial, set(source.columns), types) for partial in partials.values()):
         return None

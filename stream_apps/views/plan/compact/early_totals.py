@@ -1,0 +1,86 @@
+"""The totals of the events that agree in their `EventValues`. Each partition passes on its own."""
+
+from dataclasses import replace
+
+from fluvial.stream_apps.views.plan.arguments import compute_arguments
+from fluvial.stream_apps.views.plan.builder import is_gathered
+from fluvial.stream_apps.views.plan.compact.event_paths import add_columns
+from fluvial.stream_apps.views.plan.compact.event_values import EventValues, NotCompactError
+from fluvial.stream_apps.views.plan.compact.wide_sums import is_plain_sum, is_wide, print_wide_sum
+from fluvial.stream_apps.views.plan.mergeable import MergeablePlanner, is_mergeable
+from fluvial.stream_apps.views.plan.nodes import Map, Node
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    arguments_of,
+    find,
+    is_aggregate,
+    parse_expression,
+    print_expression,
+    rewrite,
+    signature,
+)
+from fluvial.stream_apps.views.plan.totals import only_if
+
+
+def print_filter(*conditions: str) -> str:
+    """Return the clause of an aggregate that only takes the rows which meet all conditions. Empty ones do not count."""
+    condition = print_all(*conditions)
+    return f" FILTER (WHERE {condition})" if condition else ""
+
+
+def print_all(*conditions: str) -> str:
+    """Return the conjunction of the conditions that are not empty."""
+    return " AND ".join(f"({condition})" for condition in conditions if condition)
+
+
+class EarlyTotals:
+    """Collects aggregates of the events. Each method returns an expression of the summaries, in parentheses.
+
+    A ``condition`` selects events, unless it is empty.
+    """
+
+    def __init__(self, values: EventValues) -> None:
+        self.values = values
+        # The column of each aggregate, by its SQL.
+        self._columns = {"count(*)": values.event_count}
+
+    def count(self, condition: str) -> str:
+        """Add the number of events."""
+        return self.add(f"count(*){print_filter(condition)}", f"CASE WHEN {condition or 'true'} THEN 1 ELSE 0 END")
+
+    def aggregate(self, function: str, value: str, condition: str) -> str:
+        """Add an aggregate which, for a single event, is its value."""
+        return self.add(f"{function}({value}){print_filter(condition)}", only_if(condition, value))
+
+    def add(self, call: str, of_one_event: str) -> str:
+        """Add any aggregate. ``of_one_event`` is its result for a single event, as an expression."""
+        if call not in self._columns:
+            sql_type = self.values.find_type(parse_expression(call))
+            self._columns[call] = self.values.builder.new_column(sql_type, call)
+        return f"({self.values.allow_missing(self._columns[call], of_one_event)})"
+
+    def build(self) -> Node:
+        """Return the summaries."""
+        values = self.values
+        values.check_groups()
+        key = tuple(values.groups.values())
+        rows = add_columns(values.events, {column: text for text, column in values.groups.items()})
+        formulas = {column: self._divide(parse_expression(call)) for call, column in self._columns.items()}
+        calls = {signature(call): call for call in find(list(formulas.values()), is_aggregate)}
+        rows, _, plain_calls = compute_arguments(values.builder, rows, [], list(calls.values()))
+        if not all(is_mergeable(values.builder, call) for call in plain_calls):
+            raise NotCompactError
+        planner = MergeablePlanner(values.builder, rows, key)
+        results = {name: parse_expression(planner.add(call)) for name, call in zip(calls, plain_calls, strict=True)}
+        computed = {
+            column: print_expression(rewrite(formula, lambda part: results.get(signature(part))))
+            for column, formula in formulas.items()
+        }
+        total = planner.build()
+        traits = replace(total.traits, is_unique=is_gathered(rows, key))
+        return Map(inputs=(total,), columns=(*key, *computed), traits=traits, computed=computed)
+
+    def _divide(self, call: Tree) -> Tree:
+        if is_plain_sum(call) and is_wide(sql_type := self.values.find_type(arguments_of(call)[0])):
+            return parse_expression(print_wide_sum(self.values.builder, call, sql_type))
+        return call
