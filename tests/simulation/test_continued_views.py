@@ -1,11 +1,8 @@
 """A restore continues the state of views whose results no rebuild could compute, because their events have expired."""
 
 import asyncio
-import random
-from dataclasses import replace
 from unittest import mock
 
-import pyarrow as pa
 import pytest
 
 from fluvial.operations.files.backup import Backup, open_backup
@@ -20,28 +17,27 @@ from fluvial.operations.stores.losses import StoreLostError
 from fluvial.run.applying import Application
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.table_lists import read_list
-from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.stream_apps.views.storage import segments
 from fluvial.testing.loop import NO_PROCESS, current_process
 from fluvial.testing.simulation import CHECKPOINTS
-from fluvial.testing.view_checks import decode_rows
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.gaps import MissingOffsetsError
-from support.expiring import START_MS
-from support.simulated.sql_deployments import SqlDeployment
-from support.simulated.stored_tables import _draw_plan
+from support.simulated.expiring_shop import (
+    CUSTOMERS,
+    RETENTION_SECONDS,
+    STEP_SECONDS,
+    TABLES,
+    ExpiringShop,
+    declare_views,
+)
 from support.simulated.view_operations import declare
-from support.sql import query
 
 pytestmark = pytest.mark.extended
 
-RETENTION_SECONDS = 300
-STEP_SECONDS = 50
 BACKUP = "/simulated-backups/shop"
-CUSTOMERS = ("anna", "boris", "chloe", "dario")
 SELECTS = {
     "by_region": "SELECT region, sum(cents)::BIGINT AS cents FROM orders JOIN customers USING (customer) GROUP BY ALL",
     "balances": "SELECT id, placed, sum(cents) OVER (PARTITION BY shop ORDER BY placed)::BIGINT AS balance FROM orders",
@@ -49,37 +45,17 @@ SELECTS = {
     "residents": "SELECT region, count(*) AS people FROM customers GROUP BY ALL",
 }
 OPTIONS = {"odd": "WITH (alert = true)"}
-SQL = f"""
-CREATE TABLE customers (customer VARCHAR PRIMARY KEY, region VARCHAR NOT NULL);
-CREATE TABLE orders (id BIGINT NOT NULL, customer VARCHAR NOT NULL, shop INT, placed TIMESTAMPTZ NOT NULL, cents BIGINT)
-WITH (key = 'customer', time = 'placed', identity = 'id', retention = '{RETENTION_SECONDS} seconds');
-""" + "".join(
-    f"CREATE MATERIALIZED VIEW {name} {OPTIONS.get(name, '')} AS {select};" for name, select in SELECTS.items()
-)
+SQL = TABLES + declare_views(SELECTS, OPTIONS)
 
 
-class RestoredShop(SqlDeployment):
+class RestoredShop(ExpiringShop):
     """It is backed up under traffic, and suffers a loss. The first restore is killed while it publishes rows."""
 
     def __init__(self, seed, loss):
-        super().__init__(
-            replace(_draw_plan(seed, 1), faults=(), failpoint_probability=0), declare(SQL).catalog, START_MS
-        )
-        self._choices = random.Random(seed)
+        super().__init__(seed, SQL, SELECTS)
         self._loss = loss
-        self._orders = []
-        self._customers = {}
-        self._may_serve = asyncio.Event()
-        self._may_serve.set()
         self._snapshot = None
         self.restore_plans = []
-
-    async def read_tables(self):
-        """Do nothing: rows go back to older versions here."""
-
-    async def _serve(self, service, build_apps):
-        await self._may_serve.wait()
-        await super()._serve(service, build_apps)
 
     def is_justified(self, error):
         return isinstance(error, StoreLostError | MissingOffsetsError) or super().is_justified(error)
@@ -98,29 +74,6 @@ class RestoredShop(SqlDeployment):
             await self._wait_until_none(self._find_differences)
             await self._send_traffic()
             await self._wait_until_none(self._find_differences)
-
-    # --- traffic
-
-    async def _send_traffic(self):
-        await self._wait_until_none(lambda: [] if self._may_serve.is_set() else ["the services are stopped"])
-        for _ in range(3):
-            await asyncio.gather(self._order(self._choices.randrange(60)), self._move(self._choices.choice(CUSTOMERS)))
-            await asyncio.sleep(self._choices.uniform(0, 6))
-
-    async def _order(self, age_seconds):
-        order = {
-            "id": len(self._orders),
-            "customer": self._choices.choice(CUSTOMERS),
-            "shop": self._choices.randrange(2),
-            "placed": self.kafka.now_ms - 1_000 * age_seconds,
-            "cents": self._choices.randint(1, 1_000),
-        }
-        self._orders.append(order)
-        await self._send([self._encode("orders", order)])
-
-    async def _move(self, name):
-        self._customers[name] = {"customer": name, "region": self._choices.choice(["north", "south", "west"])}
-        await self._send([self._encode("customers", self._customers[name])])
 
     # --- losses
 
@@ -182,14 +135,6 @@ class RestoredShop(SqlDeployment):
         await self._wait_until_none(list_outdated)
         await self._stop_services()
 
-    async def _stop_services(self):
-        await self._wait_until_none(self._find_differences)
-        await self._wait_for_checkpoints(())
-        self._may_serve.clear()
-        for service in self.services:
-            service.process.kill()
-        await self._wait_until_none(lambda: [member for group in self._groups.values() for member in group.members])
-
     def _delete_topics(self, topics):
         for topic in list(topics):
             self.brokers.delete(topic)
@@ -227,20 +172,6 @@ class RestoredShop(SqlDeployment):
         files = [file for seed in seeds for one in seed.state["components"].values() for file in list_stored_files(one)]
         assert all(store.storage.owns(file.name) for file in files)
         application.finish()
-
-    def _find_differences(self):
-        orders = "WITH orders AS (SELECT * REPLACE (epoch_ms(placed)::TIMESTAMPTZ AS placed) FROM sent)"
-        for view in self.catalog.views:
-            rows = query(f"{orders} {SELECTS[view.name]}", sent=self._orders, customers=list(self._customers.values()))
-            stored = decode_rows(view, self.cassandra.read(view.name, self.cassandra.replicas))
-            if difference := compare_rows(list_rows(pa.Table.from_pylist(rows)), stored):
-                yield f"{view.name} differs from SQL: {difference}"
-            if view.declared.alert and len(rows) != self._count_firing_alerts():
-                yield f"{view.name} has other alerts than rows"
-
-    def _count_firing_alerts(self):
-        alerts = self.cassandra.read("alerts", self.cassandra.replicas).values()
-        return sum(cells["state"].value == b"firing" for cells in alerts)
 
 
 LOSSES = ("lose_everything", "lose_kafka", "set_kafka_back", "lose_checkpoints", "lose_storage", "make_mistake")

@@ -48,7 +48,7 @@ from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.storage.cassandra.names import protect_name
 from fluvial.storage.log.bounds import read_logs
 from fluvial.storage.log.sources import TopicSource
-from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing, remove_unused_files
+from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing, remove_unused_files
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.rebuild.newest_rows import read_newest_of_several
 from fluvial.stream_apps.pipelines.rebuild.old_rows import OldRows
@@ -276,11 +276,15 @@ class Application:
     def _store_seeds(self) -> None:
         if not self._plan.recipes:
             return
-        from fluvial.run.table_seeding import store_seeds  # loads DuckDB
+        from fluvial.operations.rebuild.present_views import add_present_views  # loads DuckDB
+        from fluvial.run.table_seeding import store_seeds
 
         s = self._settings
         ensure_topics(self._admin, topic_specs(self._catalog, s.kafka, s.worker.group))  # they may be lost
-        self._deployment = store_seeds(s, self._catalog, self._plan, self._report)
+        with lease_files(s):
+            if self._plan.continuations and self._plan.replayed_views is None:
+                self._plan = add_present_views(s, self._catalog, self._plan, self._report)
+            self._deployment = store_seeds(s, self._catalog, self._plan, self._report)
 
     def _validate_rows(self, table: str) -> None:
         """Check a new NOT NULL again, now that all workers enforce it."""

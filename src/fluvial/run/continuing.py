@@ -1,4 +1,4 @@
-"""Lets views continue a snapshot: brings them to the seeds of their tables, and publishes their rows in a new generation.
+"""Lets views continue a stored state: brings them to the seeds of their tables, and publishes their rows in a new generation.
 
 The rows follow the record of that generation, and precede all that workers publish in it. If the command is killed in between,
 the next one begins again with a further generation.
@@ -17,12 +17,13 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.formats.columnar.records import Spans, before_offset
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import ChangePlan
-from fluvial.operations.rebuild.snapshot_views import select_plans
+from fluvial.operations.rebuild.replayed_views import select_plans
 from fluvial.plan.graph import Catalog
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.storage.log.sources import TopicSource
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.publishing import publish_output
@@ -43,19 +44,17 @@ from fluvial.transport.offsets import PartitionId
 from fluvial.transport.publisher import Publisher
 from fluvial.transport.record_batches import null_value_longs
 
-_TITLE = "snapshot"
-
 
 class ContinuedViews:
     """The views of a plan that continue. Blocking; methods raise `FluvialError`."""
 
     def __init__(self, settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress) -> None:
-        assert plan.snapshot_views is not None
+        assert plan.replayed_views is not None
         self._settings = settings
         self._catalog = catalog
         self._plan = plan
         self._report = report
-        self._source = plan.snapshot_views
+        self._source = plan.replayed_views
         self._views = [continuation.view for continuation in plan.continuations.values()]
         self._plans = select_plans(catalog, self._views)
         self._settler = self._source.settler
@@ -96,11 +95,11 @@ class ContinuedViews:
                 await asyncio.to_thread(self._settler.replay, select_records(records, np.flatnonzero(~is_barrier)))
                 await asyncio.to_thread(self._settler.deliver)
                 activity = f"later records of {topic}[{stage.partition}]"
-                self._report(ProgressStep(_TITLE, activity, records.next_offset - first, end - first))
+                self._report(ProgressStep(self._source.title, activity, records.next_offset - first, end - first))
 
     def make_seeds(self, registry: Registry) -> Iterator[tuple[Log, list[PartitionStage]]]:
         """Yield each topic with its partitions, once all tables are added."""
-        self._report(ProgressStep(_TITLE, "bringing its views up to date"))
+        self._report(ProgressStep(self._source.title, "bringing its views up to date"))
         follow_tables(self._settler, {place: target.table for place, target in self._targets.items()})
         deployment = self._plan.deployment
         logs = read_logs(self._settings, list(self._plans))
@@ -117,6 +116,10 @@ class ContinuedViews:
             if len(settled) != len(log.end_offsets):
                 raise ChangeError(f"{topic} has got partitions since the plan was made", hint="repeat this command")
             yield log, [self._restart(factory, former, settled, log) for former in settled]
+
+    def collect_rows(self, topic: str) -> dict[str, State]:
+        """Return the rows that belong in the seeds of a topic, by view. With them, another run can begin again."""
+        return {view.name: self._source.rows.state(view) for view in self._views if topic == min(view.topics.values())}
 
     def _restart(
         self, factory: StageFactory, former: PartitionStage, settled: Sequence[PartitionStage], log: Log
@@ -147,7 +150,7 @@ class ContinuedViews:
             for topic, plan in self._plans.items():
                 letters = encode_output(StageOutput(dead=self._source.rows.letters[topic]), plan, writers, {})
                 await asyncio.gather(*await publish_output(letters, publisher))
-        self._report(ProgressStep(_TITLE, "ready: the rows of its views are published"))
+        self._report(ProgressStep(self._source.title, "ready: the rows of its views are published"))
 
     async def _publish_view(self, view: PlannedView, writers: TopicEncoders, publisher: Publisher) -> None:
         """Each part is read and encoded while the one before is published."""
@@ -162,7 +165,7 @@ class ContinuedViews:
             )
             deliveries.append(delivery)
             row_count += len(keys)
-            self._report(ProgressStep(_TITLE, f"publishing the rows of {view.name}: {row_count:,}"))
+            self._report(ProgressStep(self._source.title, f"publishing the rows of {view.name}: {row_count:,}"))
             failpoints.hit("restore.amid-rows")
         await asyncio.gather(*deliveries)
 

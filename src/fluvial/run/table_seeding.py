@@ -27,7 +27,8 @@ from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.keys import StateId
-from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing, open_storage
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing, open_storage
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.publishing import publish_output
@@ -66,7 +67,7 @@ log = logging.getLogger(__name__)
 
 
 def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: ReportProgress) -> DeploymentRecord:
-    """Store the seeds of a plan, and return its record with them. Blocking.
+    """Store the seeds of a plan, and return its record with them. Blocking; the caller must hold a lease of the files.
 
     Raises:
         ChangeError: records were deleted since the plan was made, or an edit would alter new ones.
@@ -75,7 +76,7 @@ def store_seeds(settings: Settings, catalog: Catalog, plan: ChangePlan, report: 
     recorded = read_deployment(settings)
     # No other run has used this number, so no worker has read a seed that is written here.
     number = max([now_ms(), *(table.seed + 1 for one in recorded.rebuilds.values() for table in one.tables)])
-    with lease_files(settings), Registry(settings.registry) as registry:
+    with Registry(settings.registry) as registry:
         seeding = _PlanSeeding(settings, catalog, plan, recorded, registry, report)
         if (running := seeding.choose_running_views()) is not None:
             try:
@@ -166,10 +167,11 @@ class _PlanSeeding:
         return replace(plan.deployment, rebuilds=rebuilds)
 
     def _store_continued(self, continued: ContinuedViews, number: int) -> dict[str, list[RebuildInput]]:
-        """Store the seeds of the views that continue a snapshot, and return the inputs of each."""
+        """Store the seeds of the views that continue a stored state, and return the inputs of each."""
         inputs: dict[str, list[RebuildInput]] = {name: [] for name in self.plan.continuations}
         for topic_log, stages in continued.make_seeds(self.registry):
-            offsets = _write_seeds(self.settings, number, TopicShape(topic_log.topic_id, len(stages)), stages)
+            shape = TopicShape(topic_log.topic_id, len(stages))
+            offsets = _write_seeds(self.settings, number, shape, stages, continued.collect_rows(stages[0].plan.topic))
             for name in inputs.keys() & offsets.keys():
                 inputs[name].append(
                     RebuildInput(stages[0].plan.topic, tuple(offsets[name]), topic_log.end_offsets, number)
@@ -455,9 +457,9 @@ class TableSeeding:
 
 
 def _write_seeds(
-    settings: Settings, number: int, shape: TopicShape, stages: Iterable[PartitionStage]
+    settings: Settings, number: int, shape: TopicShape, stages: Iterable[PartitionStage], rows: Mapping[str, State] = {}
 ) -> dict[str, list[int]]:
-    """Store the partitions of a topic one by one. Return the offsets of each table and view."""
+    """Store the partitions of a topic one by one, the first with the ``rows`` of some views. Return the offsets of each step."""
     store = open_checkpoints_for_writing(settings)
     store.segments.copies_foreign_files = True  # the user may delete their folder once a restore has ended
     offsets: dict[str, list[int]] = {}
@@ -468,6 +470,8 @@ def _write_seeds(
                 stage.join_views()
                 place = StateId(seed_name(stage.plan.topic, number), stage.partition, settings.worker.generation)
                 state = stage.state() | {"topic_id": shape.id, "partitions": shape.partitions}
+                for name, arrays in rows.items() if stage.partition == 0 else ():
+                    state["components"][name]["arrays"] |= arrays
                 await store.write(publisher, place, stage.next_offset, state)
                 for branch in stage.branches:
                     offsets.setdefault(branch.head.name, []).append(branch.next_offset)

@@ -26,6 +26,8 @@ _EDITED_ATTRIBUTES = frozenset({"edits", "undone_deletions", "has_restored_rows"
 # Of a record with a division. Earlier releases would read the topics of the tables again, without their state.
 DIVIDED_FORMAT = 4
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
+# In place of the id of a snapshot: a view continues the checkpoints that it had when its rebuild began.
+PRESENT_STATE = "present"
 _KEY = "deployment"
 
 # Services leave a pipeline out while `fluvial apply` alters its table ("paused") and reads the archive. Then they read the log.
@@ -136,7 +138,8 @@ class Rebuild:
         edits: of a stored table, those without which its log would give other rows, the oldest first.
         undone_deletions: of a stored table, the statements whose deletion marks no longer count.
         has_restored_rows: of a view, whether its frozen rows are published from a snapshot. None of its table's stay then.
-        snapshot: until a view is done, the id of the one whose state it continues. Its rows are published before "log".
+        snapshot: until a view is done, the id of the one whose state it continues, or `PRESENT_STATE`. Its rows are published
+            before "log".
         moved_seed: of a stored table, the ``seed`` of its last resize, if only resizes have ever given it seeds.
     """
 
@@ -184,6 +187,11 @@ class Rebuild:
     def as_removed(self) -> "Rebuild":
         """Return what is left of it when nothing is computed any more."""
         return replace(self, status="removed", topic="", archive="", is_held=False, right=None, tables=())
+
+    @property
+    def is_awaiting_present_rows(self) -> bool:
+        """Whether a view continues its `PRESENT_STATE`, and only its seeds are sure to have all its rows."""
+        return self.snapshot == PRESENT_STATE and self.status in ("paused", "archive")
 
     @property
     def has_rewritten_rows(self) -> bool:

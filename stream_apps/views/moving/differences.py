@@ -26,13 +26,17 @@ from fluvial.stream_apps.views.storage.store import SEGMENT_BYTES, Store
 PlacedRows = Iterator[tuple[int, pa.Table]]
 
 
-def read_difference(before: Store, after: Store) -> Iterator[pa.Table]:
-    """Yield portions of removals, and then portions of additions. An update can move a row to any other key."""
+def read_difference(before: Store, after: Store, ignored: Sequence[str] = ()) -> Iterator[pa.Table]:
+    """Yield portions of removals, and then portions of additions, without the ``ignored`` columns.
+
+    An update can move a row to any other key.
+    """
     former_pages, later_pages = _drop_common_pages(list_pages(before.runs), list_pages(after.runs))
     additions = []
     for keys in divide_keys([*former_pages, *later_pages], SEGMENT_BYTES):
         undone = _invert(merge_range(former_pages, keys, after.empty))
-        changes = drop_unchanged(consolidate(pa.concat_tables([undone, merge_range(later_pages, keys, after.empty)])))
+        versions = pa.concat_tables([undone, merge_range(later_pages, keys, after.empty)])
+        changes = drop_unchanged(consolidate(versions.drop_columns(list(ignored))))
         is_added = numbers_of(changes, SIGN) == ADDED
         if is_added.any():
             additions.append(Segment(after.workspace, serialize_rows(take_rows(changes, is_added)), is_brief=True))

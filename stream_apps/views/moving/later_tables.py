@@ -52,7 +52,11 @@ def _change_table(settler: Settler, stage: PartitionStage, target: StoredTable) 
     table = _find_table(stage)
     former = target.store.fork()  # for its columns
     former.restore(arrays_of(table.store.state()))
-    differences = read_difference(former, target.store)
+    # An edit may have converted the other columns in every row.
+    views = (operator.view for operator in stage.operators_of(ViewOperator))
+    read_columns = {name for view in views for name in view.fields_of(target.declared.name)}
+    unread_columns = [name for name in target.history.types if name not in read_columns]
+    differences = read_difference(former, target.store, unread_columns)
     if isinstance(table, ChangingTable):
         for changes in differences:
             yield table.select_visible(table.write_versions(match_names(changes, table.store.schema)))
@@ -72,7 +76,7 @@ def _change_table(settler: Settler, stage: PartitionStage, target: StoredTable) 
             runner.input.receive_deletion(removals, table, 0)
         settler.finish_epochs()
     for run in target.store.runs:
-        stored = pa.concat_tables(page.open() for page in run.pages)
+        stored = pa.concat_tables(page.open() for page in run.pages).drop_columns(unread_columns)
         new_events = take_rows(stored, numbers_of(stored, ID) >= first_new_id)
         yield table.store.write(match_names(new_events, table.store.schema)).sort_by(ID)
 

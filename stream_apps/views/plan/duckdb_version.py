@@ -3,6 +3,8 @@
 To remove a row from a total, a view evaluates the row's expressions again. Even a patch release can give other values, as with
 new time zone rules, and the removal would then change the wrong group. So a state belongs to one version. Checkpoints and
 the record of rebuilds store it with the digest, such as ``3b4ea414373efac6+duckdb-2.0.2``.
+
+A state that has results of expired events cannot be computed again, so `fluvial apply` hands it to the installed version.
 """
 
 from fluvial.errors import CheckpointError
@@ -17,6 +19,11 @@ def add_duckdb_version(plan_digest: str) -> str:
     import duckdb  # pipelines do without it
 
     return plan_digest if duckdb.__version__ == _IMPLIED_VERSION else f"{plan_digest}{_SEPARATOR}{duckdb.__version__}"
+
+
+def with_installed_duckdb(stored_digest: str) -> str:
+    """Return the digest that the same plan has with the installed DuckDB."""
+    return add_duckdb_version(stored_digest.partition(_SEPARATOR)[0])
 
 
 def describe_duckdb_change(stored_digest: str, own_digest: str) -> str | None:
@@ -36,7 +43,7 @@ def require_same_duckdb(view_name: str, stored_digest: str, own_digest: str) -> 
     if change := describe_duckdb_change(stored_digest, own_digest):
         raise CheckpointError(
             f"cannot continue view {view_name}: {change}",
-            hint="to change DuckDB instead, rebuild the view with `fluvial apply`, which needs all of its records",
+            hint="to change DuckDB instead, run `fluvial apply`",
         )
 
 

@@ -1,7 +1,8 @@
 """Decides which of the views that a restore rebuilds *continue* their state in a snapshot, instead of computing it."""
 
+import copy
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fluvial.formats.parsing.timestamps import iso_from_ms
@@ -10,8 +11,9 @@ from fluvial.operations.provision.topics import topic_specs
 from fluvial.operations.rebuild.copies import PlanSources
 from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
+from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput
+from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.deployment import Rebuild
@@ -27,14 +29,19 @@ class Continuation:
 
     Attributes:
         view: it has the plan of the snapshot.
+        snapshot_id: `PRESENT_STATE` if it continues its checkpoints; see `unchanged_views`.
         rebuild: its last one before the snapshot, which says what its state lacks.
         gaps: what it may miss of each table whose records since the snapshot are gone, if events have expired since.
+        former_tables: the declarations with which workers have read those of its tables that are converted now, by name.
+        is_resumed: whether it continues the seeds of an interrupted run instead.
     """
 
     view: PlannedView
     snapshot_id: str
     rebuild: Rebuild
     gaps: Mapping[str, str]
+    former_tables: Mapping[str, SqlTable] = field(default_factory=dict)
+    is_resumed: bool = False
 
 
 def plan_continuation(
@@ -59,9 +66,20 @@ def plan_continuation(
                 f"any late events and deletions in table {events.table_name} that have come after "
                 f"{iso_from_ms(snapshot.summary.taken_ms)}, and are behind its horizon by now"
             )
-    if gaps and not ExpiredInput(view, expired).list_losses(TableChange()):
+    if gaps and not would_lose_results(view, expired):
         return "its frozen states are newer than the snapshot"
+    if not view.matches(source.digests[name]) and not would_lose_results(view, expired):
+        return "the snapshot is of another version of DuckDB"
     return Continuation(view, snapshot.summary.id, snapshot.deployment.rebuilds.get(name, Rebuild("", 0)), gaps)
+
+
+def would_lose_results(view: PlannedView, expired: Sequence[ExpiredEvents]) -> bool:
+    """Return whether some rows of a view would be wrong, or would stop changing, if it were computed again."""
+    # A horizon at the very start of a bucket loses nothing, but it may move before the seeds are made.
+    later = list(map(copy.copy, expired))
+    for events in later:
+        events.horizon_ms += bool(events.horizon_ms)
+    return any(ExpiredInput(view, tables).list_losses(TableChange()) for tables in (expired, later))
 
 
 def can_read_on(inputs: TableInputs, replayed: ListedTable, log: Log) -> bool:

@@ -26,13 +26,14 @@ from fluvial.stream_apps.views.rebuild.plan_versions import choose_sharing_versi
 from fluvial.stream_apps.views.rebuild.removals import list_components
 from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
 from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.deployment import AcceptedLoss, Rebuild
+from fluvial.transport.deployment import PRESENT_STATE, AcceptedLoss, Rebuild
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.rebuild.continuation import Continuation
     from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput
     from fluvial.stream_apps.views.rebuild.lost_table import LostTable
     from fluvial.stream_apps.views.rebuild.tables import TablePlanner
+    from fluvial.stream_apps.views.rebuild.unchanged_views import PresentStates
 
 _LOST_RECORDS = f"the stored table (`fluvial storage restore`), or `fluvial apply --incomplete`. {REPAIR_HINT}"
 ALL_RECORDS = (
@@ -86,6 +87,7 @@ class ViewPlanner:
         #: Set by `choose_continuation`, or else why it has none.
         self.continuation: Continuation | None = None
         self._obstacle = ""
+        self._must_finish_first = False
         self._is_half_restored = bool(self._last.snapshot) and self._last.status in ("paused", "archive")
         if lost_table is not None and lost_table.refill.writes_rows:  # that comes first, and makes the table fit
             self._table = TableChange()
@@ -116,11 +118,15 @@ class ViewPlanner:
         # The table of a held view is altered when that has caught up.
         if self._table.alters and not reasons and not self._deployed.deployment.is_held(name):
             reasons.append("its table differs")
-        if name in self._options.rebuild:
+        # Whoever repeats an interrupted command wants it finished.
+        is_continuing = self._last.snapshot == PRESENT_STATE and self._last.status == "log"
+        if name in self._options.rebuild and (self._options.incomplete or not is_continuing):
             reasons.append("--rebuild names it")
         if self._last.archive and self._last.status in ("paused", "archive"):  # version 0.3 has begun it
             reasons.append("its last rebuild was interrupted")
-        if self._is_half_restored:
+        if self._last.is_awaiting_present_rows:
+            reasons.append("its last rebuild was interrupted")
+        elif self._is_half_restored:
             reasons.append("its restore was interrupted")
         if self._has_state:
             is_being_replaced = self._last.is_held and self._may_have_unwritten_frozen_rows()
@@ -141,13 +147,51 @@ class ViewPlanner:
         from fluvial.stream_apps.views.rebuild.continuation import plan_continuation  # loads DuckDB
 
         if self._options.snapshot_views is None:
-            self._obstacle = "no snapshot has its state" if self._options.restored else ""
+            if self._options.restored:
+                self._obstacle = "no snapshot has its state"
             return
         outcome = plan_continuation(self._options.snapshot_views, self.view.name, tables, self._sources)
         if isinstance(outcome, str):
             self._obstacle = outcome
         else:
             self.continuation = outcome
+
+    def needs_present_state(self, tables: "Sequence[TablePlanner]") -> bool:
+        """Return whether computing it again would lose anything, which the user has not asked for."""
+        from fluvial.stream_apps.views.rebuild.continuation import would_lose_results  # loads DuckDB
+
+        if self._is_new or self._accepts_losses:
+            return False
+        if self._last.is_awaiting_present_rows:
+            return True
+        expired = [table.find_expired_events() for table in tables]
+        return any(one.horizon_ms for one in expired) and would_lose_results(self.choose_version(tables, ()), expired)
+
+    def plan_present_state(
+        self, states: "PresentStates", damage: Damage, tables: "Sequence[TablePlanner]"
+    ) -> "Continuation | str":
+        """Return how it would continue its checkpoints, or why it cannot. That text is empty if it is new or changed."""
+        version = states.find_deployed_version(self.view) if self._has_state and not self._accepts_losses else None
+        if version is None:
+            return ""
+        is_refilled = self._lost_table is not None and self._lost_table.refill.is_exact
+        if self._table.alters or self._table.is_missing or (version.name in damage.generations and not is_refilled):
+            return "some of its rows or records are lost"
+        return states.plan_continuation(version, tables)
+
+    def keep_present_state(self, outcome: "Continuation | str") -> None:
+        """Follow the result of `plan_present_state`."""
+        from fluvial.stream_apps.views.rebuild.unchanged_views import UNFINISHED  # loads DuckDB
+
+        if isinstance(outcome, str):
+            self._obstacle = outcome
+            self._must_finish_first = outcome == UNFINISHED
+        else:
+            self.continuation = outcome
+
+    @property
+    def _accepts_losses(self) -> bool:
+        return self._options.incomplete and self.view.name in self._options.rebuild
 
     def choose_version(self, tables: "Sequence[TablePlanner]", digests: Collection[str]) -> PlannedView:
         """Return the newest plan among those that lose the least of the expired events, unless the user accepts the loss.
@@ -162,8 +206,7 @@ class ViewPlanner:
         has_retention = any(table.retention_ms for table in self.view.tables.values())
         if not has_retention and not any(table.horizon_ms for table in expired):
             return choose_sharing_version(self.view, digests)
-        accepts_losses = self._options.incomplete and self.view.name in self._options.rebuild
-        if self._is_new or accepts_losses or not any(table.horizon_ms for table in expired):
+        if self._is_new or self._accepts_losses or not any(table.horizon_ms for table in expired):
             return self.view
 
         def count_losses(version: PlannedView) -> tuple[int, int]:
@@ -233,8 +276,10 @@ class ViewPlanner:
         if expired.frozen_rows and self._has_stopped() and not self._has_restored_rows:
             losses.append("any changes of its frozen rows that it has missed while it did not run")
         needs |= dict.fromkeys(filter(None, row_losses.values()))
-        if self._is_half_restored and self._options.snapshot_views is None:
-            needs[_FINISHED_RESTORE] = None
+        if self._must_finish_first:
+            needs = {_FINISHED_REBUILD: None}
+        elif self._is_half_restored and self._options.snapshot_views is None:
+            needs[_FINISHED_REBUILD if self._last.is_awaiting_present_rows else _FINISHED_RESTORE] = None
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
         if keeps_table:
             effects.append(f"delete the {'other ' if expired.frozen_rows else ''}former rows in the end")
@@ -263,13 +308,12 @@ class ViewPlanner:
         """Like `plan`. It lacks what it has lacked in the snapshot, and what its tables have missed since."""
         known_losses = [loss for loss in continuation.rebuild.losses if loss.kind != "former"]
         new_losses = [loss for loss in dict.fromkeys([*gaps, *self._find_earlier_losses()]) if loss not in known_losses]
-        effect = f"continue its state of snapshot {continuation.snapshot_id}, and write all its rows again"
         change = Change(
             self.view.name,
             "rebuild",
             self._sources.settings.worker.generation + rebuild.raised_by,
             tuple(reasons),
-            (*table_effects(self._table), effect),
+            (*table_effects(self._table), *self._describe_continuation(continuation)),
             losses=(*(f"what follows from {loss.description}" for loss in new_losses), *continuation.gaps.values()),
             needs=() if self._options.incomplete else tuple(dict.fromkeys(_NEEDS[loss.kind] for loss in new_losses)),
         )
@@ -282,6 +326,14 @@ class ViewPlanner:
             snapshot=continuation.snapshot_id,
         )
         return rebuild, change
+
+    def _describe_continuation(self, continuation: "Continuation") -> Iterator[str]:
+        if continuation.snapshot_id != PRESENT_STATE:
+            yield f"continue its state of snapshot {continuation.snapshot_id}, and write all its rows again"
+            return
+        yield "continue its state, which has the results of expired events, and write all its rows again"
+        if self.view not in self._sources.catalog.newest.views:
+            yield f"keep its earlier plan; `fluvial plan --rebuild {self.view.name} --incomplete` shows what the newest costs"
 
     def _explain_earlier_plan(self, tables: "Sequence[TablePlanner]") -> str:
         if any(table.find_expired_events().horizon_ms for table in tables):

@@ -14,6 +14,7 @@ from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.rebuilds import FORMER_PREFIX
 from fluvial.stream_apps.views.messages.expiry_marks import compute_horizon
+from fluvial.stream_apps.views.plan.duckdb_version import with_installed_duckdb
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.saved.folder import SavedView
@@ -27,7 +28,7 @@ def list_other_declarations(snapshot: Snapshot, catalog: Catalog) -> Iterator[st
     views = {view.name: view for view in catalog.views}
     for name, digest in _list_digests(snapshot).items():
         if not name.startswith(TABLE_PREFIX):
-            if name not in views or not views[name].as_deployed([digest]).matches(digest):
+            if name not in views or with_installed_duckdb(digest) not in views[name].digests:
                 yield f"view {name}"
             continue
         table_name = name.removeprefix(TABLE_PREFIX)

@@ -13,6 +13,7 @@ from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.transport.deployment import DeploymentRecord
 
 if TYPE_CHECKING:
+    from fluvial.operations.rebuild.replayed_views import ReplayedViews
     from fluvial.operations.rebuild.snapshot_views import SnapshotViews
     from fluvial.stream_apps.views.rebuild.continuation import Continuation
 
@@ -122,7 +123,8 @@ class ChangePlan:
         is_first_step: it only lets views continue that stand still. Another plan must follow.
         refills: for those of them whose tables have lost rows.
         restored_rows: see `PlanOptions`.
-        continuations: the views that continue their state in ``snapshot_views``, by name.
+        continuations: the views that continue a stored state instead of computing it, by name.
+        replayed_views: those states. Unless they are of a snapshot, `fluvial apply` only reads them when it begins.
     """
 
     changes: tuple[Change, ...] = ()
@@ -144,7 +146,7 @@ class ChangePlan:
     tasks: int = 0
     is_first_step: bool = False
     continuations: "Mapping[str, Continuation]" = field(default_factory=dict)
-    snapshot_views: "SnapshotViews | None" = None
+    replayed_views: "ReplayedViews | None" = None
 
     @property
     def undone_tables(self) -> list[str]:

@@ -52,10 +52,7 @@ def pipeline_changes(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deplo
 
 def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
     """Return the same for a view."""
-    digests = {state.fingerprint for state in deployed.current(view.name, view.name)}
-    rebuild = deployed.deployment.rebuilds.get(view.name)
-    if rebuild is not None and rebuild.status != "removed":
-        digests.add(rebuild.digest)
+    digests = list_deployed_digests(view, deployed)
     view = view.as_deployed(digests)
     stored = deployed.description(view.name)
     reasons = []
@@ -66,8 +63,22 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
         reasons = sorted(duckdb_changes) + [reason for reason in reasons if reason != _UNDESCRIBED]
     if stored and reasons == [_UNDESCRIBED]:
         reasons = ["its plan differs from the one that the workers have computed, as it can after an upgrade"]
+    return reasons + find_state_failures(view, deployed)
+
+
+def list_deployed_digests(view: PlannedView, deployed: Deployed) -> set[str]:
+    """Return those of a view's states and of its last rebuild."""
+    digests = {state.fingerprint for state in deployed.current(view.name, view.name)}
+    rebuild = deployed.deployment.rebuilds.get(view.name)
+    if rebuild is not None and rebuild.status != "removed":
+        digests.add(rebuild.digest)
+    return digests
+
+
+def find_state_failures(view: PlannedView, deployed: Deployed) -> list[str]:
+    """Return why workers cannot continue a view, whatever its declaration is."""
     failures = list(_rebuild_failures(view, deployed)) or missed_records(view.name, deployed)
-    return reasons + (failures or [*_find_lost_states(view, deployed), *_find_lost_shuffle(view.name, deployed)])
+    return failures or [*_find_lost_states(view, deployed), *_find_lost_shuffle(view.name, deployed)]
 
 
 def _find_lost_shuffle(view: str, deployed: Deployed) -> Iterator[str]:

@@ -106,12 +106,19 @@ def _plan_with_readers(make_plan: Callable[[Collection[str]], ChangePlan], reade
             name
             for name in readers & changes.keys()
             if not (changes[name].losses or changes[name].needs or extended.deployment.rebuilds[name].frozen_rows)
+            # The view that it reads would have to continue too, instead of being computed again.
+            if name not in extended.continuations
+            or not plan.continuations.keys().isdisjoint(_name_parts(extended, name))
         }
         if harmless_readers == readers:
             other_actions = {(change.name, change.action) for change in extended.changes if change.name not in readers}
             return extended if other_actions <= actions else plan
         readers = harmless_readers
     return plan
+
+
+def _name_parts(plan: ChangePlan, continued_view: str) -> list[str]:
+    return [part.name for part in plan.continuations[continued_view].view.parts]
 
 
 class _ChangePlanner:
@@ -174,6 +181,7 @@ class _ChangePlanner:
         self._add_readers(readers)
         damage = Damage(self._emptied, self._widened, self._lost_generations, self._new_copies)
         tables = self._compare_stored_tables(damage)
+        self._keep_unchanged_states(tables, damage)
         if (catalog := self._choose_versions(tables)) is not self._catalog:
             return _ChangePlanner(self._settings, catalog, self._options, self._sources.registry, self._rows).plan(
                 readers
@@ -272,7 +280,7 @@ class _ChangePlanner:
             ),
             restored_rows={name: one for name, one in self._options.restored_rows.items() if name not in continuations},
             continuations=continuations,
-            snapshot_views=self._options.snapshot_views,
+            replayed_views=self._options.snapshot_views,
         )
 
     @cached_property
@@ -348,6 +356,26 @@ class _ChangePlanner:
                 self._add_reason(view.name, f"table {table.step.table.name} is rebuilt")
             self._restart_interrupted_rebuilds()
         return tables
+
+    def _keep_unchanged_states(self, tables: "dict[str, TablePlanner]", damage: Damage) -> None:
+        """Let the unchanged views continue their checkpoints if they would lose anything otherwise. A restore has a snapshot."""
+        if self._options.restored or self._options.snapshot_views is not None:
+            return
+        inputs = {
+            name: [tables[one] for one in planner.view.tables]
+            for name, planner in self._views.items()
+            if self._is_beginning(name)
+        }
+        if not (endangered := [name for name in inputs if self._views[name].needs_present_state(inputs[name])]):
+            return
+        from fluvial.stream_apps.views.rebuild.unchanged_views import PresentStates, add_sharing_views  # loads DuckDB
+
+        states = PresentStates(self._deployed, self._checkpoints, self._lost_topics)
+        related = add_sharing_views(endangered, {name: self._views[name].view for name in inputs})
+        outcomes = {name: self._views[name].plan_present_state(states, damage, inputs[name]) for name in related}
+        candidates = {name: outcome.view for name, outcome in outcomes.items() if not isinstance(outcome, str)}
+        for name in {*endangered, *add_sharing_views(candidates.keys() & endangered, candidates)}:
+            self._views[name].keep_present_state(outcomes[name])
 
     def _choose_versions(self, tables: "dict[str, TablePlanner]") -> Catalog:
         """Return the catalog with the plans that new and rebuilt views get."""

@@ -33,7 +33,8 @@ def protect_change(settings: Settings, catalog: Catalog, plan: ChangePlan) -> st
     has_tables = catalog.tables or any(change.name.startswith(TABLE_PREFIX) for change in changes)
     if not changes or not has_tables:
         return ""
-    restores = bool(plan.continuations) or any(recipe.restored for recipe in plan.recipes)
+    continues_snapshot = bool(plan.continuations) and plan.replayed_views is not None
+    restores = continues_snapshot or any(recipe.restored for recipe in plan.recipes)
     descriptions = [f"{change.action} {change.name}" for change in changes]
     named_changes = ", ".join(descriptions[:NAMED_CHANGES]) + (", …" if descriptions[NAMED_CHANGES:] else "")
     try:

@@ -1,78 +1,45 @@
 """Finds the views whose state a restore can take from a snapshot, and replays the snapshot's tails with them."""
 
-import sys
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
 from typing import Any
-from uuid import UUID
 
 from fluvial.errors import FluvialError, StorageUnavailableError
-from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
-from fluvial.formats.avro.schema import DatumWriter, SchemaSource, StaticSchemas, load_schema
 from fluvial.operations.files.undo import list_other_declarations
 from fluvial.operations.rebuild.continued_rows import ContinuedRows
-from fluvial.operations.snapshots.model import SavedCheckpoint, Snapshot, list_stored_files
+from fluvial.operations.rebuild.replayed_views import ReplayedViews, StoredStates, name_steps
+from fluvial.operations.snapshots.model import Snapshot, list_stored_files
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.snapshots import StoredFile
-from fluvial.stream_apps.checkpoints.table_lists import ListedTable, with_segments
-from fluvial.stream_apps.encoding import TopicEncoders
+from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
-from fluvial.stream_apps.stage_factory import StageFactory
-from fluvial.stream_apps.views.moving.cuts import cut_tails
-from fluvial.stream_apps.views.moving.settling import Settler
+from fluvial.stream_apps.views.plan.duckdb_version import with_installed_duckdb
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.readable import can_read_output
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
-from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
-from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.transport.deployment import DeploymentRecord
 
-# That of the shuffled records which stay in memory. No registry gets so far.
-_SHUFFLE_SCHEMA_ID = (1 << 31) - 1
 
-
-class TailSchemas:
-    """The writer schemas of a snapshot's tails. Later records have those of the ``registry``."""
-
-    def __init__(self, schemas: Mapping[str, Any]) -> None:
-        self._schemas = schemas
-        self.registry: SchemaSource = StaticSchemas({})
-
-    def by_id(self, schema_id: int | UUID) -> Any:
-        """See `SchemaSource`."""
-        return self._schemas.get(str(schema_id)) or self.registry.by_id(schema_id)
-
-
-class SnapshotViews:
+class SnapshotViews(ReplayedViews):
     """The declared views, as one snapshot has them. Blocking.
 
     Attributes:
-        views: those that can continue, with the plans of the snapshot.
-        obstacles: why each of the others cannot. The text follows "because".
-        tables: after `replay`, the partitions of their tables at the ends of the tails, by name.
+        digests: those of their states, by name.
     """
 
-    settler: Settler
-    schemas: TailSchemas
-
     def __init__(self, settings: Settings, catalog: Catalog, snapshot: Snapshot) -> None:
-        self._settings = settings
         self.snapshot = snapshot
         self._states = {
             (one.topic, one.partition): one.state for one in snapshot.checkpoints if one.source == "checkpoint"
         }
-        digests = {view.name: one["fingerprint"] for view in catalog.views for one in self._list_components(view.name)}
-        self._catalog = catalog.with_division(snapshot.deployment.division).with_versions(digests)
+        self.digests: dict[str, str] = {
+            view.name: one["fingerprint"] for view in catalog.views for one in self._list_components(view.name)
+        }
         self._edited = set(list_other_declarations(snapshot, catalog))
-        self.views = {view.name: view for view in self._catalog.select_views(settings.worker.pipelines)}
-        self.obstacles: dict[str, str] = {}
-        self.tables = defaultdict[str, list[ListedTable]](list)
-        self.rows = ContinuedRows(settings, snapshot.saved_views)
+        plan_digests = {name: with_installed_duckdb(digest) for name, digest in self.digests.items()}
+        catalog = catalog.with_division(snapshot.deployment.division).with_versions(plan_digests)
+        views = catalog.select_views(settings.worker.pipelines)
+        super().__init__(settings, catalog, views, ContinuedRows(settings, snapshot.saved_views), "snapshot")
         self._exclude(self._find_obstacles)
 
     def count_partitions(self) -> dict[str, int]:
@@ -98,7 +65,7 @@ class SnapshotViews:
         """Keep the views that have all their files."""
 
         def find_obstacles(view: PlannedView) -> Iterator[str]:
-            components = (one for name in _name_steps([view]) for one in self._list_components(name))
+            components = (one for name in name_steps([view]) for one in self._list_components(name))
             files = [file for component in components for file in list_stored_files(component)]
             if saved := self.snapshot.saved_views.get(view.name):
                 files += saved.files
@@ -109,9 +76,10 @@ class SnapshotViews:
 
     def replay(self) -> None:
         """Bring the views and their tables to the ends of the tails. If that fails, none of them continues."""
+        snapshot = self.snapshot
         try:
             if self.views:
-                self._replay()
+                self.replay_tails(StoredStates(snapshot.deployment, self._states, snapshot.logs, snapshot.read_tails()))
         except StorageUnavailableError:
             raise
         except FluvialError as error:
@@ -134,10 +102,10 @@ class SnapshotViews:
         if snapshot.summary.tail_gap:
             yield f"the snapshot lacks the records that were in flight: {snapshot.summary.tail_gap}"
         for name in sorted(self._edited & {f"view {view.name}", *(f"table {table}" for table in view.tables)}):
-            yield f"the snapshot has another declaration of {name}, or one for another DuckDB"
+            yield f"the snapshot has another declaration of {name}"
         if not view.has_shared_shuffle:
             yield "it has a plan of release 0.3"
-        rebuilds = filter(None, map(snapshot.deployment.rebuilds.get, _name_steps([view])))
+        rebuilds = filter(None, map(snapshot.deployment.rebuilds.get, name_steps([view])))
         if any(rebuild.status != "done" for rebuild in rebuilds):
             yield "it was being rebuilt when the snapshot was taken"
         components = self._list_components(view.name)
@@ -171,61 +139,3 @@ class SnapshotViews:
                 return False
         inputs = (one for name in names if name in deployment.rebuilds for one in deployment.rebuilds[name].tables)
         return len(states) == len(log.end_offsets) or not any(one.seed for one in inputs if one.topic == topic)
-
-    def _replay(self) -> None:
-        catalog = self._catalog
-        deployment = self.snapshot.deployment
-        tails = self.snapshot.read_tails()
-        shuffle_schema = next(iter(self.views.values())).shuffle_schema
-        self.schemas = TailSchemas({**tails.schemas, str(_SHUFFLE_SCHEMA_ID): shuffle_schema})
-        plans = select_plans(catalog, self.views.values())
-        settings = self._settings.worker.model_copy(
-            update={
-                "generation": deployment.worker_generation,
-                "dead_letter_ratio": float("inf"),
-                "dead_letter_run": sys.maxsize,
-            }
-        )
-        decoders = {topic: Decoder(catalog.schema_of(topic), self.schemas) for topic in plans}
-        factory = StageFactory(settings, plans, decoders, self.count_partitions(), deployment)
-        places = [(topic, number) for topic, count in factory.partitions.items() for number in range(count)]
-        stages = {place: factory.new_stage(*place) for place in places}
-        keep = partial(cache_segment, settings)
-        for place in stages.keys() & self._states.keys():
-            state = self._states[place]
-            components = {name: with_segments(component, keep) for name, component in state["components"].items()}
-            stages[place].restore({**state, "components": components})
-        encoders = {catalog.shuffle_topic: Encoder(shuffle_schema, _SHUFFLE_SCHEMA_ID)}
-        writers = TopicEncoders(encoders, DatumWriter(load_schema("fluvial.DeadLetter"), 0))
-        self.settler = Settler(stages, writers, self.rows.add_output)
-        for records in cut_tails(stages, tails.batches):
-            self.settler.replay(records)
-        self._collect_tables()
-
-    def _collect_tables(self) -> None:
-        for (topic, number), stage in self.settler.stages.items():
-            if not stage.plan.tables:
-                continue
-            stage.join_views()
-            log = self.snapshot.logs[topic]
-            state = stage.state() | {"topic_id": log.topic_id, "partitions": len(log.end_offsets)}
-            for table in SavedCheckpoint(topic, number, "checkpoint", state).list_tables():
-                self.tables[table.name].append(table)
-            for view in stage.operators_of(ViewOperator):
-                if not view.shares:
-                    self.views.pop(view.name, None)
-                    self.obstacles[view.name] = "it had other rows than its table"
-
-
-def select_plans(catalog: Catalog, views: Iterable[PlannedView]) -> dict[str, TopicPlan]:
-    """Return the plans that run only some views and their tables, by topic."""
-    names = _name_steps(views)
-    plans = {
-        topic: replace(plan, steps=tuple(step for step in plan.steps if step.name in names))
-        for topic, plan in catalog.plans().items()
-    }
-    return {topic: plan for topic, plan in plans.items() if plan.steps}
-
-
-def _name_steps(views: Iterable[PlannedView]) -> set[str]:
-    return {name for view in views for name in (view.name, *(TABLE_PREFIX + table for table in view.tables))}
