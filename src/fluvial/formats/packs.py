@@ -21,7 +21,7 @@ from fluvial.transport.record_batches import parse, walk
 
 # The length of the value of a record that no pack can hold.
 TOO_LARGE = -2
-# That of the only entry of a stored pack whose contents are one record batch of the origin. `Pack.decode` lists its records.
+# The length of the key of an entry whose value is a whole record batch of the origin. `Pack.decode` lists its records instead.
 RECORD_BATCH = -3
 # ``lengths`` are those of the key, the value and Kafka's header section. −1 is null.
 ENTRY = np.dtype([("offset", "<i8"), ("timestamp", "<i8"), ("partition", "<i4"), ("lengths", "<i4", 3)])
@@ -49,18 +49,6 @@ class Pack:
     contents: U8
     starts: I64 = field(default_factory=lambda: np.zeros((3, 0), np.int64))
 
-    @property
-    def is_record_batch(self) -> bool:
-        """Whether its contents are a record batch."""
-        return len(self.entries) == 1 and bool(self.entries["lengths"][0, VALUE] == RECORD_BATCH)
-
-    def end_after_records(self) -> Self:
-        """Return a pack that covers no offsets after those of its records."""
-        ends = walk(self.contents.tobytes()).next_offset if self.is_record_batch else self.entries["offset"] + 1
-        next_offsets = self.first_offsets.copy()
-        np.maximum.at(next_offsets, self.entries["partition"].astype(np.int64), ends)
-        return replace(self, next_offsets=next_offsets)
-
     def encode(self, schema_id: int) -> bytes:
         """Return the value of its record."""
         fields = {name: getattr(self, name) for name in _STORED_FIELDS}
@@ -80,7 +68,7 @@ class Pack:
             types: dict[str, Any] = {"first_offsets": "<i8", "next_offsets": "<i8", "entries": ENTRY, "contents": "u1"}
             pack = cls(**fields | {name: np.frombuffer(fields[name], kind) for name, kind in types.items()})
             pack._check_partitions()
-            return pack._open_record_batch(fields["contents"]) if pack.is_record_batch else pack._locate_records()
+            return pack._locate_records()._open_record_batches()
         except (EOFError, IndexError, OverflowError) as error:
             raise ValueError("it is incomplete") from error
         except CorruptRecordBatchError as error:
@@ -105,14 +93,29 @@ class Pack:
                 raise ValueError("its headers are invalid")
         return replace(self, starts=starts)
 
-    def _open_record_batch(self, content: bytes) -> Self:
-        partition = int(self.entries["partition"][0])
-        headers = walk(content)
-        if len(headers) != 1 or headers.records[0] > MAX_PACK_RECORDS:
-            raise ValueError("its record batch is invalid")
-        records = parse("its origin", partition, 0, content, headers, np.zeros(1, np.int64), 0)
+    def _open_record_batches(self) -> Self:
+        """Return a located pack with an entry for each record of its batches."""
+        is_batch = self.entries["lengths"][:, KEY] == RECORD_BATCH
+        if not is_batch.any():
+            return self
+        sizes = self.entries["lengths"][is_batch, VALUE].astype(np.int64)
+        batches = compact_strings(Spans(self.contents, self.starts[VALUE, is_batch], sizes)).buffer.tobytes()
+        headers = walk(batches)
+        record_count = headers.records.sum() + np.count_nonzero(~is_batch)
+        if not np.array_equal(headers.end - headers.start, sizes) or record_count > MAX_PACK_RECORDS:
+            raise ValueError("a record batch is invalid")
+        records = parse("its origin", 0, 0, batches, headers, np.arange(len(headers)), 0)
+        entries = _list_entries(records, np.repeat(self.entries["partition"][is_batch], headers.records))
         starts = np.stack([records.key.start, records.value.start, records.header_start])
-        return replace(self, entries=_list_entries(records, partition), contents=records.value.buffer, starts=starts)
+        if is_batch.all():
+            return replace(self, entries=entries, contents=records.value.buffer, starts=starts)
+        places = np.cumsum(np.append(0, headers.records))[np.cumsum(is_batch)[~is_batch]]
+        return replace(
+            self,
+            entries=np.insert(entries, places, self.entries[~is_batch]),
+            contents=np.concatenate([self.contents, records.value.buffer]),
+            starts=np.insert(starts + len(self.contents), places, self.starts[:, ~is_batch], axis=1),
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from aiokafka.consumer import fetcher as stock
 from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.structs import ConsumerRecord, TopicPartition
 
-from fluvial.formats.columnar.records import I64, Mask, RecordColumns
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns, Spans
 from fluvial.transport.record_batches import BatchHeaders, parse, readable, walk
 
 # The most that one system call reads from a broker's connection.
@@ -27,13 +27,12 @@ RECEIVE_BYTES = 2 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class EncodedBatch:
-    """A record batch of ``count`` committed records, as the broker has sent it."""
+class EncodedBatches:
+    """The record batches with the committed records of a fetch, as the broker has sent them. The first may begin earlier."""
 
-    content: memoryview
-    first_offset: int
-    next_offset: int
-    count: int
+    contents: Spans
+    first_offsets: I64
+    counts: I64
 
 
 class FetchedBatch:
@@ -53,10 +52,10 @@ class FetchedBatch:
         "_log_append_time",
         "first_offset",
         "held",
-        "list_encoded_batches",
         "log_end",
         "next_offset",
         "partition",
+        "select_encoded",
         "size_bytes",
         "topic",
     )
@@ -83,8 +82,8 @@ class FetchedBatch:
         self._columns = columns
         self._log_append_time = log_append_time
         self._acknowledge: Callable[[], None] | None = None
-        # Only batches that come straight from a broker have any. The first may begin before ``first_offset``.
-        self.list_encoded_batches: Callable[[], list[EncodedBatch]] = list
+        # Only batches that come straight from a broker have that function.
+        self.select_encoded: Callable[[], EncodedBatches] | None = None
 
     def columns(self) -> RecordColumns:
         """Verify, decompress and parse the records. Run it in a thread; it releases the GIL.
@@ -263,16 +262,14 @@ class BatchRecords:
             return np.asarray(headers.log_append_time[within], np.bool_)
 
         batch = FetchedBatch(tp.topic, tp.partition, first, after, len(raw), columns, log_append_time, self._log_end)
-        batch.list_encoded_batches = partial(_list_encoded_batches, raw, headers, chosen)
+        batch.select_encoded = partial(_select_encoded_batches, raw, headers, chosen)
         timestamp = int(headers.max_timestamp[-1])
         return ConsumerRecord(tp.topic, tp.partition, after - 1, timestamp, 0, None, batch, None, -1, len(raw), ())
 
 
-def _list_encoded_batches(raw: bytes, headers: BatchHeaders, chosen: I64) -> list[EncodedBatch]:
-    columns = (headers.start, headers.end, headers.base_offset, headers.next_offset, headers.records)
-    rows = zip(*(column[chosen].tolist() for column in columns), strict=True)
-    view = memoryview(raw)
-    return [EncodedBatch(view[start:end], first, after, count) for start, end, first, after, count in rows]
+def _select_encoded_batches(raw: bytes, headers: BatchHeaders, chosen: I64) -> EncodedBatches:
+    contents = Spans(np.frombuffer(raw, np.uint8), headers.start, headers.end - headers.start)
+    return EncodedBatches(contents.take(chosen), headers.base_offset[chosen], headers.records[chosen])
 
 
 def compile_kernels() -> None:

@@ -7,9 +7,10 @@ from typing import Any
 import numpy as np
 
 from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.columnar.records import I64, RecordColumns, take_records
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns, take_records
+from fluvial.formats.columnar.strings import compact_strings
 from fluvial.formats.division import MAX_PACK_BYTES, MAX_PACK_RECORDS
-from fluvial.formats.packs import RECORD_BATCH, VALUE, Pack, copy_records
+from fluvial.formats.packs import RECORD_BATCH, Pack, copy_records
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD, Merge, Merged
@@ -17,7 +18,7 @@ from fluvial.stream_apps.views.routing.whole_batches import replace_whole_batche
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.format_header import FORMAT_HEADER
 from fluvial.transport.publisher import ProducerRecord
-from fluvial.transport.record_batches import TICK_HEADER, null_value_longs
+from fluvial.transport.record_batches import TICK_HEADER, null_value_longs, walk
 from fluvial.transport.truncations import find_truncations
 
 # Only a pack with a single record has more contents.
@@ -70,10 +71,11 @@ class Packer:
 
     def parse(self, batch: FetchedBatch) -> tuple[RecordColumns, I64 | None]:
         """Return what `replace_whole_batches` does for a fetch, and raise like it."""
+        if batch.select_encoded is None:
+            return batch.columns(), None
         # The other half leaves room for the offsets of partitions that are added before it is packed.
         max_bytes = self._count_free_bytes(len(self.next_offsets)) // 2
-        encoded_batches = [one for one in batch.list_encoded_batches() if len(one.content) <= max_bytes]
-        return replace_whole_batches(batch.columns(), encoded_batches, self._chooser, self._schemas)
+        return replace_whole_batches(batch.columns(), batch.select_encoded(), max_bytes, self._chooser, self._schemas)
 
     def pack_merged(self, merged: Merged, unrouted: int = 0) -> list[ProducerRecord]:
         """Return at least one pack for each task. Ticks and marks are left out.
@@ -86,28 +88,25 @@ class Packer:
         records = merged.records if is_sorted else take_records(merged.records, rows)
         max_bytes = self._count_free_bytes(len(merged.next_offsets))
         entries, contents, bounds = copy_records(records, merged.partitions[rows], max_bytes)
-        stand_ins = np.flatnonzero(merged.batch_tasks[rows] != SINGLE_RECORD)
-        entries["lengths"][stand_ins, VALUE] = RECORD_BATCH
+        is_batch = records.key.length == RECORD_BATCH
+        record_bounds, end_offsets = _count_records(records, is_batch)
         start_offsets = np.zeros_like(merged.next_offsets)
         start_offsets[: len(self.next_offsets)] = self.next_offsets
         packs = []
         for task, (task_begin, task_end) in enumerate(pairwise(task_bounds.tolist())):
             first_offsets = start_offsets
-            for begin, end in _cut_packs(bounds, stand_ins, task_begin, task_end):
-                pack = Pack(
-                    self._generation,
-                    self.origin_id,
-                    unrouted,
-                    first_offsets,
-                    merged.next_offsets,
-                    entries[begin:end],
-                    contents[bounds[begin] : bounds[end]],
-                )
+            for begin, end in _cut_packs(bounds, record_bounds, task_begin, task_end):
+                own_entries = entries[begin:end]
+                next_offsets = merged.next_offsets
                 if end < task_end:
-                    pack = pack.end_after_records()
-                headers = _BATCH_HEADERS if pack.is_record_batch else ()
+                    next_offsets = _advance(first_offsets, own_entries["partition"], end_offsets[begin:end])
+                own_contents = contents[bounds[begin] : bounds[end]]
+                pack = Pack(
+                    self._generation, self.origin_id, unrouted, first_offsets, next_offsets, own_entries, own_contents
+                )
+                headers = _BATCH_HEADERS if is_batch[begin:end].any() else ()
                 packs.append(ProducerRecord(None, pack.encode(self.schema_id), headers, task))
-                first_offsets = pack.next_offsets
+                first_offsets = next_offsets
         self.next_offsets = merged.next_offsets
         return packs
 
@@ -137,13 +136,30 @@ class Packer:
         return tasks
 
 
-def _cut_packs(bounds: I64, stand_ins: I64, begin: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yield at least one range of rows. A stand-in has one of its own."""
+def _count_records(records: RecordColumns, is_batch: Mask) -> tuple[I64, I64]:
+    """Return how many records of the origin precede each row and the end, and the offset after those of each row."""
+    counts = np.ones(len(records), np.int64)
+    end_offsets = records.offset + 1
+    if is_batch.any():
+        headers = walk(compact_strings(records.value.take(is_batch)).buffer.tobytes())
+        counts[is_batch] = headers.records
+        end_offsets[is_batch] = headers.next_offset
+    return np.append(0, np.cumsum(counts)), end_offsets
+
+
+def _cut_packs(byte_bounds: I64, record_bounds: I64, begin: int, end: int) -> Iterator[tuple[int, int]]:
+    """Yield at least one range of rows."""
     while True:
-        fitting_end = int(bounds.searchsorted(bounds[begin] + CONTENT_BYTES, side="right")) - 1
-        next_stand_in = int(stand_ins[stand_ins.searchsorted(begin) :].min(initial=end))
-        cut = min(max(min(fitting_end, next_stand_in), begin + 1), begin + MAX_PACK_RECORDS, end)
+        limits = ((byte_bounds, CONTENT_BYTES), (record_bounds, MAX_PACK_RECORDS))
+        fitting_end = min(int(bounds.searchsorted(bounds[begin] + limit, side="right")) - 1 for bounds, limit in limits)
+        cut = min(max(fitting_end, begin + 1), end)
         yield begin, cut
         if cut == end:
             return
         begin = cut
+
+
+def _advance(offsets: I64, partitions: np.ndarray, end_offsets: I64) -> I64:
+    next_offsets = offsets.copy()
+    np.maximum.at(next_offsets, partitions.astype(np.int64), end_offsets)
+    return next_offsets

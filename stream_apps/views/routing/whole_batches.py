@@ -6,93 +6,69 @@ no copy of each record, and no second compression. Its keys are still checked, b
 In the merge, one *stand-in* takes the place of its records. It has the offset and time of the first, and the batch as its value.
 """
 
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from fluvial.formats.avro.schema import SchemaSource
-from fluvial.formats.columnar.records import I64, RecordColumns
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns
 from fluvial.formats.division import MAX_PACK_RECORDS
-from fluvial.formats.packs import compact_records
+from fluvial.formats.packs import RECORD_BATCH, compact_records
 from fluvial.stream_apps.views.routing.keys import TaskChooser
 from fluvial.stream_apps.views.routing.merging import SINGLE_RECORD
-from fluvial.transport.fetch import EncodedBatch
+from fluvial.transport.fetch import EncodedBatches
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.record_batches import TICK_HEADER, null_value_longs
 from fluvial.transport.truncations import find_truncations
 
-# A pack of its own costs more than copying fewer records.
-MIN_BATCH_RECORDS = 400
-# If the record keys of so many records lead to several tasks, decoding the batch would most likely be in vain.
-_SAMPLED_RECORDS = 16
+# Opening a batch costs a task more than the copies of fewer records.
+MIN_BATCH_RECORDS = 32
+# If the record keys of so many records lead to several tasks, decoding the fetch would most likely be in vain.
+SAMPLED_RECORDS = 16
 
 
 def replace_whole_batches(
-    records: RecordColumns, batches: Sequence[EncodedBatch], chooser: TaskChooser, schemas: SchemaSource
+    records: RecordColumns, batches: EncodedBatches, max_bytes: int, chooser: TaskChooser, schemas: SchemaSource
 ) -> tuple[RecordColumns, I64 | None]:
-    """Return the arguments of `Merge.add` for a fetch, with stand-ins for some of its batches.
+    """Return the arguments of `Merge.add` for a fetch, with stand-ins for some batches of at most ``max_bytes``.
 
     Raises:
         RegistryUnavailableError: a writer's schema is not known yet.
     """
-    candidates = _locate_candidates(records, batches, chooser.tasks)
-    tasks = chooser.for_records(records, schemas) if candidates else np.zeros(0, np.int64)
-    whole_batches = {
-        first_row: batch for first_row, batch in candidates.items() if _is_constant(tasks[_rows_of(first_row, batch)])
-    }
-    return _insert_stand_ins(records, whole_batches, tasks) if whole_batches else (records, None)
+    first_rows = records.offset.searchsorted(batches.first_offsets)
+    counts = np.diff(first_rows, append=len(records))
+    is_whole = (counts == batches.counts) & (batches.contents.length <= max_bytes)
+    is_whole &= (counts >= MIN_BATCH_RECORDS) & (counts <= MAX_PACK_RECORDS)
+    if not is_whole.any() or np.ptp(partition_for(records.key[:SAMPLED_RECORDS], chooser.tasks)):
+        return records, None
+    tasks = chooser.for_records(records, schemas)
+    dividing_rows = np.flatnonzero(_find_dividing_records(records, tasks, first_rows[counts > 0]))
+    is_whole[first_rows.searchsorted(dividing_rows, side="right") - 1] = False
 
-
-def _locate_candidates(records: RecordColumns, batches: Sequence[EncodedBatch], tasks: int) -> dict[int, EncodedBatch]:
-    """Return the batches that can be forwarded if all their keys belong to one task, by their first rows."""
-    batches = [batch for batch in batches if MIN_BATCH_RECORDS <= batch.count <= MAX_PACK_RECORDS]
-    if not batches:
-        return {}
-    is_for_router = null_value_longs(records, TICK_HEADER).valid | find_truncations(records.key)
-    candidates = {}
-    for batch in batches:
-        first_row, end_row = records.offset.searchsorted([batch.first_offset, batch.next_offset]).tolist()
-        rows = slice(first_row, end_row)
-        is_complete = end_row - first_row == batch.count
-        # With several times, records of other partitions may belong between its own.
-        if not is_complete or not _is_constant(records.timestamp[rows]) or is_for_router[rows].any():
-            continue
-        if _is_constant(partition_for(records.key[rows][:_SAMPLED_RECORDS], tasks)):
-            candidates[first_row] = batch
-    return candidates
-
-
-def _insert_stand_ins(
-    records: RecordColumns, batches: Mapping[int, EncodedBatch], tasks: I64
-) -> tuple[RecordColumns, I64]:
-    """``batches`` is by their first rows, and ``tasks`` by row."""
-    is_remaining = np.ones(len(records), np.bool_)
-    for first_row, batch in batches.items():
-        is_remaining[first_row + 1 : first_row + batch.count] = False
+    is_remaining = np.repeat(~is_whole, counts)
+    is_remaining[first_rows[is_whole]] = True
     remaining_rows = np.flatnonzero(is_remaining)
     remaining = compact_records(records, remaining_rows)
-    first_rows = list(batches)
-    stand_ins = remaining_rows.searchsorted(first_rows)
-
-    parts = [remaining.value.buffer, *(np.frombuffer(batch.content, np.uint8) for batch in batches.values())]
-    bounds = np.cumsum(list(map(len, parts)))
-    remaining.value.start[stand_ins] = bounds[:-1]
-    remaining.value.length[stand_ins] = np.diff(bounds)
-    remaining.key.length[stand_ins] = -1
+    stand_ins = remaining_rows.searchsorted(first_rows[is_whole])
+    contents = batches.contents.take(is_whole)
+    remaining.key.length[stand_ins] = RECORD_BATCH
+    remaining.value.start[stand_ins] = len(remaining.value.buffer) + contents.start
+    remaining.value.length[stand_ins] = contents.length
     remaining.header_start[stand_ins] = -1
-    buffer = np.concatenate(parts)
+    buffer = np.concatenate([remaining.value.buffer, contents.buffer])
     keys = replace(remaining.key, buffer=buffer)
     values = replace(remaining.value, buffer=buffer)
 
     batch_tasks = np.full(len(remaining), SINGLE_RECORD)
-    batch_tasks[stand_ins] = tasks[first_rows]
+    batch_tasks[stand_ins] = tasks[first_rows[is_whole]]
     return replace(remaining, key=keys, value=values), batch_tasks
 
 
-def _rows_of(first_row: int, batch: EncodedBatch) -> slice:
-    return slice(first_row, first_row + batch.count)
-
-
-def _is_constant(numbers: I64) -> bool:
-    return bool((numbers == numbers[0]).all())
+def _find_dividing_records(records: RecordColumns, tasks: I64, first_rows: I64) -> Mask:
+    """Return which records keep their batches from being forwarded."""
+    differs = np.zeros(len(records), np.bool_)
+    # With several times in a batch, records of other partitions may belong between its own.
+    differs[1:] = (tasks[1:] != tasks[:-1]) | (records.timestamp[1:] != records.timestamp[:-1])
+    differs[first_rows] = False
+    is_dividing: Mask = differs | null_value_longs(records, TICK_HEADER).valid | find_truncations(records.key)
+    return is_dividing

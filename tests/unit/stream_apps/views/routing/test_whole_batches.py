@@ -1,16 +1,19 @@
 """Record batches that routers forward as they are."""
 
+import io
 import random
 
+import fastavro
 import numpy as np
 import pytest
 from aiokafka.structs import TopicPartition
 
-from fluvial.formats.division import MAX_PACK_RECORDS
-from fluvial.formats.packs import RECORD_BATCH, VALUE, Pack, open_packs
-from fluvial.stream_apps.views.routing import whole_batches
+from fluvial.formats.division import MAX_PACK_RECORDS, PACK_SCHEMA
+from fluvial.formats.packs import ENTRY, KEY, RECORD_BATCH, Pack, open_packs
+from fluvial.stream_apps.views.routing import packing, whole_batches
 from fluvial.stream_apps.views.routing.merging import Merge
 from fluvial.transport.fetch import BatchRecords
+from fluvial.transport.format_header import FORMAT_HEADER
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.record_batches import TICK_HEADER, all_headers
 from support.record_batches import Rec, build
@@ -22,6 +25,7 @@ LZ4 = 3
 @pytest.fixture(autouse=True)
 def _forward_small_batches(monkeypatch):
     monkeypatch.setattr(whole_batches, "MIN_BATCH_RECORDS", 3)
+    monkeypatch.setattr(whole_batches, "SAMPLED_RECORDS", 1)
 
 
 def encode_batch(tasks, keys, first_offset, time_ms=NOW_MS):
@@ -54,12 +58,19 @@ def list_contents(packs, task):
 
 
 def count_whole_batches(packs):
-    return sum(bool(pack.headers) for pack in packs)
+    """Only packs with a batch have the newer format."""
+    counts = []
+    for pack in packs:
+        fields = fastavro.schemaless_reader(io.BytesIO(pack.value[5:]), PACK_SCHEMA)
+        counts.append(np.count_nonzero(np.frombuffer(fields["entries"], ENTRY)["lengths"][:, KEY] == RECORD_BATCH))
+    assert [pack.headers for pack in packs] == [((FORMAT_HEADER, b"2"),) if count else () for count in counts]
+    return sum(counts)
 
 
 @pytest.mark.parametrize("task_count", [1, 3])
 @pytest.mark.parametrize("seed", range(4))
-def test_tasks_get_the_same_records_in_the_same_order_and_once(seed, task_count):
+def test_tasks_get_the_same_records_in_the_same_order_and_once(seed, task_count, monkeypatch):
+    monkeypatch.setattr(packing, "MAX_PACK_RECORDS", 12)
     rng = random.Random(seed)
     tasks = Tasks(tasks=task_count)
     logs = [[], [], []]
@@ -124,7 +135,7 @@ def test_damaged_batch_is_no_pack(damage):
     [record] = route(tasks, [[batch]])
     pack = Pack.decode(record.value)
     entry = pack.entries[:1].copy()
-    entry["lengths"][0, VALUE] = RECORD_BATCH
+    entry["lengths"] = (RECORD_BATCH, len(damage(batch)), 0)
     damaged = Pack(0, "", 0, pack.first_offsets, pack.next_offsets, entry, np.frombuffer(damage(batch), np.uint8))
     with pytest.raises(ValueError, match="record batch"):
         Pack.decode(damaged.encode(1))
