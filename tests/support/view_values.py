@@ -29,6 +29,8 @@ VALUES = {
     "UUID": ("'f47ac10b-58cc-4372-a567-0e02b2c3d479'",),
     "JSON": ("'{\"a\": null}'",),
     "ENUM('a', 'b')": ("'b'",),
+    "ENUM('NULL', 'it''s, ]')[]": ("['it''s, ]', NULL, 'NULL']", "[]"),
+    "STRUCT(\"it's\" ENUM('a'), m MAP(ENUM('b', ''), DOUBLE))": ("('a', MAP {'': 0.1})",),
     "VARCHAR[]": ("[]", "['a', '']", r"[NULL, 'NULL', '', ' a, ''b'' \ ]']"),
     "INTEGER[]": ("[1, -2]", "[NULL, 3]"),
     "FLOAT[]": ("[0.1, 'nan'::FLOAT]", "[0.1, NULL]"),

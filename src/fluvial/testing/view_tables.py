@@ -12,7 +12,7 @@ from fluvial.stream_apps.views.messages.result_records import ViewChanges
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.python_values import list_values
-from fluvial.stream_apps.views.results.rows import find_expired
+from fluvial.stream_apps.views.results.rows import convert_for_readers, find_expired
 
 
 class ViewTable:
@@ -36,7 +36,7 @@ class ViewTable:
         if not isinstance(changes, ViewChanges) or changes.view.name != self._name:
             return
         is_expired = find_expired(self._layout, changes.rows, self._now_ms)
-        rows = changes.rows.select([ID, SIGN, *self._columns]).filter(~is_expired)
+        rows = convert_for_readers(self._layout, changes.rows.select([ID, SIGN, *self._columns]).filter(~is_expired))
         names = rows.schema.names
         for values in zip(*map(list_values, rows.columns), strict=True):
             row = dict(zip(names, values, strict=True))

@@ -71,6 +71,7 @@ BUCKET_DTYPES: dict[Bucket, str] = {"day": "datetime64[D]", "month": "datetime64
 _COMMENT_PREFIX = "Rows of a view: "
 # Arrow would lose values of these types.
 _TEXT_TYPES = ("ENUM(", "UNION(", "VARIANT", "BIGNUM", "UHUGEINT", "TIME WITH TIME ZONE", "GEOMETRY")
+_NAME_OR_ENUM = re.compile(r"""(?P<name>"[^"]*")|\bENUM\((?:'[^']*'|, )*\)""")
 _INTEGER_TYPES = {
     "TINYINT": "tinyint",
     "SMALLINT": "smallint",
@@ -111,6 +112,11 @@ def carrier_type(sql_type: str) -> str:
     if sql_type.rstrip("[]") == "BIT" or any(name in sql_type for name in _TEXT_TYPES):
         return "VARCHAR"
     return sql_type.replace(NULL_TYPE, "INTEGER")
+
+
+def reader_type(sql_type: str) -> str:
+    """Return the SQL type in which readers get values. Unlike the `carrier_type`, a list, struct or map of enums stays one."""
+    return carrier_type(_NAME_OR_ENUM.sub(lambda match: match["name"] or "VARCHAR", sql_type))
 
 
 @dataclass(frozen=True)

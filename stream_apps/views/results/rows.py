@@ -46,6 +46,7 @@ from fluvial.stream_apps.views.results.layout import (
     SHARD,
     ViewLayout,
     carrier_type,
+    reader_type,
 )
 
 _PLAIN_TYPES = ("BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "FLOAT", "DOUBLE")
@@ -262,6 +263,20 @@ def _write_restore_query(layout: ViewLayout, names: tuple[str, ...]) -> str:
         values.append(f"({value})::{carrier_type(types[name])}")
     members = f"nullif(c{len(names)}, '{ALL_EXACT}')::JSON::MAP(VARCHAR, VARCHAR) AS exact"
     return f"FROM (FROM input SELECT *, {members}) SELECT {', '.join(values)}"
+
+
+def convert_for_readers(layout: ViewLayout, values: pa.Table) -> pa.Table:
+    """Return values in their `reader_type`. Other columns than those of the view stay as they are."""
+    for name, sql_type in _list_nested_enums(layout):
+        if (number := values.schema.get_field_index(name)) >= 0:
+            [converted] = run_query(f"FROM input SELECT c0::{sql_type}::{reader_type(sql_type)}", [values[name]])
+            values = values.set_column(number, name, converted)
+    return values
+
+
+@cache
+def _list_nested_enums(layout: ViewLayout) -> list[tuple[str, str]]:
+    return [(name, kind) for name, kind in layout.columns if reader_type(kind) != carrier_type(kind)]
 
 
 def cells_to_fields(layout: ViewLayout, cells: pa.Table | Mapping[str, Any]) -> dict[str, Column]:

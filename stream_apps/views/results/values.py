@@ -10,14 +10,15 @@ import pyarrow.compute as pc
 from fluvial.formats.columnar.arrow import KeyTextError, arrow_type
 from fluvial.formats.quoting import part_text
 from fluvial.stream_apps.views.results.layout import ALL_EXACT, EXACT, NULL_KEY, ROW, ViewLayout
-from fluvial.stream_apps.views.results.rows import print_values, restore_rows, store_keys
+from fluvial.stream_apps.views.results.rows import convert_for_readers, print_values, restore_rows, store_keys
 
 
 @cache
 def value_schema(layout: ViewLayout) -> pa.Schema:
     """Return the columns of a view in Arrow."""
     cells = pa.schema({name: arrow_type(cql_type) for name, cql_type in layout.cql_types.items()})
-    return pa.schema({field.name: _narrow(field.type) for field in restore_rows(layout, cells.empty_table()).schema})
+    values = convert_for_readers(layout, restore_rows(layout, cells.empty_table()))
+    return pa.schema({field.name: _narrow(field.type) for field in values.schema})
 
 
 def _narrow(kind: pa.DataType) -> pa.DataType:
@@ -30,7 +31,7 @@ def _narrow(kind: pa.DataType) -> pa.DataType:
 def read_values(layout: ViewLayout, cells: pa.Table, names: Sequence[str]) -> pa.RecordBatch:
     """Return some columns of a view, at least one. `ROW` needs the cells of the ``row_columns``."""
     schema = value_schema(layout)
-    values = restore_rows(layout, cells)
+    values = convert_for_readers(layout, restore_rows(layout, cells))
     arrays = [
         _identify_rows(layout, cells) if name == ROW else values[name].cast(schema.field(name).type) for name in names
     ]

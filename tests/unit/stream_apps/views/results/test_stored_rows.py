@@ -25,6 +25,7 @@ from fluvial.stream_apps.views.results.rows import (
     store_keys,
     store_rows,
 )
+from fluvial.stream_apps.views.results.values import read_values
 from support.view_values import VALUES
 
 COLUMNS = {"meter": "VARCHAR", "seen": "TIMESTAMP WITH TIME ZONE", "power": "DOUBLE"}
@@ -54,6 +55,16 @@ def test_values_return_exactly_from_keys_and_other_cells(sql_type: str) -> None:
     assert restored.schema == values.schema
     texts = [DATABASE.from_arrow(table).select("COLUMNS(*)::VARCHAR").fetchall() for table in (restored, values)]
     assert texts[0] == texts[1]
+
+
+@pytest.mark.parametrize("sql_type", [sql_type for sql_type in VALUES if "ENUM" in sql_type])
+def test_readers_get_enums_as_texts_in_their_lists_and_structs(sql_type: str) -> None:
+    layout = ViewLayout("result", (("key", sql_type), ("other", sql_type)), ("key",), None, None, 0)
+    rows = ", ".join(f"(({value})::{sql_type})" for value in ("NULL", *VALUES[sql_type]))
+    expected = DATABASE.sql(f"FROM (VALUES {rows}) SELECT col0 AS key, col0 AS other")
+    cells = store_rows(layout, expected.select("COLUMNS(*)::VARCHAR").to_arrow_table(), np.arange(len(expected)), 0)
+
+    assert read_values(layout, cells, ["key", "other"]).to_pylist() == expected.to_arrow_table().to_pylist()
 
 
 @pytest.mark.extended
