@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from fluvial.errors import SchemaError
 from fluvial.formats.avro.sql_types import MAX_COLLECTION_NESTING, MAX_NESTING, TIMESTAMPS, parse_sql_type
@@ -26,6 +27,14 @@ _BARE_DECIMAL = re.compile(r"(^|\w )(NUMERIC|DECIMAL|DEC)($| [\[,)])")
 _MAX_DIGITS = 6
 # Tables with 4 or 5 digits are deployed, and keep all six, as in DuckDB.
 _MAX_ROUNDED_DIGITS = 3
+
+
+class Replacement(NamedTuple):
+    """A new text for the characters from ``start`` up to ``end``."""
+
+    start: int
+    end: int
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +103,7 @@ def expand_named_types(text: str, named_types: NamedTypes) -> str:
     if not named_types:
         return text
     tokens = tokenize(text, Location())
-    pieces = []
-    end = 0
+    replacements = []
     # The word before each open parenthesis.
     callers = [""]
     for index, token in enumerate(tokens[:-1]):
@@ -104,9 +112,33 @@ def expand_named_types(text: str, named_types: NamedTypes) -> str:
         elif token.text == ")" and len(callers) > 1:
             callers.pop()
         elif token.text == "::" or (token.word == "AS" and callers[-1] in ("CAST", "TRY_CAST")):
-            first, *others = tokens[index + 1 : index + 4]
-            name = others[1] if len(others) == 2 and others[0].text == "." else first
-            if definition := named_types.get(name.name.lower()):
-                pieces += [text[end : first.start], definition]
-                end = name.start + len(name.text)
-    return "".join(pieces) + text[end:]
+            replacements += find_named_types(tokens[index + 1 :], named_types)
+    return replace_spans(text, replacements)
+
+
+def find_named_types(tokens: Sequence[Token], named_types: NamedTypes) -> list[Replacement]:
+    """Return the definitions for the names in the type with which some tokens begin, also those in a struct or a map."""
+    first, *others = tokens[:3]
+    name = others[1] if len(others) == 2 and others[0].text == "." else first
+    if definition := named_types.get(name.name.lower()):
+        return [Replacement(first.start, name.start + len(name.text), definition)]
+    if first.word not in ("STRUCT", "ROW", "UNION", "MAP") or not others or others[0].text != "(":
+        return []
+    # In a map, a type follows the parenthesis or comma at once. Elsewhere, the name of the member comes first.
+    distance = 1 if first.word == "MAP" else 2
+    replacements = []
+    depth = 0
+    for index, token in enumerate(tokens[1:-distance], 1):
+        depth += (token.text == "(") - (token.text == ")")
+        if depth == 0:
+            break
+        if depth == 1 and token.text in ("(", ","):
+            replacements += find_named_types(tokens[index + distance :], named_types)
+    return replacements
+
+
+def replace_spans(text: str, replacements: Sequence[Replacement], offset: int = 0) -> str:
+    """Return a text with ascending replacements. Their indexes count from ``offset`` characters before it."""
+    for start, end, new_text in reversed(replacements):
+        text = text[: start - offset] + new_text + text[end - offset :]
+    return text

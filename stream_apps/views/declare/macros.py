@@ -1,8 +1,9 @@
 """Reads ``CREATE MACRO``, which DuckDB also calls ``CREATE FUNCTION``."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from fluvial.stream_apps.views.declare.column_types import NamedTypes, Replacement, find_named_types, replace_spans
 from fluvial.stream_apps.views.declare.definitions import Macro, MacroForm, MacroParameter, check_name
 from fluvial.stream_apps.views.declare.grammar import check_syntax, read_type
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
@@ -15,21 +16,35 @@ _ASSIGNMENTS = (":=", "=>")
 _SELECT = "SELECT ("
 
 
-def read_macro(cursor: Cursor, name: Token) -> Macro:
+class _ParameterTypes:
+    """Reads the types of the parameters of a macro. ``replacements`` has the definitions for the names in them."""
+
+    def __init__(self, named_types: NamedTypes) -> None:
+        self._named_types = named_types
+        self.replacements: list[Replacement] = []
+
+    def read(self, cursor: Cursor, tokens: Sequence[Token]) -> str:
+        replacements = find_named_types(tokens, self._named_types)
+        self.replacements += replacements
+        return read_type(replace_spans(cursor.text_of(tokens), replacements, tokens[0].start), tokens[0].location)
+
+
+def read_macro(cursor: Cursor, name: Token, named_types: NamedTypes) -> Macro:
     """Read what follows the name of a macro, up to and including the semicolon."""
+    types = _ParameterTypes(named_types)
     _refuse_code(cursor)
     first = cursor.peek()
-    forms = [_read_form(cursor, name)]
+    forms = [_read_form(cursor, name, types)]
     while cursor.accept(","):
         start = cursor.peek()
-        form = _read_form(cursor, name)
+        form = _read_form(cursor, name, types)
         if form.is_table != forms[0].is_table:
             start.location.refuse(f"macro {name.name} returns both a table and a value", "write two macros")
         if any(set(form.argument_counts) & set(other.argument_counts) for other in forms):
             problem = f"two forms of macro {name.name} take the same number of arguments"
             start.location.refuse(problem, "give them different names: types do not choose among them here")
         forms.append(form)
-    definition = cursor.text_of([first, cursor.peek(-1)])
+    definition = replace_spans(cursor.text_of([first, cursor.peek(-1)]), types.replacements, first.start)
     cursor.expect(";", "end the statement before this with a semicolon")
     return Macro(name.name, tuple(forms), definition, name.location)
 
@@ -54,8 +69,8 @@ def _refuse_code(cursor: Cursor) -> None:
         distance += 1
 
 
-def _read_form(cursor: Cursor, name: Token) -> MacroForm:
-    parameters = _read_parameters(cursor)
+def _read_form(cursor: Cursor, name: Token, types: _ParameterTypes) -> MacroForm:
+    parameters = _read_parameters(cursor, types)
     cursor.expect("AS", _CODE_HINT)
     is_table = cursor.accept("TABLE")
     if not is_table and cursor.is_at("SELECT", "FROM", "WITH"):
@@ -73,14 +88,14 @@ def _read_form(cursor: Cursor, name: Token) -> MacroForm:
     return form
 
 
-def _read_parameters(cursor: Cursor) -> tuple[MacroParameter, ...]:
+def _read_parameters(cursor: Cursor, types: _ParameterTypes) -> tuple[MacroParameter, ...]:
     cursor.expect("(", _CODE_HINT)
     parameters: list[MacroParameter] = []
     while not cursor.accept(")"):
         if parameters:
             cursor.expect(",", _HINT)
         location = cursor.peek().location
-        parameter = _read_parameter(cursor)
+        parameter = _read_parameter(cursor, types)
         if any(other.name.lower() == parameter.name.lower() for other in parameters):
             location.refuse(f"there are two parameters {parameter.name}", "rename one")
         if parameters and parameters[-1].default and not parameter.default:
@@ -89,12 +104,12 @@ def _read_parameters(cursor: Cursor) -> tuple[MacroParameter, ...]:
     return tuple(parameters)
 
 
-def _read_parameter(cursor: Cursor) -> MacroParameter:
+def _read_parameter(cursor: Cursor, types: _ParameterTypes) -> MacroParameter:
     name = cursor.take_name(_HINT)
     check_name(name.name, name.location)
     parameter = MacroParameter(name.name)
     if tokens := cursor.take_until(",", ")", "=", "DEFAULT", *_ASSIGNMENTS):
-        parameter = replace(parameter, type=read_type(cursor.text_of(tokens), tokens[0].location))
+        parameter = replace(parameter, type=types.read(cursor, tokens))
     if cursor.is_at("=", "DEFAULT"):
         cursor.refuse_next('":="', f"write {name.text} := 1")
     if not any(map(cursor.accept, _ASSIGNMENTS)):

@@ -54,7 +54,7 @@ def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View], l
             elif cursor.accept("VIEW"):
                 views.append(_read_saved_view(cursor, _read_name(cursor)))
             elif cursor.accept("MACRO") or cursor.accept("FUNCTION"):
-                macros.append(read_macro(cursor, _read_name(cursor)))
+                macros.append(read_macro(cursor, _read_name(cursor), table_statements.named_types))
             else:
                 cursor.refuse_next("TABLE, MATERIALIZED VIEW, VIEW or MACRO", _HINT)
     tables = table_statements.finish()

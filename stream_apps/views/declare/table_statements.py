@@ -2,7 +2,7 @@
 
 import re
 
-from fluvial.stream_apps.views.declare.column_types import expand_named_types, read_column_type
+from fluvial.stream_apps.views.declare.column_types import NamedTypes, expand_named_types, read_column_type
 from fluvial.stream_apps.views.declare.columns import accept_identity, read_default, read_table_constraint
 from fluvial.stream_apps.views.declare.definitions import SqlTable, check_name, check_topic_name
 from fluvial.stream_apps.views.declare.habits import STATEMENT_HABITS, refuse_habit
@@ -35,6 +35,11 @@ class TableStatements:
         self._cursor = cursor
         self._drafts: list[TableDraft] = []
         self._types: dict[str, str | None] = {}
+
+    @property
+    def named_types(self) -> NamedTypes:
+        """Those that it has read so far."""
+        return self._types
 
     def read_next(self) -> bool:
         """Read the next statement if it is one of these, and return whether it was.

@@ -76,7 +76,11 @@ class _HiddenColumnFinder(ScopedRewriter):
 
     def replace_part(self, part: Tree, scope: Scope) -> Tree | None:
         name = part["column_names"][0].lower() if part.get("class") == "COLUMN_REF" else ""
-        if name in self._arguments and name not in scope.parameters:
+        if (
+            name in self._arguments
+            and name not in scope.parameters
+            and not scope.has_table_column(part["column_names"])
+        ):
             columns = _list_free_columns(self._arguments[name])
             self.hidden_columns += [column for column in columns if _is_defined(column, scope)]
         return None

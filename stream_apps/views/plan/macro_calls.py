@@ -5,6 +5,7 @@ FROM large(orders) with large(t) AS TABLE FROM query_table(t) …     becomes   
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import cache
 from typing import Any, NoReturn
 
@@ -77,7 +78,7 @@ class MacroExpander(ScopedRewriter):
         if macro.is_table != is_table:
             hint = "call it in FROM" if macro.is_table else "call it in an expression, or declare it AS TABLE"
             self._refuse(part, f"macro {macro.name} returns a {'table' if macro.is_table else 'value'}", hint)
-        body = self._expand_table(macro, part) if is_table else self._expand_expression(macro, call, scope)
+        body = self._expand_table(macro, part, scope) if is_table else self._expand_expression(macro, call, scope)
         self._expanded_terms += sum("class" in one for one in walk(body))
         if self._expanded_terms > MAX_EXPANDED_TERMS:
             problem = f"its macros expand to more than {MAX_EXPANDED_TERMS:,} terms"
@@ -99,9 +100,9 @@ class MacroExpander(ScopedRewriter):
     def _find_macro(self, call: Tree) -> Macro | None:
         return _describe_built_in(_name_call(call)) if _is_unordered_macro(call) else self._macros.get(_name_call(call))
 
-    def _expand_table(self, macro: Macro, table: Tree) -> Tree:
+    def _expand_table(self, macro: Macro, table: Tree, scope: Scope) -> Tree:
         form, arguments = self._bind_arguments(macro, table["function"], table)
-        query = _substitute(self._origins.parse(form.select, form.location), arguments)
+        query = _substitute(self._origins.parse(form.select, form.location), arguments, replace(scope, sources=()))
         subquery = without_origins(parse_query("FROM (SELECT 1)"))["from_table"]
         own_parts = {key: table[key] for key in ("alias", "sample", "query_location", "column_name_alias")}
         return dict(subquery | own_parts | {"subquery": {"node": query}})
@@ -131,7 +132,7 @@ class MacroExpander(ScopedRewriter):
                 self._refuse(
                     column, problem, f"give its table an alias that the macro does not use, as in outer_row.{name}"
                 )
-        expression: Tree = _substitute(body, arguments)
+        expression: Tree = _substitute(body, arguments, replace(scope, sources=()))
         if is_window:
             expression = self._move_window(macro, call, expression)
         return expression | {"alias": call["alias"]}
@@ -182,20 +183,24 @@ def _keep_value(written: Tree, expanded: Tree) -> Tree:
     return _fill("coalesce(value)", expanded) if is_new_number else expanded
 
 
-def _substitute(tree: Any, arguments: Mapping[str, Tree]) -> Any:
-    """Return a part of a body with arguments instead of parameters."""
+def _substitute(tree: Any, arguments: Mapping[str, Tree], scope: Scope) -> Any:
+    """Return a part of a body with arguments instead of parameters. In ``shop.name``, a table precedes a parameter."""
     if isinstance(tree, list):
-        return [_substitute(child, arguments) for child in tree]
+        return [_substitute(child, arguments, scope) for child in tree]
     if not isinstance(tree, dict):
         return tree
+    if "cte_map" in tree:
+        scope = scope.with_common_tables(tree["cte_map"]["map"])
+    if "from_table" in tree:
+        scope = replace(scope, sources=(tree["from_table"], *scope.sources))
     name, *members = tree.get("column_names") or [""]
-    if name.lower() in arguments:
+    if name.lower() in arguments and not scope.has_table_column(tree["column_names"]):
         return _select_members(arguments[name.lower()], members) | {"alias": tree["alias"]}
     if function_of(tree) and tree["qualified_name"]["path"][0].lower() in arguments:
         tree = move_receiver(tree)
     if hidden := list_lambda_parameters(tree):
         arguments = {name: value for name, value in arguments.items() if name not in hidden}
-    tree = {key: _substitute(child, arguments) for key, child in tree.items()}
+    tree = {key: _substitute(child, arguments, scope) for key, child in tree.items()}
     return _read_named_table(tree) if function_of(tree.get("function", {})) == "query_table" else tree
 
 

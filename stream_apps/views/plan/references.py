@@ -34,6 +34,12 @@ def find_references(view: View) -> list[Reference]:
     return [Reference(path, locate(view, part)) for path, part in _search(parse_query(view.select), frozenset())]
 
 
+def list_plain_tables(select: str) -> set[str]:
+    """Return the names that follow ``FROM`` or ``JOIN``. Unlike the argument of a function, they never mean a parameter."""
+    parts = walk(parse_query(select))
+    return {part["table_name"].lower() for part in parts if part.get("type") == "BASE_TABLE"}
+
+
 def _search(tree: Any, local_names: frozenset[str]) -> Iterator[tuple[tuple[str, ...], Tree]]:
     if isinstance(tree, list):
         for child in tree:

@@ -19,7 +19,7 @@ from fluvial.stream_apps.views.plan.binding import bind_query, create_stand_in
 from fluvial.stream_apps.views.plan.complexity import refusing_oversized
 from fluvial.stream_apps.views.plan.expansion import find_called_names
 from fluvial.stream_apps.views.plan.function_calls import define_functions
-from fluvial.stream_apps.views.plan.references import Reference, find_references
+from fluvial.stream_apps.views.plan.references import Reference, find_references, list_plain_tables
 from fluvial.stream_apps.views.plan.refusals import check_readable
 from fluvial.stream_apps.views.plan.refused_views import RefusedViews
 from fluvial.stream_apps.views.plan.resolving import ViewResolver, refuse_cycle
@@ -88,7 +88,8 @@ class _SavedChecker:
                 parameters = {parameter.name.lower() for parameter in form.parameters}
                 with refusing_oversized(body):
                     check_readable(body, f"macro {macro.name}", (*table_macros, "query_table"))
-                    references = [one for one in find_references(body) if one.name.lower() not in parameters]
+                    table_parameters = parameters - list_plain_tables(form.select)
+                    references = [one for one in find_references(body) if one.name.lower() not in table_parameters]
                 is_created += [self._create_source(reference, ()) for reference in references]
             if not all(is_created) or self._unbound_functions & find_called_names(macro.selects):
                 self._unbound_functions.add(name)

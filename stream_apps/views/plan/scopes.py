@@ -63,6 +63,18 @@ class Scope:
             columns += WINDOW_BOUNDS
         return _rename(columns, table.get("column_name_alias", ()))
 
+    def has_table_column(self, path: Sequence[str]) -> bool:
+        """Return whether a path begins with a table of the surrounding queries, and one of its columns."""
+        if len(path) < 2:
+            return False
+        tables = (table for source in self.sources for table in list_tables(source))
+        # The columns of a function are not known.
+        return any(
+            table["type"] == "TABLE_FUNCTION" or path[1].lower() in self.list_columns(table)
+            for table in tables
+            if name_table(table).lower() == path[0].lower()
+        )
+
     def list_outputs(self, query: Tree) -> list[str]:
         """Return the columns of a query. For ``COLUMNS(…)``, these are all from which it chooses."""
         scope = self.with_common_tables(query["cte_map"]["map"])

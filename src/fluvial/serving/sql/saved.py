@@ -10,6 +10,7 @@ from typing import Literal
 from fluvial.formats.quoting import quote_name
 from fluvial.plan.graph import Catalog
 from fluvial.serving.sql.statements import Node, References, find_references
+from fluvial.stream_apps.views.plan.references import list_plain_tables
 
 # Returns DuckDB's syntax tree of a query.
 Parse = Callable[[str], Node]
@@ -106,6 +107,7 @@ class SavedDefinitions:
         table_functions = {*self.table_macros, "query_table"}
         references = _merge(find_references(select, parse(select), table_functions) for select in macro.selects)
         parameters = {parameter.name.lower() for form in macro.forms for parameter in form.parameters}
+        parameters -= {name for select in macro.selects for name in list_plain_tables(select)}
         references = replace(references, own_tables=references.own_tables | (references.tables & parameters))
         return _Definition(f"CREATE MACRO {quote_name(name)}{macro.definition}", references)
 

@@ -40,6 +40,7 @@ CREATE VIEW old AS SELECT meter, max(seen) < now() AS is_old, sum(1) AS n FROM d
 CREATE MACRO price_of(wanted) AS (SELECT max(price) FROM parts WHERE number = wanted);
 CREATE MACRO halves(source) AS TABLE FROM tumble(source, seen, INTERVAL 30 MINUTE);
 CREATE MACRO of_meter(wanted) AS TABLE FROM doubled WHERE meter = wanted;
+CREATE MACRO part(parts) AS TABLE SELECT parts.price FROM parts WHERE parts.number = parts;
 CREATE MACRO first_of(source) AS TABLE FROM query_table(source) ORDER BY ALL LIMIT 1;
 """
 DECLARATIONS = f"""
@@ -142,6 +143,7 @@ def opened_files(tables, monkeypatch):
         ("SELECT twice FROM of_meter('a/1')", HOURS),
         ("SELECT count(DISTINCT window_start) FROM halves(doubled)", PARTITIONS * HOURS),
         ("SELECT price FROM first_of('parts')", 1),
+        ("SELECT count(price) FROM part(1)", 1),
         (
             "WITH readings AS (SELECT 1), old AS (SELECT 7 AS n) SELECT sum(twice * n) FROM doubled, old",
             PARTITIONS * HOURS,

@@ -49,6 +49,8 @@ DEFINITIONS = [
     "MACRO counted(source, k) AS TABLE SELECT k, count(*) AS c FROM query_table(source) GROUP BY k",
     "MACRO halves(source) AS TABLE FROM tumble(source, t, INTERVAL 30 MINUTE)",
     "MACRO numbers(a) AS TABLE (FROM range(a)), (a, b) AS TABLE (FROM range(a, b))",
+    "MACRO of_meter(readings) AS TABLE SELECT readings.n FROM readings WHERE readings.meter.lower() = readings",
+    "MACRO greatest_id(o) AS (SELECT max(o.id) FROM orders o WHERE o.meter = o)",
     "VIEW strong (device, seen) AS FROM above(3)",
     "VIEW strong_hours AS SELECT device, hourly(seen) AS hour, count(*) AS c FROM strong GROUP BY ALL",
     "MACRO busy(least_count) AS TABLE FROM strong_hours WHERE c >= least_count",
@@ -70,6 +72,8 @@ WITH_MACROS = [
     "FROM counted(readings, site) UNION ALL FROM counted('orders', meter)",
     "WITH few AS (FROM above()) SELECT window_start, sum(power) AS p FROM halves(few) GROUP BY ALL",
     "SELECT t, x FROM readings, numbers(1, n) AS items(x)",
+    "FROM of_meter('a')",
+    "SELECT t, greatest_id(r.meter) AS id FROM readings r",
     "SELECT device, sum(c) AS c FROM busy(2) GROUP BY ALL",
     "SELECT seen, id FROM strong JOIN orders ON device = meter",
 ]
