@@ -1,7 +1,7 @@
 """Declarations in SQL: tables that producers write, views over them, and macros."""
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from fluvial.declare.external import External
@@ -197,6 +197,7 @@ class View:
         column_names: of a saved query, the names of its first columns.
         written: the user's text, if planning has replaced ``select`` by plain SQL.
         macros: those that planning has expanded in it.
+        former_text: ``select`` and ``location`` for the planner's versions before 6, if these choose another order of rows.
         key: the columns by which its table is partitioned; None derives them.
         location: where ``select`` begins.
         time: the column by which its rows are ordered and expire; None derives it.
@@ -229,6 +230,15 @@ class View:
     column_names: tuple[str, ...] = field(default=(), kw_only=True)
     written: str = field(default="", kw_only=True, compare=False, repr=False)
     macros: "tuple[Macro, ...]" = field(default=(), kw_only=True, compare=False, repr=False)
+    former_text: tuple[str, Location] | None = field(default=None, kw_only=True, compare=False, repr=False)
+
+    @property
+    def former(self) -> "View":
+        """Itself with the ``select`` that the planner's versions before 6 compute."""
+        if self.former_text is None:
+            return self
+        select, location = self.former_text
+        return replace(self, select=select, location=location, former_text=None)
 
     @property
     def text(self) -> str:

@@ -82,6 +82,9 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
         _valid_queries[inputs] = bound
     names = [column.name for column in bound.columns]
     key = None if view.key is None else tuple(find_column(name, names, view.key_location) for name in view.key)
+    if view.former_text:
+        former = bind_view(view.former, tables, upstream, missing_hints)
+        view = replace(view, former_text=(former.select, former.location))
     return replace(view, select=bound.select, key=key)
 
 

@@ -13,7 +13,7 @@ from fluvial.stream_apps.views.declare.grammar import check_syntax
 from fluvial.stream_apps.views.plan.complexity import refusing_oversized
 from fluvial.stream_apps.views.plan.function_calls import is_built_in
 from fluvial.stream_apps.views.plan.macro_calls import MacroExpander, calls_macro
-from fluvial.stream_apps.views.plan.open_orders import choose_orders, has_open_order
+from fluvial.stream_apps.views.plan.open_orders import choose_former_orders, choose_orders, has_open_order
 from fluvial.stream_apps.views.plan.origins import Origins, without_origins
 from fluvial.stream_apps.views.plan.scopes import Scope
 from fluvial.stream_apps.views.plan.syntax import Tree, parse_query, walk
@@ -88,14 +88,19 @@ class ViewExpander:
         origins = Origins()
         original = origins.parse(view.select, view.location)
         expander = MacroExpander(view, self._macros, origins)
-        query = choose_orders(expander.rewrite(original, self._scope), self._scope)
-        if view.column_names:
-            query = _rename_columns(query, view)
+        expanded = expander.rewrite(original, self._scope)
+        materialized_names = [name for name, other in self._views.items() if other.is_materialized]
+        stored_names = [] if view.is_materialized else materialized_names
+        query = _rename_columns(choose_orders(expanded, self._scope, stored_names), view)
+        former_query = _rename_columns(choose_former_orders(expanded, self._scope), view)
         if query == original:
             return view
         select, location = origins.print(query, view.location)
         macros = tuple(macro for macro in expander.used_macros.values() if macro.name.lower() in self._macros)
-        return replace(view, select=select, location=location, written=view.select, macros=macros)
+        former_text = None if former_query == query else origins.print(former_query, view.location)
+        return replace(
+            view, select=select, location=location, written=view.select, macros=macros, former_text=former_text
+        )
 
     def _find_query(self, name: str) -> Tree | None:
         if name not in self._views or self._expanded.get(name, self._views[name]) is None:
@@ -104,6 +109,8 @@ class ViewExpander:
 
 
 def _rename_columns(query: Tree, view: View) -> Tree:
+    if not view.column_names:
+        return query
     names = ", ".join(map(quote_name, view.column_names))
     outer = without_origins(parse_query(f"FROM (SELECT 1) AS {quote_name(view.name)}({names})"))
     outer["from_table"]["subquery"]["node"] = query

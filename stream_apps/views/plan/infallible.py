@@ -50,10 +50,11 @@ def cannot_fail(builder: Builder, node: Node, expression: Tree) -> bool:
 
 def is_safe_condition(builder: Builder, node: Node, condition: Tree) -> bool:
     """Like `cannot_fail`, which released plans depend on, but it also knows ``IN``, ``LIKE`` and narrow decimals."""
-    return builder.list_types([node], [condition]) == ["BOOLEAN"] and _is_safe(builder, node, condition)
+    return builder.list_types([node], [condition]) == ["BOOLEAN"] and is_safe_value(builder, node, condition)
 
 
-def _is_safe(builder: Builder, node: Node, expression: Tree) -> bool:
+def is_safe_value(builder: Builder, node: Node, expression: Tree) -> bool:
+    """Like `is_safe_condition`, for an expression of any type."""
     if cannot_fail(builder, node, expression):
         return True
     unifies_types = expression["class"] in ("COMPARISON", "BETWEEN") or expression["type"] in _OF_ONE_TYPE
@@ -61,7 +62,7 @@ def _is_safe(builder: Builder, node: Node, expression: Tree) -> bool:
     if not (unifies_types or reads_texts or expression["type"] in _OF_BOOLEANS):
         return False
     operands = find(list(expression.values()), lambda part: part["class"] != "TYPE")
-    if not all(_is_safe(builder, node, operand) for operand in operands):
+    if not all(is_safe_value(builder, node, operand) for operand in operands):
         return False
     types = set(builder.list_types([node], operands))
     if unifies_types:

@@ -140,6 +140,10 @@ class PlannedView:
             return (self,)
         *plans, (version, nodes) = self.earlier_plans.items()
         previous = replace(self, version=version, nodes=nodes, earlier_plans=dict(plans))
+        if self.version == 6 and self.has_former_text:
+            previous = replace(
+                previous, declared=self.declared.former, upstream=tuple(view.former for view in self.upstream)
+            )
         return (*replace(previous, compact_nodes=(), oldest_version=1).versions, self)
 
     @cached_property
@@ -152,6 +156,11 @@ class PlannedView:
         """Itself with each plan that workers may continue. The preferred ones come last."""
         earlier = (view for view in self.versions[:-1] if view.version >= self.oldest_version)
         return (*earlier, *([self.compact] if self.compact_nodes else []), self)
+
+    @property
+    def has_former_text(self) -> bool:
+        """Whether its versions before 6 sort the items of a list by their values, also in the views that it reads."""
+        return any(view.former_text for view in (*self.upstream, self.declared))
 
     def with_plan(self, version: int, nodes: tuple[Node, ...]) -> "PlannedView":
         """Return itself with the plan of a later version."""

@@ -65,11 +65,11 @@ def plan_view(
         for table in tables
     }
     planner = QueryPlanner(builder, readables)
-    upstream = find_upstream(view, earlier)
     scannable = [other for other in materialized if view.on_expiry != "keep" or not passes_on_single_events(other)]
+    upstream = find_upstream(view.former, [other.former for other in earlier])
     if has_collation([parse_query(other.select) for other in upstream]):
         scannable = []
-    plan_first_versions = partial(_plan_first_versions, planner, view, tables, upstream, result_topic)
+    plan_first_versions = partial(_plan_first_versions, planner, view.former, tables, upstream, result_topic)
     try:
         planned = plan_first_versions()
     except NotDivisibleError:
@@ -85,8 +85,14 @@ def plan_view(
     if view.on_expiry == "keep":  # without a `Fold`, the same query would get other time buckets
         without_option = plan_view(replace(view, on_expiry=None), tables, earlier, result_topic)
         planned = replace(planned, former_layout=without_option.layout)
-    planned = add_versions_5_and_6(replace(planned, faults=frozenset(builder.faults)), materialized)
-    return _add_compact_plan(planner, planned)
+    planned = replace(planned, faults=frozenset(builder.faults))
+    newest_by_name = {other.name: other for other in earlier}
+    newest = replace(planned, declared=view, upstream=tuple(newest_by_name[other.name] for other in upstream))
+    root = planned.nodes[-1]
+    if newest.has_former_text:
+        builder.is_correcting = True
+        root = (_replan_with_scans(planner, newest, scannable) or planned).nodes[-1]
+    return _add_compact_plan(planner, add_versions_5_and_6(newest, root, materialized))
 
 
 def _add_compact_plan(planner: QueryPlanner, view: PlannedView) -> PlannedView:
@@ -117,10 +123,17 @@ def _add_compact_plan(planner: QueryPlanner, view: PlannedView) -> PlannedView:
 
 def _add_version_4(planner: QueryPlanner, view: PlannedView, scannable: Sequence[PlannedView]) -> PlannedView | None:
     """Plan a view again, without its faults. Return None if its columns would have other types."""
+    corrected = _replan_with_scans(planner, view, scannable)
+    return view.with_plan(4, corrected.nodes) if corrected else None
+
+
+def _replan_with_scans(
+    planner: QueryPlanner, view: PlannedView, scannable: Sequence[PlannedView]
+) -> PlannedView | None:
+    """Return a view with the nodes of version 4; None if its columns would have other types."""
     if (corrected := _replan(planner, view, {})) is None:
         return None
-    corrected = _plan_with_scans(planner, corrected, [other.in_version(4) for other in scannable if keeps_types(other)])
-    return view.with_plan(4, corrected.nodes)
+    return _plan_with_scans(planner, corrected, [other.in_version(4) for other in scannable if keeps_types(other)])
 
 
 def _divide(

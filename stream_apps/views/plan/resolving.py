@@ -75,7 +75,7 @@ class ViewResolver:
         tables: dict[str, SqlTable] = {}
         upstream: dict[str, View] = {}
         missing_hints: dict[str, str] = {}
-        for reference in find_references(view):
+        for reference in find_references(view.former):  # it names the views that `select` has copied
             source = self.find(reference)
             if isinstance(source, SqlTable):
                 tables[source.name] = source

@@ -104,7 +104,7 @@ class _SavedChecker:
         """Let DuckDB bind the text of a view with the macros themselves. Only it knows which types they accept."""
         if self._unbound_functions & find_called_names([view.text]):
             return
-        if not all(self._create_source(reference, ()) for reference in find_references(view)):
+        if not all(self._create_source(reference, ()) for reference in find_references(view.former)):
             return
         try:
             self._cursor.sql(f"FROM ({view.text}\n)")

@@ -30,6 +30,7 @@ from fluvial.stream_apps.views.plan.rules.distinct_sets import has_distinct_sets
 from fluvial.stream_apps.views.plan.rules.distinct_totals import shorten_distinct_counts
 from fluvial.stream_apps.views.plan.rules.eager_aggregation import aggregate_before_join
 from fluvial.stream_apps.views.plan.rules.folds import fold_totals
+from fluvial.stream_apps.views.plan.rules.guards import guard_expressions
 from fluvial.stream_apps.views.plan.rules.join_conditions import move_conditions_into_key
 from fluvial.stream_apps.views.plan.rules.joined_totals import aggregate_before_joins
 from fluvial.stream_apps.views.plan.rules.key_joins import join_changes
@@ -48,8 +49,11 @@ from fluvial.stream_apps.views.plan.rules.window_limits import filter_in_window,
 from fluvial.stream_apps.views.plan.traversal import list_nodes, rewrite_nodes
 
 
-def add_versions_5_and_6(view: PlannedView, upstream: Sequence[PlannedView]) -> PlannedView:
-    """Return a view of version 3 or 4 with the later plans. The views that it may scan have these already."""
+def add_versions_5_and_6(view: PlannedView, newest_root: Node, upstream: Sequence[PlannedView]) -> PlannedView:
+    """Return a view of version 3 or 4 with the later plans. The views that it may scan have these already.
+
+    Version 6 begins with ``newest_root``, which differs from the view's last node if it has a ``former_text``.
+    """
     upstream_by_name = {other.name: other for other in upstream}
     builder = Builder()
     builder.types = dict(view.types)
@@ -63,7 +67,8 @@ def add_versions_5_and_6(view: PlannedView, upstream: Sequence[PlannedView]) -> 
         return _prepare_for_backlogs(version, builder, node)
 
     root_5 = rewrite_nodes(view.nodes[-1], partial(upgrade, 5))
-    root_6 = rewrite_nodes(_plan_version_6(builder, root_5), partial(upgrade, 6))
+    root_6 = _plan_version_6(builder, rewrite_nodes(newest_root, partial(upgrade, 5)))
+    root_6 = rewrite_nodes(root_6, partial(upgrade, 6))
     view = replace(view, types=builder.types, labels=builder.labels)
     return view.with_plan(5, list_nodes(root_5)).with_plan(6, list_nodes(add_keys_to_ids(view, root_6)))
 
@@ -119,7 +124,7 @@ def _plan_version_6(builder: Builder, root: Node) -> Node:
         root = _count_distinct_values(builder, _apply(builder, root, split_distinct_sets))
     root = _apply(builder, root, move_conditions_into_key, join_changes, shorten_distinct_counts)
     root = _apply(builder, aggregate_before_joins(builder, root), accumulate_wide_sums, compile_merge)
-    return _apply(builder, root, bound_top, limit_filtered_ranks, limit_sorted_ranks)
+    return _apply(builder, root, bound_top, limit_filtered_ranks, limit_sorted_ranks, guard_expressions)
 
 
 def _apply(builder: Builder, root: Node, *rules: Callable[[Builder, Node], Node]) -> Node:

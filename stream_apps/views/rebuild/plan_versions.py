@@ -70,6 +70,9 @@ def list_fault_notes(views: Iterable[PlannedView], deployed: Deployed) -> list[s
 
 
 def _describe_faults(view: PlannedView, deployed: PlannedView) -> str | None:
+    if view.has_former_text and not deployed.has_former_text:
+        remedy = f"to keep their order, run `fluvial apply --rebuild {view.name}`"
+        return f"View {view.name} sorts the items that it takes out of a list and collects again; {remedy}."
     problems = ", and ".join(sorted(fault.value for fault in view.faults - MINOR_FAULTS))
     if not problems or deployed.version >= view.in_version(4).version:
         return None

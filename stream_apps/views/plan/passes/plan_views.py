@@ -33,7 +33,7 @@ def plan_views(graph: GraphDraft) -> None:
     from fluvial.stream_apps.views.plan.saved_views import check_saved
 
     graph.macros = order_macros(macros, graph.functions)
-    source_columns = list_source_columns(graph) if macros else {}
+    source_columns = list_source_columns(graph)
     refused = RefusedViews(written)
     expanded = refused.run(written, lambda: ViewExpander(written, graph.macros, source_columns).expand)
     views = [expanded.get(view.name, view) for view in written]
