@@ -79,6 +79,7 @@ class Builder:
         is_correcting: whether it avoids them. A first pass only records them; a second one then plans version 4.
         on_expiry: the option of the view whose query it is planning.
         is_compacting: whether it is making the `compact` plan.
+        event_times: the columns in which scans have the time of events.
         identities: for each scan of events, the columns that tell the events of a key apart.
     """
 
@@ -91,6 +92,7 @@ class Builder:
         self.is_correcting = False
         self.on_expiry: OnExpiry | None = None
         self.is_compacting = False
+        self.event_times: set[str] = set()
         self.identities: list[set[str]] = []
 
     def corrects(self, fault: Fault) -> bool:
@@ -147,6 +149,8 @@ class Builder:
             not_null=not_null,
             is_changing=bool(table.primary_key),
         )
+        if table.time in columns and not table.primary_key:
+            self.event_times.add(columns[table.time])
         if table.identity:
             names = [name for name in table.identity_columns if name != table.key] or table.identity_columns
             self.identities.append({columns[name] for name in names})

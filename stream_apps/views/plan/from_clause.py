@@ -267,6 +267,8 @@ def _plan_left_side(environment: Environment, join: Tree, where: list[Tree]) -> 
         where[:] = [condition for condition in conditions if condition not in postponed]
         left = plan_from(environment, join["left"], where)
     node = plan_filter(builder, left.node, take_conditions(builder, left.fields, where))
+    if builder.is_compacting:  # a subquery may need single events, which only this side of the join can have
+        node = environment.subqueries.filter_early(Relation(node, left.fields), where).node
     where += postponed
     return Relation(node, left.fields)
 

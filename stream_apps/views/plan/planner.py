@@ -11,7 +11,7 @@ from fluvial.stream_apps.views.plan.builder import Builder, exchange
 from fluvial.stream_apps.views.plan.checked_totals import check_totals
 from fluvial.stream_apps.views.plan.clock_checks import check_clock_is_planned
 from fluvial.stream_apps.views.plan.compact.first_rows import keep_first_events
-from fluvial.stream_apps.views.plan.compact.need import count_event_stores, scans_compact_plan
+from fluvial.stream_apps.views.plan.compact.need import have_same_stores, scans_compact_plan, stores_avoidable_events
 from fluvial.stream_apps.views.plan.declared_layout import LayoutChooser, resolve_order
 from fluvial.stream_apps.views.plan.expiry.kept_events import keep_events, passes_on_single_events
 from fluvial.stream_apps.views.plan.faults import Fault
@@ -96,12 +96,12 @@ def plan_view(
 
 
 def _add_compact_plan(planner: QueryPlanner, view: PlannedView) -> PlannedView:
-    """Plan a view of version 6 again, and keep that plan too if it stores fewer events.
+    """Plan a view of version 6 again, and keep that plan too if it has other steps.
 
     With ``on_expiry``, the option decides about its own events. It may still have to scan the compact plans of other views.
     """
-    event_stores = 0 if view.declared.on_expiry else count_event_stores(view)
-    if not event_stores and not scans_compact_plan(view):
+    may_improve = view.declared.on_expiry is None and stores_avoidable_events(view)
+    if not may_improve and not scans_compact_plan(view):
         return view
     builder = planner.builder
     builder.types = dict(view.types)
@@ -117,8 +117,8 @@ def _add_compact_plan(planner: QueryPlanner, view: PlannedView) -> PlannedView:
         return view
     nodes = finish_compact_plan(builder, replanned)
     both = replace(view, compact_nodes=nodes, types=builder.types, labels=builder.labels)
-    is_better = scans_compact_plan(view) or count_event_stores(both.compact) < event_stores
-    return both if is_better and both.compact.topics == view.topics else view
+    differs = scans_compact_plan(view) or not have_same_stores(view, both.compact)
+    return both if differs and both.compact.topics == view.topics else view
 
 
 def _add_version_4(planner: QueryPlanner, view: PlannedView, scannable: Sequence[PlannedView]) -> PlannedView | None:

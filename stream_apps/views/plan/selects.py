@@ -2,11 +2,13 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 import duckdb
 
 from fluvial.stream_apps.views.plan.aggregates import plan_aggregation, plan_group_by
 from fluvial.stream_apps.views.plan.builder import columns_of
+from fluvial.stream_apps.views.plan.compact.wide_sums import divide_running_sum
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.from_clause import Environment
 from fluvial.stream_apps.views.plan.names import Field, Namespace, Relation
@@ -28,6 +30,7 @@ from fluvial.stream_apps.views.plan.syntax import (
     parse_expression,
     print_expression,
     reference,
+    rewrite,
     signature,
     substitute,
 )
@@ -94,6 +97,8 @@ class SelectPlanner:
         before_unnest = [clauses["qualify"], find(clauses, is_window)]
         node, columns = self._subqueries.lift(node, before_unnest if unnests_first else clauses)
         clauses = substitute(clauses, columns)
+        if self._builder.is_compacting:
+            clauses = rewrite(clauses, partial(divide_running_sum, self._builder, node))
         node, columns = plan_windows(self._builder, node, find(clauses, is_window))
         clauses = substitute(clauses, columns)
         node = self._subqueries.filter(node, clauses["qualify"])

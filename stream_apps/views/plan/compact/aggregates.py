@@ -11,22 +11,31 @@ from contextlib import suppress
 import duckdb
 
 from fluvial.stream_apps.views.plan.builder import Builder
-from fluvial.stream_apps.views.plan.compact.arithmetic import Arithmetic
-from fluvial.stream_apps.views.plan.compact.early_totals import EarlyTotals, print_all, print_filter
+from fluvial.stream_apps.views.plan.compact.arithmetic import Arithmetic, is_strict
+from fluvial.stream_apps.views.plan.compact.early_totals import EarlyTotals, needs_stored_input, print_all, print_filter
 from fluvial.stream_apps.views.plan.compact.event_paths import EventPath, add_columns, has_events, list_paths
 from fluvial.stream_apps.views.plan.compact.event_values import EventValues, NotCompactError
 from fluvial.stream_apps.views.plan.compact.wide_sums import is_plain_sum, is_wide, print_wide_sum
-from fluvial.stream_apps.views.plan.mergeable import ORDERED_PICKS, PICKS_BY_VALUE, SAMPLE_VARIANCES, VARIANCES
-from fluvial.stream_apps.views.plan.nodes import Node, is_number
+from fluvial.stream_apps.views.plan.mergeable import (
+    ORDERED_PICKS,
+    PICKS_BY_VALUE,
+    SAMPLE_VARIANCES,
+    VARIANCES,
+    is_mergeable,
+)
+from fluvial.stream_apps.views.plan.nodes import Node, is_number, is_time
+from fluvial.stream_apps.views.plan.rules.distinct_counts import find_counted_column
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
     conjuncts_of,
+    find,
     function_of,
     parse_expression,
     print_expression,
     print_order,
     reference,
+    rewrite,
 )
 from fluvial.stream_apps.views.plan.totals import only_if, print_mean
 
@@ -44,11 +53,26 @@ def compact_aggregation(
 
     The calls read plain columns. Return None if there is nothing to improve.
     """
-    for path in list_paths(rows):
+    paths = list(list_paths(rows))
+    if has_events(rows) and _stores_events_for_ever(builder, rows, key, calls):
+        paths.append(EventPath(rows))
+    for path in paths:
         with suppress(NotCompactError, duckdb.Error):
             return _aggregate_early(builder, path, key, calls)
     formulas = [_divide_wide_sum(builder, call) for call in calls]
     return (rows, formulas) if formulas != list(calls) and has_events(rows) else None
+
+
+def _stores_events_for_ever(builder: Builder, events: Node, key: Sequence[str], calls: Sequence[Tree]) -> bool:
+    """Return whether an aggregate of all time needs a second level, even without a join."""
+    if any(is_time(builder.types[column]) for column in key):
+        return False
+    # `distinct_counts` keeps the values of plain types.
+    counted = [column for call in calls if (column := find_counted_column(call))]
+    others = [call for call in calls if not find_counted_column(call) and call["type"] != "GROUPING_FUNCTION"]
+    if not all(builder.can_group_by(builder.types[column]) for column in counted):
+        return True
+    return not all(is_mergeable(builder, call) for call in others) or needs_stored_input(builder, events, others)
 
 
 def _divide_wide_sum(builder: Builder, call: Tree) -> Tree:
@@ -209,26 +233,38 @@ class _AggregateRewriter:
             call = f"{'last' if self._function == 'last' else 'first'}({text} ORDER BY {order_by or text})"
             return self._totals.add(call + print_filter(condition), only_if(condition, text))
 
-        call = self._print_call([*map(pick, self._arguments)], [*map(pick, sorted_values)])
+        def pick_part(part: Tree) -> Tree | None:
+            if not values.is_of_events(part):
+                return None
+            values.rewrite_value(parse_expression(f"{print_expression(part)} IS NULL"))
+            return parse_expression(pick(part))
+
+        result, *others = self._arguments
+        # If all events of a summary or none give a null, the best one has the result.
+        has_parts = values.is_mixed(result) and is_strict(values, result)
+        picked = print_expression(rewrite(result, pick_part)) if has_parts else pick(result)
+        call = self._print_call([picked, *map(pick, others)], [*map(pick, sorted_values)])
         return call + self._print_filter(*known)
 
     def _print_variance(self, value: Tree) -> str:
         """Add the squared deviations within the summaries to those between their means."""
         totals = self._totals
-        text = print_expression(value)
-        if self._values.is_of_events(value):
+        parts = find(value, self._values.is_of_events)
+        slope = Arithmetic(totals, value, "").print_slope() if len(parts) == 1 else None
+        if slope is not None:
+            text = print_expression(parts[0])
             condition = print_all(self._of_events, f"{text} IS NOT NULL")
             count = totals.count(condition)
             # Without the bounds, rounding would give equal values a deviation.
             mean, least, greatest = (totals.aggregate(name, text, self._of_events) for name in ("avg", "min", "max"))
-            mean = f"least(greatest({mean}, {least}), {greatest})"
-            variance = totals.add(f"var_pop({text}){print_filter(self._of_events)}", "0")
-            clause = print_filter(self._of_summaries, f"{count} > 0")
+            own_mean = parse_expression(f"least(greatest({mean}, {least}), {greatest})")
+            mean = print_expression(rewrite(value, lambda part: own_mean if part is parts[0] else None))
+            variance = f"{totals.add(f'var_pop({text}){print_filter(self._of_events)}', '0')} * ({slope}) ** 2"
         else:
             count = totals.count(self._of_events)
             mean = f"CAST({print_expression(self._values.rewrite_value(value))} AS DOUBLE)"
             variance = "0"
-            clause = print_filter(self._of_summaries, f"{count} > 0", f"{mean} IS NOT NULL")
+        clause = print_filter(self._of_summaries, f"{count} > 0", f"{mean} IS NOT NULL")
         size = f"sum({count}){clause}"
         centre = f"least(greatest(sum({count} * {mean}){clause} / {size}, min({mean}){clause}), max({mean}){clause})"
         parts = f"list([{count}, {mean}]){clause}"

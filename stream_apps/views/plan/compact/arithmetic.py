@@ -10,20 +10,33 @@ between the infinities and NaN after a division by zero. So these properties bec
 import re
 from collections.abc import Callable
 
+from fluvial.stream_apps.views.plan.builder import columns_of
 from fluvial.stream_apps.views.plan.compact.early_totals import EarlyTotals
-from fluvial.stream_apps.views.plan.compact.event_values import NotCompactError
+from fluvial.stream_apps.views.plan.compact.event_values import EventValues, NotCompactError
 from fluvial.stream_apps.views.plan.nodes import is_number
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
+    fetch_value,
     find,
     function_of,
+    integer_of,
     parse_expression,
     print_expression,
     rewrite,
 )
 
 _ROUNDING = ("round", "floor", "ceil", "ceiling", "trunc")
+
+
+def is_strict(values: EventValues, expression: Tree) -> bool:
+    """Return whether an expression is null exactly where one of its values of the events or of other rows is."""
+    if not values.is_mixed(expression):
+        return True
+    if expression["class"] == "CAST":
+        return not expression["try_cast"] and is_strict(values, expression["child"])
+    is_operator = function_of(expression) in ("+", "-", "*", "/", *_ROUNDING)
+    return is_operator and all(is_strict(values, argument) for argument in arguments_of(expression))
 
 
 class Arithmetic:
@@ -42,17 +55,40 @@ class Arithmetic:
 
     def print_extreme(self, function: str) -> str:
         """Return the ``min`` or ``max``, if the expression only rises or only falls with its one value of the events."""
+        if not (ends := self._print_ends(self._expression)):
+            return print_expression(self._values.rewrite_value(self._expression))
+        return f"{'least' if function == 'min' else 'greatest'}({', '.join(ends)})"
+
+    def print_slope(self) -> str | None:
+        """Return by how much the expression rises with its one value of the events; None unless that is constant."""
+        return self._print_slope(self._expression)
+
+    def _print_slope(self, expression: Tree) -> str | None:
         values = self._values
-        parts = find(self._expression, values.is_of_events)
-        if len(parts) != 1 or not self._is_monotonic(self._expression):
-            return print_expression(values.rewrite_value(self._expression))
+        if values.is_of_events(expression):
+            return "CAST(1 AS DOUBLE)"
+        function = function_of(expression)
+        if function not in ("+", "-", "*", "/") or values.find_type(expression) == "FLOAT":
+            return None
+        operands = arguments_of(expression)
+        side = int(not values.reads_events(print_expression(operands[0])))
+        slope = self._print_slope(operands[side]) if is_number(values.find_type(operands[side])) else None
+        if slope is None or (function == "/" and side == 1):
+            return None
+        if function in ("+", "-"):  # its sign makes no difference to a variance
+            return slope
+        return f"{slope} {function} {print_expression(operands[1 - side])}"
+
+    def _print_ends(self, expression: Tree) -> list[str]:
+        """Return an expression for the least and the greatest of its one value of the events, if it is monotonic."""
+        values = self._values
+        parts = find(expression, values.is_of_events)
+        if len(parts) != 1 or not self._is_monotonic(expression):
+            return []
         value = print_expression(parts[0])
         values.rewrite_value(parse_expression(f"sign({value})"))
-        ends = []
-        for end in ("min", "max"):
-            extreme = parse_expression(self._totals.aggregate(end, value, self._condition))
-            ends.append(print_expression(rewrite(self._expression, self._replacing_events(extreme))))
-        return f"{'least' if function == 'min' else 'greatest'}({', '.join(ends)})"
+        extremes = (parse_expression(self._totals.aggregate(end, value, self._condition)) for end in ("min", "max"))
+        return [print_expression(rewrite(expression, self._replacing_events(extreme))) for extreme in extremes]
 
     def _replacing_events(self, replacement: Tree) -> Callable[[Tree], Tree | None]:
         return lambda part: replacement if self._values.is_of_events(part) else None
@@ -68,7 +104,7 @@ class Arithmetic:
         function = function_of(expression)
         arguments = arguments_of(expression)
         variable = [one for one in arguments if values.reads_events(print_expression(one))]
-        if function == "/" and self._has_difference(variable[0]):
+        if function == "/" and self._has_difference(variable[0]) and _can_be_zero(arguments[1]):
             return False
         is_rounded = function in _ROUNDING and variable == arguments[:1]
         return (is_rounded or function in ("+", "-", "*", "/")) and self._is_monotonic(variable[0])
@@ -138,8 +174,14 @@ class Arithmetic:
 
     def _print_quotient(self, dividend: Tree, divisor: Tree, factor: str) -> str | None:
         text = f"CAST({print_expression(divisor)} AS DOUBLE)"
-        if self._values.is_mixed(divisor) or self._has_difference(dividend):
+        if self._values.is_mixed(divisor):
             return None
+        if self._has_difference(dividend) and _can_be_zero(divisor):
+            # The extremes of the dividend say which infinities a division by zero gives.
+            if factor or self._values.is_of_events(divisor) or not (ends := self._print_ends(dividend)):
+                return None
+            of_zero = " + ".join(f"{end} / {text}" for end in ends)
+            return f"CASE WHEN {text} = 0 THEN {of_zero} ELSE {self._print_sum(dividend, '')} / {text} END"
         if self._values.is_of_events(divisor):
             return self._print_sum(dividend, f"({factor or 1} / {text})")
         return f"{self._print_sum(dividend, factor)} / {text}"
@@ -160,6 +202,12 @@ class Arithmetic:
         if not self._is_exact:
             return f"CAST({factor} AS DOUBLE)"
         return f"CAST({factor} AS {re.sub(r'[(][0-9]+', '(38', sql_type) if '(' in sql_type else 'HUGEINT'})"
+
+
+def _can_be_zero(divisor: Tree) -> bool:
+    if not columns_of(divisor):
+        return fetch_value(f"try({print_expression(divisor)} <> 0)") is not True
+    return function_of(divisor) != "nullif" or integer_of(arguments_of(divisor)[1]) != 0
 
 
 def _holds_all_values(target_type: str, source_type: str) -> bool:

@@ -1,18 +1,22 @@
 """The totals of the events that agree in their `EventValues`. Each partition passes on its own."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.arguments import compute_arguments
-from fluvial.stream_apps.views.plan.builder import is_gathered
+from fluvial.stream_apps.views.plan.builder import Builder, is_gathered
 from fluvial.stream_apps.views.plan.compact.event_paths import add_columns
 from fluvial.stream_apps.views.plan.compact.event_values import EventValues, NotCompactError
 from fluvial.stream_apps.views.plan.compact.wide_sums import is_plain_sum, is_wide, print_wide_sum
+from fluvial.stream_apps.views.plan.expiry.first_steps import skip_maps
 from fluvial.stream_apps.views.plan.mergeable import MergeablePlanner, is_mergeable
-from fluvial.stream_apps.views.plan.nodes import Map, Node
+from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Map, Node
+from fluvial.stream_apps.views.plan.rules.summaries import can_be_read_again
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
     find,
+    function_of,
     is_aggregate,
     parse_expression,
     print_expression,
@@ -31,6 +35,24 @@ def print_filter(*conditions: str) -> str:
 def print_all(*conditions: str) -> str:
     """Return the conjunction of the conditions that are not empty."""
     return " AND ".join(f"({condition})" for condition in conditions if condition)
+
+
+def needs_stored_input(builder: Builder, events: Node, calls: Sequence[Tree]) -> bool:
+    """Return whether some aggregates cannot take back a row, and the table does not have these rows to read them again."""
+    origin = skip_maps(events)
+    is_from_table = can_be_read_again(events) and not isinstance(origin, DeltaJoin)
+    if is_from_table or not calls:
+        return False
+    sums = [call for call in calls if function_of(call) in ("sum", "avg", "mean")]
+    counts = [call for call in calls if function_of(call) in ("count", "count_star")]
+    terms = builder.list_types([events], [arguments_of(call)[0] for call in sums]) if sums else []
+    return len(sums) + len(counts) < len(calls) or not {"FLOAT", "DOUBLE"}.isdisjoint(terms)
+
+
+def _mark_changing(rows: Node) -> Node:
+    """Return rows that no total reads again, so that a join before it can let its inputs expire."""
+    inputs = (_mark_changing(rows.inputs[0]),) if isinstance(rows, Map) and can_be_read_again(rows) else rows.inputs
+    return replace(rows, inputs=inputs, traits=replace(rows.traits, is_changing=True))
 
 
 class EarlyTotals:
@@ -62,9 +84,13 @@ class EarlyTotals:
     def build(self) -> Node:
         """Return the summaries."""
         values = self.values
+        rows = values.events
+        if needs_stored_input(values.builder, rows, [parse_expression(call) for call in self._columns]):
+            values.divide_by_day()  # the stored input of a day expires
+            rows = _mark_changing(rows)
         values.check_groups()
         key = tuple(values.groups.values())
-        rows = add_columns(values.events, {column: text for text, column in values.groups.items()})
+        rows = add_columns(rows, {column: text for text, column in values.groups.items()})
         formulas = {column: self._divide(parse_expression(call)) for call, column in self._columns.items()}
         calls = {signature(call): call for call in find(list(formulas.values()), is_aggregate)}
         rows, _, plain_calls = compute_arguments(values.builder, rows, [], list(calls.values()))

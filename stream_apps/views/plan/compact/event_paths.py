@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
-from fluvial.stream_apps.views.plan.builder import exchange
+from fluvial.stream_apps.views.plan.builder import exchange, measure_interval
 from fluvial.stream_apps.views.plan.compact.event_values import EventValues, NotCompactError
 from fluvial.stream_apps.views.plan.joins import plan_join
 from fluvial.stream_apps.views.plan.nodes import (
@@ -23,7 +23,14 @@ from fluvial.stream_apps.views.plan.nodes import (
     Scan,
     columns_in,
 )
-from fluvial.stream_apps.views.plan.syntax import Tree, conjuncts_of, parse_expression, print_expression, reference
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    arguments_of,
+    conjuncts_of,
+    parse_expression,
+    print_expression,
+    reference,
+)
 from fluvial.stream_apps.views.plan.traversal import before_exchange
 
 # Plans a node of a path again, over other rows.
@@ -101,7 +108,25 @@ def _follow_step(values: EventValues, node: Node, side: int) -> Replan:
         return _follow_join(values, node, side)
     if isinstance(node, Map) and not node.multiplies:
         return _follow_map(values, node)
+    if isinstance(node, Map) and node.source.startswith("hop("):
+        node = _hop_over_panes(values, node)
     return _follow_statement(values, node)
+
+
+def _hop_over_panes(values: EventValues, hop: Map) -> Map:
+    """Return the same windows from the start of each event's pane, if all its times have the same windows."""
+    _, time, size, step = arguments_of(parse_expression(hop.source))
+    size_us = measure_interval(size) or 0
+    step_us = measure_interval(step) or 0
+    if not values.reads_events(print_expression(time)) or not 0 < step_us <= size_us or size_us % step_us:
+        return hop
+    start = f"time_bucket({print_expression(step)}, {print_expression(time)})"
+    pane = values.builder.new_column(values.find_type(parse_expression(start)), "pane")
+    values.define(pane, start)
+    rows = add_columns(hop.inputs[0], {pane: start})
+    return replace(
+        hop, inputs=(rows,), source=f"hop(__input0, {pane}, {print_expression(size)}, {print_expression(step)})"
+    )
 
 
 def _follow_join(values: EventValues, join: Join, side: int) -> Replan:

@@ -8,9 +8,10 @@ from collections.abc import Iterable
 
 from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of
 from fluvial.stream_apps.views.plan.infallible import cannot_fail
-from fluvial.stream_apps.views.plan.nodes import Map, Node, columns_in, replace_columns
+from fluvial.stream_apps.views.plan.nodes import Map, Node, columns_in, is_time, replace_columns
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
+    arguments_of,
     column_of,
     fetch_value,
     find,
@@ -29,6 +30,7 @@ _MAX_DEFINITION_LENGTH = 20_000
 # The types whose values name a kind of event, unlike measurements and amounts.
 _CATEGORY = re.compile(r"BOOLEAN|VARCHAR|UUID|DATE|U?TINYINT|U?SMALLINT|ENUM\(.*\)", re.DOTALL)
 _BUCKET = re.compile(r"\b(date_?trunc|time_bucket|window_start|window_end)\b|AS \"?DATE\b", re.IGNORECASE)
+_CALENDAR_UNITS = ("day", "month", "quarter", "year")
 _FAILURE = "error('an expression fails for some of these events')"
 
 
@@ -96,13 +98,20 @@ class EventValues:
         expanded = parse_expression(text)
         if self.reads_events(text) and calls_function(expanded):
             raise NotCompactError
-        return self._defer_failures(expanded)
+        return self._defer_failures(rewrite(expanded, self._compare_days))
 
     def rewrite_key(self, expression: Tree) -> Tree:
         """Like `rewrite_value`, for what a query groups by, joins by or counts. That can have any type."""
-        if self.is_of_events(expression):
-            self._keys.add(print_expression(expression))
+        if function_of(expression) == "row":
+            return rewrite_children(expression, self.rewrite_key)
+        self._add_keys(expression)
         return self.rewrite_value(expression)
+
+    def divide_by_day(self) -> None:
+        """Make the day of the events a group, if they still have their time and no group is a time."""
+        times = [column for column in self.events.columns if column in self.builder.event_times]
+        if times and not any(is_time(self.builder.types[column]) for column in self.groups.values()):
+            self.rewrite_key(parse_expression(f"CAST({times[0]} AS DATE)"))
 
     def rewrite_condition(self, condition: Tree) -> Tree:
         """Like `rewrite_value`, for a condition that matches the events with other rows."""
@@ -138,6 +147,18 @@ class EventValues:
         if any(identity <= self.groups.keys() for identity in self.builder.identities):
             raise NotCompactError
 
+    def _add_keys(self, expression: Tree) -> None:
+        """Record the values of the events that an expression can have."""
+        choices = []
+        if self.is_of_events(expression):
+            self._keys.add(print_expression(expression))
+        elif expression["class"] == "CASE":
+            choices = [*(check["then_expr"] for check in expression["case_checks"]), expression["else_expr"]]
+        elif expression["type"] == "OPERATOR_COALESCE":
+            choices = expression["children"]
+        for choice in choices:
+            self._add_keys(choice)
+
     def _group_by(self, expression: Tree) -> Tree:
         text = print_expression(expression)
         if text not in self.groups:
@@ -151,6 +172,19 @@ class EventValues:
             return None
         expanded = replace_columns(text, {name: f"({definition})" for name, definition in definitions.items()})
         return expanded if len(expanded) <= _MAX_DEFINITION_LENGTH else None
+
+    def _compare_days(self, call: Tree) -> Tree | None:
+        """Return a ``date_diff`` in whole days or months with the days of the events, in the place of their times."""
+        if function_of(call) not in ("date_diff", "datediff") or not self.is_mixed(call):
+            return None
+        if arguments_of(call)[0].get("literal", {}).get("text", "").lower().removesuffix("s") not in _CALENDAR_UNITS:
+            return None
+
+        def truncate(time: Tree) -> Tree:
+            is_instant = self.is_of_events(time) and self.find_type(time).startswith("TIMESTAMP")
+            return parse_expression(f"date_trunc('day', {print_expression(time)})") if is_instant else time
+
+        return rewrite_children(call, truncate)
 
     def _defer_failures(self, expression: Tree) -> Tree:
         """In ``CASE WHEN is_numeric THEN text::INT END``, a joined row decides whether the failure of an event counts."""

@@ -1,22 +1,33 @@
-"""Finds the nodes of a regular plan that keep a row for each event, and that the compact plan may do without."""
+"""Finds the regular plans that the compact rules may improve. Most views need not be planned a second time."""
 
 from fluvial.stream_apps.views.plan.compact.event_paths import has_events
 from fluvial.stream_apps.views.plan.compact.stored_times import lacks_scope_time
 from fluvial.stream_apps.views.plan.compact.wide_sums import is_wide
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
-from fluvial.stream_apps.views.plan.nodes import SUMMARIZING_KINDS, Node, Recompute, ViewScan, is_enum
+from fluvial.stream_apps.views.plan.nodes import SUMMARIZING_KINDS, Recompute, ViewScan, is_time
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
-def count_event_stores(view: PlannedView) -> int:
-    """Return how many inputs and outputs with events the compact rules could remove from a view's own nodes."""
+def stores_avoidable_events(view: PlannedView) -> bool:
+    """Return whether one of a view's own nodes stores events, and a compact rule may apply to it."""
     stateful = [node for node in view.nodes if isinstance(node, Recompute)]
     has_summaries = any(node.kind in SUMMARIZING_KINDS for node in stateful)
-    count = sum(lacks_scope_time(view.types, node) and has_events(node) for node in stateful)
     for node in stateful:
-        if "input" in (name_stored_rows(node) or "") and (has_summaries or node.kind == "subquery"):
-            count += sum(has_events(rows) for rows in node.inputs if _has_rule(view, node, rows))
-    return count
+        if "input" not in (name_stored_rows(node) or "") or not any(map(has_events, node.inputs)):
+            continue
+        has_bucket = any(is_time(view.types[column]) for column in node.accesses[0].scope)
+        has_wide_column = any(is_wide(view.types[column]) for column in node.inputs[0].columns)
+        has_rule = {
+            "aggregate": not has_bucket,
+            "join": has_summaries,
+            "subquery": True,
+            "top": True,
+            "total": not has_bucket,
+            "window": has_wide_column,
+        }
+        if has_rule.get(node.kind) or lacks_scope_time(view.types, node):
+            return True
+    return False
 
 
 def scans_compact_plan(view: PlannedView) -> bool:
@@ -24,7 +35,14 @@ def scans_compact_plan(view: PlannedView) -> bool:
     return any(isinstance(node, ViewScan) and node.view.compact_nodes for node in view.nodes)
 
 
-def _has_rule(view: PlannedView, node: Recompute, rows: Node) -> bool:
-    if node.kind == "aggregate":
-        return any(is_enum(view.types[column]) or is_wide(view.types[column]) for column in rows.columns)
-    return node.kind in ("join", "subquery", "top", "total")
+def have_same_stores(first: PlannedView, second: PlannedView) -> bool:
+    """Return whether two plans of a view have the same kinds of nodes with a state."""
+    return _describe_stores(first) == _describe_stores(second)
+
+
+def _describe_stores(view: PlannedView) -> list[object]:
+    return [
+        (type(node), [len(access.scope) for access in node.accesses], lacks_scope_time(view.types, node))
+        for node in view.nodes
+        if isinstance(node, Recompute)
+    ]

@@ -8,7 +8,17 @@ If the whole is too large for its type, that fails in this last expression, as i
 import re
 
 from fluvial.stream_apps.views.plan.builder import Builder
-from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, function_of, print_expression
+from fluvial.stream_apps.views.plan.nodes import Node
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    arguments_of,
+    function_of,
+    is_aggregate,
+    is_window,
+    parse_expression,
+    print_expression,
+    rewrite,
+)
 from fluvial.stream_apps.views.plan.totals import only_if, print_mean
 
 _PART_DIGITS = 18
@@ -28,6 +38,27 @@ def is_plain_sum(call: Tree) -> bool:
     """Return whether a call is a sum or a mean of all values, in any order."""
     is_modified = call.get("distinct") or call.get("export_state") or call.get("order_bys", {}).get("orders")
     return function_of(call) in ("sum", "avg", "mean") and not is_modified
+
+
+def divide_running_sum(builder: Builder, rows: Node, window: Tree) -> Tree | None:
+    """Return a running sum or mean of a wide type as an expression of other window functions; None for anything else."""
+    if not is_window(window) or window["function_name"] not in ("sum", "avg", "mean"):
+        return None
+    if window["distinct"] or window["arg_orders"] or window["start"] != "UNBOUNDED_PRECEDING":
+        return None
+    [value] = arguments_of(window)
+    [sql_type] = builder.list_types([rows], [value])
+    if not is_wide(sql_type):
+        return None
+
+    def move_into_window(call: Tree) -> Tree | None:
+        if not is_aggregate(call):
+            return None
+        return window | {key: call[key] for key in ("function_name", "qualified_name", "arguments")}
+
+    call = parse_expression(f"{window['function_name']}({print_expression(value)})")
+    divided: Tree = rewrite(parse_expression(print_wide_sum(builder, call, sql_type)), move_into_window)
+    return divided
 
 
 def print_wide_sum(builder: Builder, call: Tree, sql_type: str) -> str:

@@ -29,8 +29,17 @@ CREATE MATERIALIZED VIEW semi_join AS SELECT sold::DATE AS day, sum(kg) AS kg FR
 CREATE MATERIALIZED VIEW anti_join AS SELECT count(*) AS c, max(kg) AS kg FROM sales ANTI JOIN products USING (sku);
 CREATE MATERIALIZED VIEW tumbling AS SELECT window_start, window_end, brand, avg(kg) AS kg FROM tumble(sales, sold, INTERVAL 1 DAY) LEFT JOIN products USING (sku) GROUP BY ALL;
 CREATE MATERIALIZED VIEW looked_up AS SELECT (SELECT town FROM shops h WHERE h.shop = s.shop) AS town, sum(paid) AS paid FROM sales s GROUP BY 1;
+CREATE MATERIALIZED VIEW hopping AS SELECT town, window_start, max(kg) AS kg FROM hop(lines, sold, INTERVAL 2 DAY, INTERVAL 1 DAY) GROUP BY ALL;
+CREATE MATERIALIZED VIEW kept_sales AS SELECT town, count(*) AS c, max(kg) AS kg FROM sales a JOIN shops USING (shop) WHERE NOT EXISTS (FROM sales b WHERE b.shop = a.shop AND b.is_return AND b.sold BETWEEN a.sold AND a.sold + INTERVAL 5 MINUTE) GROUP BY ALL;
+CREATE MATERIALIZED VIEW by_age AS SELECT date_diff('day', opened, sold) AS age, count(*) AS c FROM sales JOIN shops USING (shop) GROUP BY ALL;
+
+-- Extremes and doubles of rows that change with their neighbours
+CREATE MATERIALIZED VIEW consumption AS SELECT town, sum(step) AS kg, max(step) AS most FROM (SELECT shop, kg - lag(kg) OVER (PARTITION BY shop ORDER BY sold) AS step FROM sales) LEFT JOIN shops USING (shop) GROUP BY ALL;
+CREATE MATERIALIZED VIEW visits AS WITH gaps AS (SELECT sku, sold, coalesce(sold - lag(sold) OVER (PARTITION BY sku ORDER BY sold) > INTERVAL 20 MINUTE, true) AS fresh FROM sales), numbered AS (SELECT *, sum(fresh::INT) OVER (PARTITION BY sku ORDER BY sold) AS visit FROM gaps) SELECT sku, min(sold) AS began, max(sold) AS ended, count(*) AS c FROM numbered GROUP BY sku, visit;
+CREATE MATERIALIZED VIEW pairs AS SELECT a.shop, max(b.kg - a.kg) AS most FROM sales a JOIN sales b ON a.shop = b.shop AND b.sold BETWEEN a.sold AND a.sold + INTERVAL 1 MINUTE GROUP BY ALL;
 
 -- Expressions over both sides
+CREATE MATERIALIZED VIEW markup AS SELECT shop, avg((kg - 1 - capacity) / capacity) AS a, sum((paid - capacity) / nullif(capacity, 0)) AS b, stddev(2 * (capacity - kg) / 3) AS s, arg_max(items * capacity, sold) AS newest FROM sales JOIN shops USING (shop) GROUP BY ALL;
 CREATE MATERIALIZED VIEW revenue AS SELECT label, sold::DATE AS day, sum(revenue) AS revenue, avg(revenue) AS mean, count(revenue) AS c FROM lines GROUP BY ALL;
 CREATE MATERIALIZED VIEW margin AS WITH priced AS (SELECT brand, items * (price - cost) AS margin, paid - items * cost AS profit FROM sales JOIN products USING (sku)) SELECT brand, sum(margin) AS margin, sum(profit) AS profit FROM priced GROUP BY brand;
 CREATE MATERIALIZED VIEW load_factor AS SELECT town, avg(kg / capacity) AS mean, max(kg / capacity) AS most, min(round(100 * kg / capacity, 1)) AS least, count(DISTINCT shop) AS shops FROM sales JOIN shops USING (shop) GROUP BY ALL;
@@ -46,6 +55,8 @@ CREATE MATERIALIZED VIEW buyers AS SELECT town, count(DISTINCT customer) FILTER 
 CREATE MATERIALIZED VIEW shop_buyers AS SELECT h.shop, count(DISTINCT s.customer) AS buyers, count(s.shop) AS c FROM shops h LEFT JOIN sales s ON s.shop = h.shop GROUP BY h.shop;
 CREATE MATERIALIZED VIEW active_days AS SELECT brand, count(DISTINCT sold::DATE) AS days, string_agg(DISTINCT shop, ', ' ORDER BY shop) AS shops FROM sales JOIN products USING (sku) GROUP BY ALL;
 CREATE MATERIALIZED VIEW assortment AS SELECT DISTINCT town, brand FROM lines;
+CREATE MATERIALIZED VIEW combinations AS SELECT town, count(DISTINCT (customer, sku)) AS c, count(DISTINCT CASE WHEN kind = 'mall' THEN customer END) AS m FROM sales JOIN shops USING (shop) GROUP BY ALL;
+CREATE MATERIALIZED VIEW estimates AS SELECT shop, approx_count_distinct(customer) AS buyers, list(DISTINCT sku ORDER BY sku) AS skus, sum(kg) AS kg FROM sales GROUP BY ALL;
 
 -- The latest rows, and other subqueries for each row
 CREATE MATERIALIZED VIEW last_sale AS SELECT h.shop, town, p.sold, p.kg FROM shops h JOIN LATERAL (SELECT * FROM sales s WHERE s.shop = h.shop ORDER BY sold DESC LIMIT 1) p ON true;
@@ -67,6 +78,7 @@ CREATE MATERIALIZED VIEW method_fees AS SELECT kind, paid_by, sum(fee) AS fees F
 CREATE MATERIALIZED VIEW wide_products AS SELECT shop, sum(paid * items) AS revenue, avg(paid * items) AS mean FROM sales GROUP BY shop;
 CREATE MATERIALIZED VIEW wide_columns AS SELECT sum(wei) AS wei, avg(wei) AS mean, sum(tokens) FILTER (is_return) AS tokens, max(tokens) AS most, sum(customer::UINTEGER) AS u FROM sales;
 CREATE MATERIALIZED VIEW wide_joined AS SELECT town, sum(paid * items) AS revenue, sum(wei) AS wei FROM sales LEFT JOIN shops USING (shop) GROUP BY ALL;
+CREATE MATERIALIZED VIEW wide_balance AS SELECT shop, sold, sum(paid * items) OVER w AS balance, avg(wei) FILTER (is_return) OVER w AS wei FROM sales WINDOW w AS (PARTITION BY shop ORDER BY sold);
 
 -- Window functions within a bucket
 CREATE MATERIALIZED VIEW so_far AS SELECT shop, sold, sum(items) OVER (PARTITION BY shop, sold::DATE ORDER BY sold) AS items FROM sales;
