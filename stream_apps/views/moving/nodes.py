@@ -1,6 +1,6 @@
 """Moves the nodes of one plan, each after its inputs.
 
-a gathered node                     its rows follow their keys
+a gathered node                     its rows follow their keys. All tasks get a running total whose key has expired
 a clock filter, or a map            what it has stored for a row follows that row
 a partial node                      is computed again; see `partials`
 an exact merge of partial totals    too, which leaves its output as it was
@@ -30,6 +30,7 @@ from fluvial.stream_apps.views.moving.stores import (
     choose_by_scope,
     copy_stores,
     find_heir,
+    spread_store,
 )
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
@@ -49,7 +50,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Recompute,
     Union,
 )
-from fluvial.stream_apps.views.plan.placement import find_alert_exchange, find_key, is_partial
+from fluvial.stream_apps.views.plan.placement import find_alert_exchange, find_key, is_key_in_scope_hash, is_partial
 from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, numbers_of, take_rows, with_sign
 from fluvial.stream_apps.views.storage.hashing import hash_rows, positions_of
 from fluvial.stream_apps.views.storage.segments import serialize_rows
@@ -72,12 +73,6 @@ class _StoreName(NamedTuple):
 def has_partial_rows(node: Node) -> bool:
     """Return whether the rows of a node depend on the division."""
     return is_partial(node) or (isinstance(node, Map | Union) and any(map(has_partial_rows, node.inputs)))
-
-
-def is_key_in_scope_hash(node: Recompute) -> bool:
-    """Return whether the stored scopes of a gathered node are the hashes that decide its tasks."""
-    access = node.accesses[0]
-    return node.traits.place == SHUFFLE and access.leading is None and access.scope == find_key(node)
 
 
 class PartMove:
@@ -126,10 +121,10 @@ class PartMove:
             elif isinstance(node, KeptEvents):
                 self._copy_kept_events(old, number)
             elif isinstance(node, Recompute):
-                self._copy_gathered(number, "node", old.list_runners(number), self.new.list_runners(number))
+                self._copy_gathered(old, number, "node", old.list_runners(number), self.new.list_runners(number))
                 if sources := [state.runner for state in old.list_frozen(number)]:
                     targets = [state.runner for state in self.new.list_frozen(number)]
-                    self._copy_gathered(number, "frozen", sources, targets)
+                    self._copy_gathered(old, number, "frozen", sources, targets)
         self._since = None
 
     def finish(self, old: Part, readers: Sequence[Part]) -> None:
@@ -175,19 +170,22 @@ class PartMove:
         return placement.choose_tasks(rows.select(key).rename_columns([placement.table.key]), partition)
 
     def _copy_gathered(
-        self, number: int, role: str, sources: Sequence[NodeRunner], targets: Sequence[NodeRunner]
+        self, old: Part, number: int, role: str, sources: Sequence[NodeRunner], targets: Sequence[NodeRunner]
     ) -> None:
         node = self.new.view.nodes[number]
         assert isinstance(node, Recompute)
         keys = [find_key(node, side) or () for side in range(max(len(node.inputs), 1))]
         by_input = [partial(self._choose_by_key, node.traits.place, key) for key in keys]
 
+        # A frozen state has less input than its node, and so shows fewer keys.
+        with_keys = old.list_runners(number)
+
         def choose_without_key(rows: pa.Table, partition: int) -> I64:
             if not keys[0]:
                 return np.zeros(len(rows), np.int64)
             if is_key_in_scope_hash(node):
                 return numbers_of(rows, SCOPE) % self._tasks
-            return choose_by_scope(rows, partition, list(zip(sources[partition].stores, by_input, strict=False)))
+            return choose_by_scope(rows, partition, list(zip(with_keys[partition].stores, by_input, strict=False)))
 
         by_output: ChooseTasks = choose_without_key
         output_key = node.traits.partitioning
@@ -198,9 +196,11 @@ class PartMove:
         for side in range(len(targets[0].stores)):
             choose = by_input[side] if stores_input and side < len(node.inputs) else by_output
             source_stores = [runner.stores[side] for runner in sources]
-            self._copy_store(
-                _StoreName(number, role, side), source_stores, [runner.stores[side] for runner in targets], choose
-            )
+            target_stores = [runner.stores[side] for runner in targets]
+            if choose is by_output and old.forgets_keys(number):
+                spread_store(source_stores, target_stores, choose)
+            else:
+                self._copy_store(_StoreName(number, role, side), source_stores, target_stores, choose)
 
     def _copy_by_row(self, old: Part, number: int) -> None:
         node = self.new.view.nodes[number]

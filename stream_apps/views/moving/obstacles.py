@@ -4,11 +4,9 @@ from collections.abc import Iterator
 
 from fluvial.stream_apps.shared_state import SOURCE_HISTORY
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.moving.nodes import is_key_in_scope_hash
 from fluvial.stream_apps.views.moving.partials import can_take_removals, must_subtract
 from fluvial.stream_apps.views.moving.parts import Part
-from fluvial.stream_apps.views.plan.nodes import RunningWindow
-from fluvial.stream_apps.views.plan.placement import explain_unsafe_ids, find_key, is_partial
+from fluvial.stream_apps.views.plan.placement import explain_unsafe_ids, is_partial
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 
@@ -36,12 +34,6 @@ def list_part_obstacles(part: Part) -> Iterator[str]:
     if reason := explain_unsafe_ids(view):
         yield reason
     for number, node in enumerate(view.nodes):
-        if isinstance(node, RunningWindow) and node in part.frontiers.cutoffs and not is_key_in_scope_hash(node):
-            for column in set(find_key(node) or ()) - node.select.keys():
-                yield (
-                    f"view {view.name} has running totals of expired events without their {view.describe_column(column)}; "
-                    "add that column to its result"
-                )
         # While the first horizon is on its way, only some partitions have frozen states.
         has_all_horizons = all(host.expiry.horizons for host in part.list_hosts(number))
         if is_partial(node) and has_all_horizons and not can_take_removals(node) and must_subtract(part, number):

@@ -1,7 +1,7 @@
 """Reads the rows of a plan's nodes in all partitions, from what these and earlier nodes store."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import numpy as np
@@ -14,6 +14,7 @@ from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.shuffle import choose_partitions
 from fluvial.stream_apps.views.moving.differences import PlacedRows, divide_rows, read_difference
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
+from fluvial.stream_apps.views.nodes.expiring import expire_rows
 from fluvial.stream_apps.views.nodes.factory import open_runner
 from fluvial.stream_apps.views.nodes.homes import derive_node_homes
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows
@@ -28,10 +29,12 @@ from fluvial.stream_apps.views.plan.nodes import (
     Node,
     OuterJoin,
     Recompute,
+    RunningWindow,
     Scan,
     ViewScan,
     find_functions,
 )
+from fluvial.stream_apps.views.plan.placement import find_key, is_key_in_scope_hash
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.readable import list_unstored_sides
 from fluvial.stream_apps.views.runtime.view_runner import ViewRunner
@@ -97,6 +100,13 @@ class Part:
         epoch = min(runner.input.finished_epoch for runners in self.runners.values() for runner in runners)
         return Frontiers(self.view, self.horizons, time_of(epoch))
 
+    def forgets_keys(self, number: int) -> bool:
+        """Return whether a node may have the last running totals of keys, and nothing but a hash of these keys."""
+        node = self.view.nodes[number]
+        if not isinstance(node, RunningWindow) or node not in self.frontiers.cutoffs or is_key_in_scope_hash(node):
+            return False
+        return not set(find_key(node) or ()) <= node.select.keys()
+
     def trace_sources(self, number: int) -> Iterator[tuple["Part", int]]:
         """Yield a node and those from which `read_rows` computes its rows."""
         yield self, number
@@ -111,6 +121,8 @@ class Part:
         for part, source in self.trace_sources(number):
             node = part.view.nodes[source]
             if isinstance(node, OuterJoin):  # its ids depend on the order of its input
+                return False
+            if part.forgets_keys(source):
                 return False
             has_oversized = any(runner.status.oversized for runner in part.list_runners(source))
             if isinstance(node, Map) and (has_oversized or find_functions(node)):
@@ -175,7 +187,16 @@ class Part:
             yield from (rows for place, rows in self.read_rows(self.find_input(number, side)) if place == partition)
 
         inputs = list(map(read_input, range(len(self.view.nodes[number].inputs))))
-        return self.list_runners(number)[partition].read_output(inputs)
+        if not self.forgets_keys(number):
+            return self.list_runners(number)[partition].read_output(inputs)
+        # Several tasks may have copies of its expired rows.
+        node = self.view.nodes[number]
+        cutoffs = self.frontiers.cutoffs[node]
+        fork = self.fork_runner(number, partition)
+        expire_rows(
+            node, fork.stores, replace(cutoffs, output=cutoffs.output and replace(cutoffs.output, kept_rows=()))
+        )
+        return fork.read_output(inputs)
 
     def _read_changes(self, number: int, partition: int, since: "Part") -> Rows:
         """A node that does not store its output computes the changes again, in a copy of its earlier state."""

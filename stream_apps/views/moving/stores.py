@@ -11,7 +11,7 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.moving.differences import PlacedRows, divide_rows, read_differences
 from fluvial.stream_apps.views.nodes.reach import BACKWARD
 from fluvial.stream_apps.views.plan.nodes import HOME, ID, POSITION, SCOPE, SIGN
-from fluvial.stream_apps.views.storage.changes import has_removals, is_among, numbers_of, with_columns
+from fluvial.stream_apps.views.storage.changes import has_removals, is_among, numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.sections import list_pages
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
@@ -53,12 +53,29 @@ def copy_stores(
         is_unknown = tasks == UNKNOWN
         unplaced_rows += int(numbers_of(changes, SIGN)[is_unknown].sum())
         for task, rows in divide_rows(changes, np.where(is_unknown, find_heir(partition, len(targets)), tasks)):
-            lacks_home = HOME in copies[task].schema.names and HOME not in rows.schema.names
-            copies[task].write(with_columns(rows, {HOME: np.full(len(rows), partition)}) if lacks_home else rows)
+            copies[task].write(_with_home(rows, copies[task], partition))
     for target, copy in zip(targets, copies, strict=True):
         target.take_runs(copy)
     # A later version may know the tasks of such rows, and would not see them among its changes.
     return previous if unplaced_rows else StoreCopy([store.fork() for store in sources], copies)
+
+
+def spread_store(sources: Sequence[Store], targets: Sequence[Store], choose: ChooseTasks) -> None:
+    """Like `copy_stores`, but every task gets the rows whose task is unknown. They must never change.
+
+    The task that gets their key again reads them, and the others never do. An earlier resize may have left such copies.
+    """
+    for partition, rows in _read_all(sources):
+        tasks = choose(rows, partition)
+        for task, target in enumerate(targets):
+            if len(own_rows := take_rows(rows, np.isin(tasks, (task, UNKNOWN)))):
+                new_rows = take_rows(own_rows, _find_holders([target], own_rows) == UNKNOWN)
+                target.write(_with_home(new_rows, target, partition))
+
+
+def _with_home(rows: pa.Table, target: Store, partition: int) -> pa.Table:
+    lacks_home = HOME in target.schema.names and HOME not in rows.schema.names
+    return with_columns(rows, {HOME: np.full(len(rows), partition)}) if lacks_home else rows
 
 
 def _read_all(sources: Sequence[Store]) -> PlacedRows:

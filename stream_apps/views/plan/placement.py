@@ -37,6 +37,12 @@ def find_key(node: Node, side: int = 0) -> tuple[str, ...] | None:
     return node.inputs[side].traits.partitioning if node.inputs else ()
 
 
+def is_key_in_scope_hash(node: Recompute) -> bool:
+    """Return whether the stored scopes of a gathered node are the hashes that decide its tasks."""
+    access = node.accesses[0]
+    return node.traits.place == SHUFFLE and access.leading is None and access.scope == find_key(node)
+
+
 def is_partial(node: Node) -> bool:
     """Return whether several tasks compute results for one scope of a node. A later node merges these."""
     return isinstance(node, Recompute) and not isinstance(node, ClockFilter | KeptEvents) and find_key(node) is None

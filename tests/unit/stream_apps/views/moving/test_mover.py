@@ -378,10 +378,24 @@ def test_primary_key_in_two_partitions_is_refused():
         cluster.finish_resize()
 
 
-def test_running_totals_of_expired_events_need_their_key():
-    cluster = Resizable(plan_views({"running": f"SELECT t, sum(n) {BY_METER} AS total FROM readings"}, EXPIRING), 1)
-    cluster.begin_resize(2)
-    assert not cluster.mover.list_obstacles(cluster.stages)
-    cluster.expire("readings", START_MS)
-    [obstacle] = cluster.mover.list_obstacles(cluster.stages)
-    assert obstacle.startswith("view running has running totals of expired events without their meter")
+def test_running_totals_continue_after_their_keys_have_expired():
+    running = f"SELECT t, sum(n) {BY_METER} AS total FROM readings"
+    hours = "SELECT date_trunc('hour', t) AS h, sum(total) AS total, count(*) AS c FROM running GROUP BY h"
+    cluster = Resizable(plan_views({"running": running, "hours": hours}, EXPIRING), 2)
+    minutes = count()
+
+    def send(meters):
+        times = {meter: START + timedelta(minutes=next(minutes)) for meter in meters}
+        cluster.send(
+            "readings", [{"meter": one, "t": t, "site": "a", "power": 1.0, "n": 7} for one, t in times.items()]
+        )
+        cluster.check()
+
+    send("abcdefgh")
+    for tasks, returning_meters in ((3, "abc"), (4, "cde"), (1, "a"), (2, "abcdefgh")):
+        cluster.expire("readings", START_MS + next(minutes) * MINUTE_MS)
+        send("b")
+        cluster.begin_resize(tasks)
+        cluster.prepare()
+        cluster.finish_resize()
+        send(returning_meters)
