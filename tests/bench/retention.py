@@ -23,18 +23,19 @@ TARGET = 1.2
 RETENTION_HOURS = 24
 HOURS_PER_EPOCH = 2
 START_MS = 1_780_272_000_000
-# These keep a total per device and hour for ever, because a device can move to another building.
-JOINS = "JOIN devices"
+BUILDINGS = 10
+# Without the option, a join keeps a total per device and hour for ever, because the device can move to another building.
+FREEZE = " WITH (on_expiry = 'freeze') AS\n"
 
 
 class Readings:
-    """The views of ``buildings.sql`` that read only events, and a reading per device and minute."""
+    """All views of ``buildings.sql``, and a reading per device and minute."""
 
     def __init__(self, devices: int) -> None:
         self._devices = devices
         sql = Path(__file__).with_name("buildings.sql").read_text()
         sql = sql.replace("identity =", f"retention = '{RETENTION_HOURS} hours', identity =")
-        statements = [statement for statement in sql.split(";\n") if JOINS not in statement]
+        statements = [text.replace(" AS\n", FREEZE) if "JOIN" in text else text for text in sql.split(";\n")]
         self.workload = SimpleNamespace(declarations=";\n".join(statements), table="readings")
 
     def read(self, first: int, end: int) -> Iterator[pa.Table]:
@@ -50,6 +51,17 @@ class Readings:
                 "state": rng.choice(["on", "off"], len(devices), p=[0.99, 0.01]),
             }
         )
+
+
+def place_devices(numbers: np.ndarray, hours: int) -> pa.Table:
+    """Return rows of the table of devices. Their buildings change with the time."""
+    return pa.table(
+        {
+            "device": pa.array(numbers).cast(pa.string()),
+            "building": pa.array((numbers + hours) % BUILDINGS).cast(pa.string()),
+            "max_celsius": np.full(len(numbers), 24.0),
+        }
+    )
 
 
 def measure_sizes(stages: Stages) -> dict[str, float]:
@@ -71,9 +83,12 @@ def measure_sizes(stages: Stages) -> dict[str, float]:
 def main(devices: int = 200) -> int:
     """Print the greatest sizes in the day after each of the two times. Return 1 if one misses the target."""
     stages = Stages(Readings(devices))
+    stages.now_ms = START_MS
+    stages.append("devices", place_devices(np.arange(devices), 0))
     samples: dict[int, list[dict[str, float]]] = {2: [], 10: []}
     for hours in range(HOURS_PER_EPOCH, 11 * RETENTION_HOURS, HOURS_PER_EPOCH):
         stages.now_ms = START_MS + hours * HOUR_MS
+        stages.append("devices", place_devices(np.array([hours % devices]), hours))
         stages.send(devices * 60 * HOURS_PER_EPOCH)
         if hours // RETENTION_HOURS in samples:
             samples[hours // RETENTION_HOURS].append(measure_sizes(stages))

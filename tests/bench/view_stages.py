@@ -9,6 +9,7 @@ from dataclasses import asdict
 
 import numpy as np
 import processes
+import pyarrow as pa
 from bench import Result
 from view_workloads import CHUNK, WORKLOADS, Log, require_equal, sum_hashes
 
@@ -61,17 +62,20 @@ class Stages:
             for topic, plan in self._deployment.plans.items()
         }
 
+    def append(self, topic: str, rows: pa.Table) -> None:
+        """Process rows of any table, without a refresh."""
+        encoded = encode_table_rows(rows, self._deployment.schemas[topic], self._deployment.ids[topic])
+        offsets = self.stages[topic].next_offset + np.arange(len(rows))
+        times = np.full(len(rows), self.now_ms)
+        no_headers = np.full(len(rows), -1)
+        self._process(
+            RecordColumns(topic, 0, offsets, times, encoded.keys, encoded.values, no_headers, int(offsets[-1]) + 1)
+        )
+
     def send(self, count: int) -> None:
         """Process the next records of the log, and refresh the view."""
-        topic = self._topic
         for rows in self.log.read(self.records, self.records + count):
-            encoded = encode_table_rows(rows, self._deployment.schemas[topic], self._deployment.ids[topic])
-            offsets = self.stages[topic].next_offset + np.arange(len(rows))
-            times = np.full(len(rows), self.now_ms)
-            no_headers = np.full(len(rows), -1)
-            self._process(
-                RecordColumns(topic, 0, offsets, times, encoded.keys, encoded.values, no_headers, int(offsets[-1]) + 1)
-            )
+            self.append(self._topic, rows)
         self.records += count
         self._deliver(ExpiryPacer().list_marks(self.stages.values(), self._partitions, self.now_ms))
         is_dirty = True

@@ -52,6 +52,7 @@ def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "
         "table_retentions_ms": {name: table.retention_ms for name, table in view.tables.items() if table.retention_ms},
         "on_expiry": view.declared.on_expiry,
         "kept_columns": list_kept_columns(view),
+        "frozen_steps": [numbers[node] for node in lifetimes.list_frozen_joins()],
         "keeps_frozen_totals": lifetimes.needs_all_totals(),
         "stored_steps": [number for node, number in numbers.items() if name_stored_rows(node)],
         "memory_mb": settings.view_memory_mb,
@@ -153,6 +154,7 @@ def _format_expiry(view: dict[str, Any]) -> list[str]:
         for table, columns in view["kept_columns"].items()
         if table in retentions
     ]
+    lines += [f"in step {number}, an expired event keeps the matches that it had" for number in view["frozen_steps"]]
     lines += [f"step {step['step']} keeps {step['keeps']}" for step in view["steps"] if step["keeps"]]
     if view["keeps_frozen_totals"]:
         lines.append("the first totals of expired events stay for ever, for rebuilds")

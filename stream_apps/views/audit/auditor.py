@@ -185,6 +185,8 @@ class ViewAuditor:
         horizons = {
             name: one.horizon_ms for name, one in inputs.items() if isinstance(one, StoredInput) and one.horizon_ms
         }
+        if view.has_frozen_joins:  # even the whole log does not say which matches the expired events have
+            horizons = self._read_latest_horizons(horizons)
         completeness = Completeness(view, horizons, {}, min(self._read_clocks()) or int(1000 * time.time()))
         self._frozen_rows = comparison.frozen_rows = completeness.find_incomplete_rows()
         if not completeness.is_whole and self._frozen_rows is None:
@@ -219,6 +221,17 @@ class ViewAuditor:
         unsettled |= asyncio.run(self._find_published_groups(comparison, settled_ends, registry))
         excuses = dict.fromkeys(unsettled, UNSETTLED) | dict.fromkeys(ambiguous, AMBIGUOUS)
         return self._summarize(equal, differences, excuses, [*doubts, *self._find_other_doubts()])
+
+    def _read_latest_horizons(self, known: Mapping[str, int]) -> dict[str, int]:
+        """Return the horizons that the tables may have reached. Running workers are ahead of their checkpoints."""
+        horizons = {}
+        for name, table in self._view.tables.items():
+            states = filter(None, self._read_states(TABLE_PREFIX + name))
+            stored = [TableHistory.from_json(state["history"]).horizon_ms for state in states]
+            due_ms = int(1000 * time.time()) - table.retention_ms if table.retention_ms else 0
+            if horizon_ms := max(*stored, known.get(name, 0), due_ms):
+                horizons[name] = horizon_ms
+        return horizons
 
     def _read_clocks(self) -> list[int]:
         """Return the value of ``now()`` in each partition, as of its checkpoint."""

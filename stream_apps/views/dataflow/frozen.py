@@ -19,8 +19,9 @@ from fluvial.stream_apps.views.nodes.expiring import expire_rows
 from fluvial.stream_apps.views.nodes.homes import Homes, NodeHomes
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
+from fluvial.stream_apps.views.plan.expiry.cutoffs import NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
-from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers, NodeCutoffs
+from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
 from fluvial.stream_apps.views.plan.nodes import HOME, ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import ADDED, is_among, numbers_of, with_sign
 from fluvial.stream_apps.views.storage.hashing import LAST

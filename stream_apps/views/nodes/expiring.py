@@ -9,7 +9,7 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import Mask
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
-from fluvial.stream_apps.views.plan.expiry.frontiers import Cutoff, NodeCutoffs
+from fluvial.stream_apps.views.plan.expiry.cutoffs import Cutoff, NodeCutoffs
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Access, Node, Reach
 from fluvial.stream_apps.views.storage.age_layers import Expiry
 from fluvial.stream_apps.views.storage.changes import numbers_of
@@ -23,7 +23,8 @@ def expire_rows(node: Node, stores: Sequence[Store], cutoffs: NodeCutoffs) -> No
     limited = list(zip(stores, cutoffs.inputs, strict=False)) if "input" in stored else []
     if "output" in stored:
         limited.append((stores[-1], cutoffs.output))
-    for store, cutoff in limited:
+    limited += [(store, one) for store in stores for one in cutoffs.frozen if one.column in store.schema.names]
+    for store, cutoff in dict.fromkeys(limited):
         if cutoff is None:
             continue
         keeps_rows = cutoff.column == POSITION and cutoff.kept_rows

@@ -6,6 +6,7 @@ from fluvial.stream_apps.views.nodes.accumulating import AccumulateRunner
 from fluvial.stream_apps.views.nodes.backlog_sorting import BacklogSorter, PackSorter, can_sort
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.folding import WindowAggregateRunner
+from fluvial.stream_apps.views.nodes.frozen_totals import FrozenTotalRunner
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.joining import DeltaJoinRunner
 from fluvial.stream_apps.views.nodes.keeping import KeptEventsRunner
@@ -59,6 +60,8 @@ def open_runner(
         runner_class = ForwardRunner
     if isinstance(node, nodes.Map) and nodes.find_functions(node) and not is_append_only:
         runner_class = FunctionMapRunner
+    if type(node) is nodes.Total and node.event_times:
+        runner_class = FrozenTotalRunner
     runner = runner_class(node, view.types, workspace, homes)
     if not isinstance(node, nodes.Recompute) or isinstance(node, nodes.ClockFilter) or not can_sort(node, view.types):
         return runner

@@ -307,7 +307,7 @@ class RecomputeRunner(NodeRunner):
             limits = self._choose_limits(regions, inputs, max_rows)
             earlier_failures = len(context.failures)
             try:
-                rows = self._run_statement(inputs, limits, context)
+                rows = self._run_statement([*inputs, *self._read_other_inputs(regions)], limits, context)
                 result_bytes += measure_rows(rows) if pending else 0
                 # Rows at the edges were only read for their neighbours, and lack their own.
                 rows = take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION)))
@@ -325,6 +325,10 @@ class RecomputeRunner(NodeRunner):
         for postponed, _ in pending:
             self.dirty |= postponed
         return self._replace(concat_rows(old), results)
+
+    def _read_other_inputs(self, _regions: Regions) -> list[pa.Table]:
+        """Return what the statement reads after the inputs of the node."""
+        return []
 
     def _add_homes(self, rows: pa.Table, inputs: Sequence[pa.Table]) -> pa.Table:
         """Return a result of the statement in a form from which its homes follow."""

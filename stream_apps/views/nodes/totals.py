@@ -10,7 +10,6 @@ from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.nodes.partials import fold_groups
 from fluvial.stream_apps.views.nodes.recomputing import RecomputeRunner
 from fluvial.stream_apps.views.nodes.runner import RefreshContext
-from fluvial.stream_apps.views.plan.memory_meter import Limits
 from fluvial.stream_apps.views.plan.nodes import ID, IS_STALE, SCOPE, SIGN, Total, can_be_scope
 from fluvial.stream_apps.views.plan.rules.folds import can_fold
 from fluvial.stream_apps.views.plan.totals import HIGH_STEPS, MOST_CANCELLATION
@@ -106,7 +105,7 @@ class TotalRunner(RecomputeRunner):
 
     def _fold_total(self, group: Regions, max_rows: int, context: RefreshContext) -> pa.Table:
         """Compute a large group anew, by adding one portion of its rows after the other."""
-        previous = self._output.empty
+        previous = self._read_starting_totals(group)
         results: list[pa.Table] = []
         for rows in self.stores[0].read_in_parts(group, max_rows):
             try:
@@ -119,8 +118,12 @@ class TotalRunner(RecomputeRunner):
             previous = with_sign(with_columns(total, {ID: total[SCOPE]}), ADDED).select(self._output.schema.names)
         return self._replace(self._output.read(group), results)
 
-    def _run_statement(self, inputs: Sequence[pa.Table], limits: Limits, context: RefreshContext) -> pa.Table:
-        return super()._run_statement([*inputs, self._output.empty], limits, context)
+    def _read_starting_totals(self, _regions: Regions) -> pa.Table:
+        """Return the partial results to which the stored input of some groups is added."""
+        return self._output.empty
+
+    def _read_other_inputs(self, regions: Regions) -> list[pa.Table]:
+        return [self._read_starting_totals(regions)]
 
     def _note_failure(self, region: Regions, inputs: Sequence[pa.Table], error: Exception) -> Failure:
         self._failed |= region

@@ -10,6 +10,7 @@ from dataclasses import replace
 from fluvial.stream_apps.views.plan.arguments import compute_arguments
 from fluvial.stream_apps.views.plan.builder import Builder, columns_of, gather, is_gathered
 from fluvial.stream_apps.views.plan.compact.aggregates import compact_aggregation
+from fluvial.stream_apps.views.plan.expiry.event_times import list_frozen_times
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Map, Node, Recompute
 from fluvial.stream_apps.views.plan.syntax import (
@@ -119,6 +120,7 @@ def recompute_groups(
         clauses=f"FROM __input0 {_group_by(sets, tuple(system) if access.scope else ())}",
         accesses=(access,),
         has_rows_without_input=not all(sets),
+        event_times=list_frozen_times(node, builder.types),  # for the totals that rules may make of it
         grouping_sets=sets,
     )
 

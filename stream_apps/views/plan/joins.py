@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of, exchange, measure_interval
 from fluvial.stream_apps.views.plan.clock import reads_clock
+from fluvial.stream_apps.views.plan.expiry.event_times import mark_join
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.filters import filter_here, plan_filter
 from fluvial.stream_apps.views.plan.nodes import (
@@ -105,7 +106,7 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
         joined = replace(joined, is_changing=any(one.is_changing for one in traits))
     elif not has_one_match and kind != "FULL" and accesses[anchor].position != ID:
         accesses = _spread_ties(accesses, anchor) if builder.corrects(Fault.TIED_TIMES) else accesses
-    return (DeltaJoin if joins_changes else Join)(
+    join = (DeltaJoin if joins_changes else Join)(
         kind="join",
         join_type=kind,
         safe_condition=_print_all([condition for condition in conditions if condition not in fallible]),
@@ -119,6 +120,7 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
         clauses=clauses,
         accesses=tuple(accesses),
     )
+    return mark_join(builder, join)
 
 
 def _call_functions_of_keys(
@@ -164,7 +166,7 @@ def plan_lateral(
 ) -> Node:
     """Return a statement that extends each row of the first input, from the rows of the second which meet the conditions."""
     sides = _gather_sides(builder, *inputs, conditions)
-    return Recompute(
+    subquery = Recompute(
         kind="subquery",
         inputs=sides.nodes,
         columns=(*inputs[0].columns, *results),
@@ -173,6 +175,7 @@ def plan_lateral(
         clauses=clauses,
         accesses=tuple(_access_interval(builder, sides, 0)),
     )
+    return mark_join(builder, subquery)
 
 
 def _gather_sides(builder: Builder, left: Node, right: Node, conditions: Sequence[Tree]) -> _Sides:

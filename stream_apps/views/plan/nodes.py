@@ -234,6 +234,7 @@ class Recompute(Node):
         clauses: the statement from ``FROM`` on.
         accesses: one for each input.
         has_rows_without_input: whether it must be computed before any row has arrived, like ``SELECT count(*)``.
+        event_times: the columns of its inputs by which it freezes the rows of expired events; see `expiry.event_times`.
         fallback: why it runs a whole query, if it does.
         grouping_sets: the columns of each, if it is an aggregate.
         merges_rarely: whether its stores put off large merges, because most reads end in the newest run.
@@ -255,6 +256,7 @@ class Recompute(Node):
     merges_rarely: bool = False
     batches_backlogs: bool = False
     sorts_backlogs: bool = False
+    event_times: tuple[str, ...] = ()
     fallback: Fallback | None = field(default=None, repr=False)
     grouping_sets: Sequence[Sequence[str]] = field(default=(), repr=False)
     rank_limit: int = field(default=0, repr=False)
@@ -419,6 +421,11 @@ class DeltaJoin(Join):
 @dataclass(frozen=True, eq=False, kw_only=True)
 class OuterJoin(DeltaJoin):
     """A join with `OPTIONAL_SIDES`, and no other condition than equal keys. Any other `DeltaJoin` is an inner join."""
+
+
+def freezes_matches(node: Node) -> bool:
+    """Return whether a node is a join or subquery in which expired events keep their matches."""
+    return isinstance(node, Recompute) and node.kind in ("join", "subquery") and bool(node.event_times)
 
 
 def is_unique_in(node: Node, access: Access) -> bool:

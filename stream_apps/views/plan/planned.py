@@ -25,6 +25,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Scan,
     ViewScan,
     find_functions,
+    freezes_matches,
 )
 from fluvial.stream_apps.views.plan.placement import adapt_exchange
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns
@@ -265,6 +266,11 @@ class PlannedView:
     def has_clock(self) -> bool:
         """Whether its rows change as time passes."""
         return any(isinstance(node, ClockFilter) for part in self.parts for node in part.nodes)
+
+    @cached_property
+    def has_frozen_joins(self) -> bool:
+        """Whether expired events keep their matches in one of its joins, or in those of the views that it scans."""
+        return any(freezes_matches(node) for part in self.parts for node in part.nodes)
 
     @cached_property
     def stored_function_names(self) -> list[str]:

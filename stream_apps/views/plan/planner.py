@@ -234,11 +234,24 @@ def _plan_first_versions(
 def _add_views(planner: QueryPlanner, views: Sequence[View], scanned: Mapping[str, PlannedView]) -> QueryPlanner:
     for view in views:
         if (planned := scanned.get(view.name)) is None:
-            planner = planner.with_query(view.name, parse_view(view))
+            query = parse_view(view)
+            readable = Readable(partial(planner.describe, query), partial(_include_view, planner, view, query))
         else:
             readable = Readable(partial(_describe_table, planned), partial(scan_view, planner.builder, planned))
-            planner = replace(planner, readables={**planner.readables, view.name.lower(): readable})
+        planner = replace(planner, readables={**planner.readables, view.name.lower(): readable})
     return planner
+
+
+def _include_view(planner: QueryPlanner, view: View, query: Tree) -> Relation:
+    """Return the rows of a view in the plan of a reader. Of the values of ``on_expiry``, only 'freeze' changes them."""
+    builder = planner.builder
+    own_option = builder.on_expiry
+    if view.on_expiry == "freeze":
+        builder.on_expiry = view.on_expiry
+    try:
+        return planner.plan_query(query)
+    finally:
+        builder.on_expiry = own_option
 
 
 def _plan_with_scans(planner: QueryPlanner, view: PlannedView, materialized: Sequence[PlannedView]) -> PlannedView:

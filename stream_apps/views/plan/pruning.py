@@ -20,6 +20,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     ViewScan,
     columns_in,
     find_functions,
+    freezes_matches,
 )
 from fluvial.stream_apps.views.plan.traversal import list_nodes
 
@@ -40,6 +41,10 @@ def prune_columns(root: Node, outputs: Set[str]) -> Node:
 
 def _prune_node(node: Node, needed: Set[str]) -> tuple[Node, set[str]]:
     """Return a node with only the needed columns, and the columns that it reads."""
+    if isinstance(node, Recompute) and freezes_matches(
+        node
+    ):  # it finds the stored output of expired events by their times
+        needed = {*needed, *node.event_times}
     columns = tuple(column for column in node.columns if column in needed)
     reads = set(columns)
     match node:
@@ -63,6 +68,6 @@ def _prune_node(node: Node, needed: Set[str]) -> tuple[Node, set[str]]:
         case Recompute():
             unused = set() if isinstance(node, Total) else set(node.columns) - needed
             select = {column: text for column, text in node.select.items() if column not in unused}
-            reads = columns_in(node.clauses, *select.values(), repr(node.accesses))
+            reads = columns_in(node.clauses, *select.values(), repr(node.accesses), *node.event_times)
             node = replace(node, select=select)
     return replace(node, columns=columns), reads

@@ -8,6 +8,7 @@ import re
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.expiry.event_times import list_frozen_times
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.nodes import (
     IS_STALE,
@@ -127,6 +128,7 @@ class TotalPlanner:
             select=select,
             clauses=f"FROM ({parts}) AS parts GROUP BY {self._groups} HAVING sum(parts.{self._rows}) > 0",
             accesses=(self._builder.choose_access(self._key),),
+            event_times=list_frozen_times(self._node, self._builder.types),
             groups=self._key,
             partials=self._partials,
             double_sums=self._double_sums,

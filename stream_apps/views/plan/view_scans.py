@@ -21,6 +21,8 @@ def is_worth_scanning(view: PlannedView) -> bool:
     """
     if view.declared.alert or not view.tables:
         return False
+    if view.has_frozen_joins:  # a copy of its joins could freeze other matches
+        return True
     has_events = any(isinstance(node, Scan) and not node.traits.is_changing for node in view.nodes)
     stateful = (node for node in view.nodes if isinstance(node, Recompute) and node.inputs)
     return any(not (has_events and isinstance(node, DeltaJoin | KeptEvents)) for node in stateful)

@@ -22,6 +22,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Recompute,
     Scan,
     columns_in,
+    freezes_matches,
 )
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
@@ -98,6 +99,8 @@ def _keeps_first_input(node: Node) -> bool:
 
 def _list_open_sides(node: Node) -> tuple[int, ...]:
     """Return the inputs in which a node treats each row on its own."""
+    if freezes_matches(node):  # a summary could not tell its expired events from the others
+        return ()
     if isinstance(node, Exchange | Map | ClockFilter) or _keeps_first_input(node):
         return (0,)
     return (0, 1) if isinstance(node, Join) and not node.join_type.startswith("ASOF") else ()

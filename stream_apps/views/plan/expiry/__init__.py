@@ -2,11 +2,14 @@
 
 bounds          follows a time through expressions
 links           finds the times that tie the output of a node to its inputs
+cutoffs         which stored rows of a node can go
 frontiers       which rows can still change, and so which stored rows can go
 completeness    which rows can be computed again
 first_steps     the nodes that keep a frozen state
 lifetimes       how long each node keeps its rows, and which nodes need expired events
 kept_events     plans on_expiry = 'keep'
+event_times     plans on_expiry = 'freeze'
+frozen_matches  the cutoffs of the nodes that have such times
 choices         refuses a view that needs expired events, and offers the values of on_expiry that work
 
 All bounds are epoch microseconds, like positions. Horizons and clocks are epoch milliseconds.

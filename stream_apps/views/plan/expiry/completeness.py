@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from fluvial.stream_apps.views.plan.expiry.bounds import Bounds, find_next_value, fold_bounds, map_bounds, scan_bounds
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers, bound_event_time
+from fluvial.stream_apps.views.plan.expiry.frozen_matches import limit_to_unfrozen
 from fluvial.stream_apps.views.plan.expiry.links import (
     TimeLink,
     find_clock_bound,
@@ -39,6 +40,7 @@ class Completeness:
         self._horizons = horizons
         self._clock_ms = clock_ms
         self.bounds: dict[Node, Bounds | None] = {}
+        cutoffs = Frontiers(view, horizons, clock_ms).cutoffs if view.has_frozen_joins else {}
         for part in view.parts:
             frozen_times = {step.node: frozen[step.digest] for step in list_first_steps(part) if step.digest in frozen}
             for node in part.nodes:
@@ -46,6 +48,8 @@ class Completeness:
                     self.bounds[node] = self._follow_frozen(part, node, frozen_times[node])
                 else:
                     self.bounds[node] = self._follow(part, node)
+                if node in cutoffs and cutoffs[node].frozen:
+                    self.bounds[node] = limit_to_unfrozen(self.bounds[node], cutoffs[node])
 
     @property
     def is_whole(self) -> bool:

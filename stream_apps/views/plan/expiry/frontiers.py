@@ -8,7 +8,6 @@ This follows from the plan and the horizons alone. A changed declaration must no
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 from fluvial.stream_apps.views.plan.expiry.bounds import (
     Bounds,
@@ -18,7 +17,9 @@ from fluvial.stream_apps.views.plan.expiry.bounds import (
     map_bounds,
     scan_bounds,
 )
+from fluvial.stream_apps.views.plan.expiry.cutoffs import Cutoff, NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.first_steps import reads_input_again, skip_maps
+from fluvial.stream_apps.views.plan.expiry.frozen_matches import freeze_join, freeze_total
 from fluvial.stream_apps.views.plan.expiry.links import TimeLink, find_clock_bound, list_links, list_output_times
 from fluvial.stream_apps.views.plan.nodes import (
     POSITION,
@@ -32,29 +33,11 @@ from fluvial.stream_apps.views.plan.nodes import (
     Recompute,
     RunningWindow,
     Scan,
+    Total,
     ViewScan,
+    freezes_matches,
 )
 from fluvial.stream_apps.views.plan.planned import PlannedView
-
-
-@dataclass(frozen=True, slots=True)
-class Cutoff:
-    """The rows of a store that can go: those whose ``column`` is before ``time``.
-
-    ``kept_rows`` moves that time back in each scope: by each of these numbers of rows in turn, with their ties.
-    """
-
-    column: str
-    time: int
-    kept_rows: tuple[int, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class NodeCutoffs:
-    """The cutoffs for the inputs and the output of a node, as far as it stores these. None: all rows stay."""
-
-    inputs: tuple[Cutoff | None, ...]
-    output: Cutoff | None = None
 
 
 class Frontiers:
@@ -68,8 +51,19 @@ class Frontiers:
         for part in view.parts:
             for node in part.nodes:
                 self.bounds[node] = self._follow(part, node)
+                if isinstance(node, Recompute) and node.event_times:
+                    self._freeze(node, part.types)
                 if reads_input_again(node) and isinstance(source := skip_maps(node.inputs[0]), DeltaJoin):
                     self.cutoffs.pop(source, None)
+
+    def _freeze(self, node: Recompute, types: Mapping[str, str]) -> None:
+        inputs = [self.bounds[source] for source in node.inputs]
+        exact = self.cutoffs.get(node)
+        if freezes_matches(node) and (cutoffs := freeze_join(node, inputs, exact, types)):
+            self.cutoffs[node] = cutoffs
+            self.bounds[node] = {cutoff.column: cutoff.time for cutoff in cutoffs.frozen}
+        elif type(node) is Total and (cutoffs := freeze_total(node, inputs[0], exact)):
+            self.cutoffs[node] = cutoffs
 
     def _follow(self, part: PlannedView, node: Node) -> Bounds:
         inputs = [self.bounds[source] for source in node.inputs]

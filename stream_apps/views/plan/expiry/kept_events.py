@@ -7,7 +7,15 @@ It is planned even while the table has no retention, because adding or removing 
 """
 
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.plan.nodes import SUMMARIZING_KINDS, Access, KeptEvents, Node, Recompute, Scan
+from fluvial.stream_apps.views.plan.nodes import (
+    SUMMARIZING_KINDS,
+    Access,
+    KeptEvents,
+    Node,
+    Recompute,
+    Scan,
+    freezes_matches,
+)
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
@@ -37,10 +45,11 @@ def passes_on_single_events(view: PlannedView) -> bool:
     """Return whether a view has a row for each event, which no erasure can remove once that has expired.
 
     A reader that keeps its events includes the query of such a view instead of taking its changes.
+    It cannot do so with a frozen join, whose rows do not follow from the events.
     """
     single_events: set[Node] = set()
     for node in (node for part in view.parts for node in part.nodes):
-        if isinstance(node, Recompute) and node.kind in ("keep", *SUMMARIZING_KINDS):
+        if isinstance(node, Recompute) and (node.kind in ("keep", *SUMMARIZING_KINDS) or freezes_matches(node)):
             continue
         if (isinstance(node, Scan) and not node.traits.is_changing) or not single_events.isdisjoint(node.sources):
             single_events.add(node)

@@ -5,8 +5,9 @@ from functools import lru_cache
 
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
+from fluvial.stream_apps.views.plan.expiry.cutoffs import Cutoff, NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
-from fluvial.stream_apps.views.plan.expiry.frontiers import Cutoff, Frontiers, NodeCutoffs
+from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
 from fluvial.stream_apps.views.plan.expiry.links import rejects_old_rows
 from fluvial.stream_apps.views.plan.nodes import SUMMARIZING_KINDS, ClockFilter, KeptEvents, Node, Recompute, Scan
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -40,6 +41,11 @@ class Lifetimes:
         """Return the first of the view's own nodes that needs expired events, if there is one."""
         stateful = (node for node in self._view.nodes if isinstance(node, Recompute))
         return next(filter(self._needs_expired_events, stateful), None)
+
+    def list_frozen_joins(self) -> list[Node]:
+        """Return those of the view's own nodes in which expired events keep their matches."""
+        cutoffs = self.frontiers.cutoffs
+        return [node for node in self._view.nodes if node in cutoffs and cutoffs[node].frozen]
 
     def _needs_expired_events(self, node: Recompute) -> bool:
         if isinstance(node, ClockFilter) and node in self._detailed and rejects_old_rows(node):

@@ -5,10 +5,12 @@ Output: graph.views["hours"], and graph.tables["iot_readings"] for the topic tha
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
+from fluvial.errors import PipelineError
 from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.views.declare.definitions import OnExpiry, View
 from fluvial.stream_apps.views.declare.renames import resolve_renames
@@ -80,13 +82,22 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
             view = replace(resolved.view, on_expiry=on_expiry)
             return plan_view(view, resolved.tables, resolved.upstream, result_topic, materialized)
 
+    def list_readers(name: str) -> list[str]:
+        readers = []
+        for view in views:
+            with suppress(PipelineError):  # an invalid view gets its own error
+                readers += [view.name for other in resolver.resolve(view).upstream if other.name == name]
+        return readers
+
     def add_view(view: View) -> None:
         planned = plan(view.name)
         resolve_renames(view.renames, [column.name for column in planned.columns])  # reports their mistakes
         if any(table.retention_ms for table in planned.tables.values()):
-            from fluvial.stream_apps.views.plan.expiry.choices import choose_plan  # loads Numba and Kafka's clients
+            # This loads Numba and Kafka's clients.
+            from fluvial.stream_apps.views.plan.expiry.choices import choose_plan, describe_unused_option
 
-            planned = choose_plan(planned, partial(plan_with_option, view.name))
+            planned = choose_plan(planned, partial(plan_with_option, view.name), partial(list_readers, view.name))
+            graph.notices += describe_unused_option(planned)
         graph.notices += [
             f"{view.location}: view {view.name} recomputes a {node.description}; each change reads all rows of that query, "
             f"in one partition (see `fluvial explain {view.name}`)"

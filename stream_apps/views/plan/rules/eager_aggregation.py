@@ -39,6 +39,8 @@ def aggregate_before_join(builder: Builder, node: Node) -> Node:
         [join] = join.inputs
     if not isinstance(join, DeltaJoin) or join.fallible_condition != "true" or not join.traits.is_changing:
         return node
+    if join.event_times:
+        return node
     side = int(join.inputs[0].traits.is_changing)
     events = before_exchange(join.inputs[side])
     of_events = {column: text for column, text in computed.items() if columns_in(text) <= set(events.columns)}

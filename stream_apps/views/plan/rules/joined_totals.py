@@ -62,7 +62,7 @@ def _replace_totals(
     events = before_exchange(join.inputs[side])
     if not has_own_events(events) or not join.inputs[1 - side].traits.is_changing:
         return {}
-    if join.is_filter or not compares_only_keys(join, builder.types):
+    if join.is_filter or join.event_times or not compares_only_keys(join, builder.types):
         return {}
     of_events = {column: text for column, text in computed.items() if columns_in(text) & set(events.columns)}
     of_others = {column: text for column, text in computed.items() if column not in of_events}

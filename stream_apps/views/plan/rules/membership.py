@@ -55,6 +55,8 @@ def split_nullable_in(builder: Builder, node: Node) -> Node:
     equality = f"{value} = {item}"
     exists = parse_expression(f"EXISTS (SELECT 1 FROM __input1 WHERE {equality})")
     looked_up = plan_subquery(builder, outer, items, exists, [parse_expression(equality)])
+    assert isinstance(looked_up, Recompute)
+    looked_up = replace(looked_up, event_times=node.event_times)
     flagged_items, [is_null] = builder.compute(items, [parse_expression(f"{item} IS NULL")])
     is_unknown = f"EXISTS (SELECT 1 FROM __input1 WHERE {is_null} OR {value} IS NULL)"
     result = f"CASE WHEN {looked_up.columns[-1]} THEN true WHEN NOT {is_unknown} THEN false END"

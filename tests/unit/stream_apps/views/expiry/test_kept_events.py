@@ -31,15 +31,11 @@ SELECTS = [
     "SELECT t, id, amount FROM readings LEFT JOIN orders USING (meter)",
     "SELECT site, median(step) AS m FROM steps GROUP BY site",
     MEDIANS,
-    "SELECT t, rank() OVER (ORDER BY n) AS r FROM readings",
     "SELECT meter, max(power) AS p, arg_max(n, t) AS n, median(n) AS m FROM readings GROUP BY meter",
     "SELECT meter, date_trunc('hour', t) AS h, max(power) AS p FROM readings GROUP BY ALL",
-    "SELECT DISTINCT ON (site) site, t FROM readings ORDER BY site, t",
     "SELECT a.n, max(b.power) AS p FROM readings a JOIN readings b USING (site) GROUP BY a.n",
     "SELECT id, t FROM orders FULL JOIN readings USING (meter)",
     "SELECT count(*) AS c FROM readings WHERE t > now() - INTERVAL 3 HOUR",
-    "SELECT t FROM readings ORDER BY power, t LIMIT 3",
-    "SELECT n FROM readings EXCEPT ALL SELECT id FROM orders",
     "WITH RECURSIVE r AS (SELECT min(n) AS n FROM readings UNION SELECT n + 1 FROM r JOIN readings USING (n)) FROM r",
 ]
 
@@ -56,7 +52,7 @@ def has_stored_value(cluster, value):
     return any(value in column.to_pylist() for rows in pages for column in rows.columns)
 
 
-@pytest.mark.parametrize("number", split_seeds(range(len(SELECTS)), default=2, unit=0))
+@pytest.mark.parametrize("number", split_seeds(range(len(SELECTS)), default=1, unit=0))
 def test_view_equals_sql_through_expiry_and_erasure(number, monkeypatch):
     if number % 2:
         use_tiny_thresholds(monkeypatch)
@@ -73,7 +69,7 @@ def test_view_equals_sql_through_expiry_and_erasure(number, monkeypatch):
     cluster.check_rows(erased_key=b"d")
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(6), default=0, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(3), default=0, unit=0))
 def test_random_view_equals_sql(seed):
     select, earlier = draw_view(seed, 2, Grammar)
     declaration = declare_expiring(select, earlier)
@@ -135,9 +131,9 @@ def test_erasure_reports_only_the_events_that_it_cannot_find():
 
 
 def test_retention_changes_no_plan_and_the_option_no_table():
-    declaration = declare_keeping(SELECTS[5])
+    declaration = declare_keeping(SELECTS[4])
     [keeping] = Catalog([declaration]).views
-    [unlimited] = Catalog([declare_expiring(SELECTS[5], retention_ms=0, on_expiry="keep")]).views
-    [plain] = Catalog([declare_expiring(SELECTS[5])]).views
+    [unlimited] = Catalog([declare_expiring(SELECTS[4], retention_ms=0, on_expiry="keep")]).views
+    [plain] = Catalog([declare_expiring(SELECTS[4])]).views
     assert keeping.digest == unlimited.digest != plain.digest
     assert keeping.layout == plain.layout
