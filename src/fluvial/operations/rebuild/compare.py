@@ -61,6 +61,8 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
     duckdb_changes = {change for digest in digests if (change := describe_duckdb_change(digest, view.digest))}
     if duckdb_changes:
         reasons = sorted(duckdb_changes) + [reason for reason in reasons if reason != _UNDESCRIBED]
+    if reasons == [_UNDESCRIBED] and view.oldest_version > 1:
+        reasons = ["its deployed plan needs the events that the retention lets expire"]
     if stored and reasons == [_UNDESCRIBED]:
         reasons = ["its plan differs from the one that the workers have computed, as it can after an upgrade"]
     return reasons + find_state_failures(view, deployed)

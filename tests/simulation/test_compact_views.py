@@ -1,0 +1,78 @@
+"""Adding a retention rebuilds the views that need their compact plans. Nothing later takes these from them."""
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from fluvial.operations.rebuild.changes import PlanOptions
+from fluvial.operations.rebuild.plan import plan_changes
+from fluvial.run.applying import Application
+from fluvial.stream_apps.views.messages import expiry_marks
+from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
+from fluvial.stream_apps.views.scheduling import expiry_pacing
+from support.simulated.expiring_shop import (
+    CUSTOMERS,
+    RETENTION_SECONDS,
+    STEP_SECONDS,
+    TABLES,
+    ExpiringShop,
+    declare_views,
+)
+from support.simulated.view_operations import declare
+
+SELECTS = {
+    "shops": "SELECT region, count(DISTINCT shop) AS shops, sum(cents * length(region))::BIGINT AS points "
+    "FROM orders LEFT JOIN customers USING (customer) GROUP BY ALL",
+    "largest": "SELECT c.customer, region, l.cents FROM customers c "
+    "JOIN LATERAL (SELECT cents FROM orders o WHERE o.customer = c.customer ORDER BY cents DESC LIMIT 1) l ON true",
+    "totals": "SELECT region, count(*) AS orders FROM orders JOIN customers USING (customer) GROUP BY ALL",
+}
+WITH_RETENTION = TABLES + declare_views(SELECTS, {})
+WITHOUT_RETENTION = WITH_RETENTION.replace(f", retention = '{RETENTION_SECONDS} seconds'", "")
+
+
+class CompactShop(ExpiringShop):
+    def __init__(self):
+        super().__init__(1, WITHOUT_RETENTION, SELECTS)
+        self.rebuilt_views = []
+
+    async def operate(self):
+        await asyncio.gather(*map(self._move, CUSTOMERS), *(self._order(40 * age) for age in range(16)))
+        await self._wait_until_none(self._find_differences)
+        with mock.patch.object(expiry_pacing, "IMPORT_PAUSE_MS", 0):
+            await self._apply(WITH_RETENTION)
+            await self._wait_until_none(lambda: SELECTS.keys() - list_views_with_horizon(read_manifests(self.settings)))
+            await self._delete_processed_records()
+            await self._apply(WITHOUT_RETENTION)
+            await self._apply(WITHOUT_RETENTION, "shops", "largest")
+
+    async def _apply(self, sql, *rebuilt_names):
+        def apply():
+            plan = plan_changes(self.settings, self.catalog, PlanOptions(rebuild=rebuilt_names))
+            self.trace.note("\n".join(map(str, plan.changes)))
+            changes = [change for change in plan.changes if change.name in SELECTS]
+            self.rebuilt_views.append({change.name: [*change.reasons, *change.losses] for change in changes})
+            application = Application(self.settings, self.catalog, plan, lambda _: None)
+            application.start()
+            application.finish()
+
+        self._install(declare(sql))
+        await self.run_command("apply", apply)
+        await self._send_traffic()
+        await self._wait_until_none(self._find_differences)
+
+
+@pytest.mark.extended
+def test_views_equal_sql_while_a_retention_is_added_and_removed(monkeypatch):
+    monkeypatch.setattr(expiry_marks, "STEPS_PER_RETENTION", RETENTION_SECONDS // STEP_SECONDS)
+    deployment = CompactShop()
+    deployment.run()
+    print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")
+
+    assert deployment._list_failures() == []
+    assert deployment.rebuilt_views == [
+        {name: ["its deployed plan needs the events that the retention lets expire"] for name in ("shops", "largest")},
+        {},
+        {name: ["--rebuild names it"] for name in ("shops", "largest")},
+    ]
