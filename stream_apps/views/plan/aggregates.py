@@ -7,12 +7,11 @@ SELECT site, avg(power) … GROUP BY site         Total in each partition → Ex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from fluvial.stream_apps.views.plan.arguments import compute_arguments
-from fluvial.stream_apps.views.plan.builder import Builder, columns_of, gather, is_gathered
+from fluvial.stream_apps.views.plan.builder import Builder, columns_of, is_gathered
 from fluvial.stream_apps.views.plan.compact.aggregates import compact_aggregation
-from fluvial.stream_apps.views.plan.expiry.event_times import list_frozen_times
 from fluvial.stream_apps.views.plan.faults import Fault
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Map, Node, Recompute
+from fluvial.stream_apps.views.plan.groups import compute_arguments, print_group_by, recompute_groups
+from fluvial.stream_apps.views.plan.nodes import Map, Node
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     column_of,
@@ -62,7 +61,7 @@ def plan_aggregation(
     sets = [[group_columns[number] for number in numbers] for numbers in grouping_sets] or [group_columns]
     key = tuple(dict.fromkeys(group_columns))
     texts = [print_expression(call) for call in plain_calls]
-    results = builder.new_columns([node], texts, f"FROM __input0 {_group_by(sets, ())}")
+    results = builder.new_columns([node], texts, f"FROM __input0 {print_group_by(sets, ())}")
     # A total cannot be pruned. An aggregate can, and `keep_partial_results` then makes a total of the rest.
     needs_pruning = builder.is_correcting and Fault.UNUSED_COLUMN in builder.faults
     if builder.is_compacting and (compact := compact_aggregation(builder, node, key, plain_calls)):
@@ -91,38 +90,6 @@ def _plan_formulas(
     computed = {column: print_expression(substitute(formula, results)) for column, formula in formulas.items()}
     columns = (*dict.fromkeys(group_columns), *computed)
     return Map(inputs=(node,), columns=columns, traits=node.traits, computed=computed)
-
-
-def _group_by(sets: Sequence[Sequence[str]], added: Sequence[str]) -> str:
-    return f"GROUP BY GROUPING SETS ({', '.join('(' + ', '.join((*added, *columns)) + ')' for columns in sets)})"
-
-
-def recompute_groups(
-    builder: Builder, node: Node, key: tuple[str, ...], sets: Sequence[Sequence[str]], results: dict[str, str]
-) -> Recompute:
-    """Return a node that reads all rows of each changed group. ``results`` has the aggregate of each column."""
-    common = [column for column in key if all(column in columns for columns in sets)]
-    access = builder.choose_access(common)
-    node = gather(node, access.scope)
-    system = {name: name if access.scope else "0" for name in (SCOPE, POSITION)}
-    return Recompute(
-        kind="aggregate",
-        inputs=(node,),
-        columns=(*key, *results),
-        traits=replace(
-            node.traits,
-            key=key,
-            is_unique=len(sets) == 1,
-            not_null=node.traits.not_null & set(common),
-            is_changing=True,
-        ),
-        select=system | {column: column for column in key} | results,
-        clauses=f"FROM __input0 {_group_by(sets, tuple(system) if access.scope else ())}",
-        accesses=(access,),
-        has_rows_without_input=not all(sets),
-        event_times=list_frozen_times(node, builder.types),  # for the totals that rules may make of it
-        grouping_sets=sets,
-    )
 
 
 def _plan_totals(builder: Builder, node: Node, key: tuple[str, ...], calls: dict[str, Tree]) -> Node:

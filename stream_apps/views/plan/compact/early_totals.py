@@ -3,15 +3,17 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fluvial.stream_apps.views.plan.arguments import compute_arguments
 from fluvial.stream_apps.views.plan.builder import Builder, is_gathered
 from fluvial.stream_apps.views.plan.compact.event_paths import add_columns
 from fluvial.stream_apps.views.plan.compact.event_values import EventValues, NotCompactError
 from fluvial.stream_apps.views.plan.compact.wide_sums import is_plain_sum, is_wide, print_wide_sum
 from fluvial.stream_apps.views.plan.expiry.first_steps import skip_maps
-from fluvial.stream_apps.views.plan.mergeable import MergeablePlanner, is_mergeable
+from fluvial.stream_apps.views.plan.faults import Fault
+from fluvial.stream_apps.views.plan.groups import compute_arguments, print_group_by, recompute_groups
+from fluvial.stream_apps.views.plan.mergeable import is_mergeable
 from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Map, Node
 from fluvial.stream_apps.views.plan.rules.summaries import can_be_read_again
+from fluvial.stream_apps.views.plan.rules.unused_columns import can_fail
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
@@ -20,8 +22,8 @@ from fluvial.stream_apps.views.plan.syntax import (
     is_aggregate,
     parse_expression,
     print_expression,
-    rewrite,
     signature,
+    substitute,
 )
 from fluvial.stream_apps.views.plan.totals import only_if
 
@@ -55,6 +57,19 @@ def _mark_changing(rows: Node) -> Node:
     return replace(rows, inputs=inputs, traits=replace(rows.traits, is_changing=True))
 
 
+def _plan_local_aggregate(builder: Builder, rows: Node, key: tuple[str, ...], calls: Sequence[Tree]) -> Node:
+    """Return the results within each partition. After pruning, `keep_partial_results` makes a total of this node."""
+    rows, _, plain_calls = compute_arguments(builder, rows, [], calls)
+    if not all(is_mergeable(builder, call) for call in plain_calls):
+        raise NotCompactError
+    texts = [print_expression(call) for call in plain_calls]
+    results = builder.new_columns([rows], texts, f"FROM __input0 {print_group_by([key], ())}")
+    gathered = replace(rows, traits=replace(rows.traits, partitioning=()))
+    aggregate = recompute_groups(builder, gathered, key, [key], results)
+    traits = replace(aggregate.traits, partitioning=rows.traits.partitioning, is_unique=is_gathered(rows, key))
+    return replace(aggregate, inputs=(rows,), traits=traits)
+
+
 class EarlyTotals:
     """Collects aggregates of the events. Each method returns an expression of the summaries, in parentheses.
 
@@ -84,27 +99,25 @@ class EarlyTotals:
     def build(self) -> Node:
         """Return the summaries."""
         values = self.values
+        builder = values.builder
         rows = values.events
-        if needs_stored_input(values.builder, rows, [parse_expression(call) for call in self._columns]):
+        if needs_stored_input(builder, rows, [parse_expression(call) for call in self._columns]):
             values.divide_by_day()  # the stored input of a day expires
             rows = _mark_changing(rows)
         values.check_groups()
-        key = tuple(values.groups.values())
-        rows = add_columns(rows, {column: text for text, column in values.groups.items()})
+        # Without any group, each partition would have a summary even if it has no events.
+        groups = values.groups or {"true": builder.new_column("BOOLEAN", "true")}
+        key = tuple(groups.values())
+        rows = add_columns(rows, {column: text for text, column in groups.items()})
+        # Pruning cannot remove a group that only an unused aggregate needs.
+        if Fault.UNUSED_COLUMN in builder.faults and can_fail(builder, rows, set(key)):
+            raise NotCompactError
         formulas = {column: self._divide(parse_expression(call)) for call, column in self._columns.items()}
         calls = {signature(call): call for call in find(list(formulas.values()), is_aggregate)}
-        rows, _, plain_calls = compute_arguments(values.builder, rows, [], list(calls.values()))
-        if not all(is_mergeable(values.builder, call) for call in plain_calls):
-            raise NotCompactError
-        planner = MergeablePlanner(values.builder, rows, key)
-        results = {name: parse_expression(planner.add(call)) for name, call in zip(calls, plain_calls, strict=True)}
-        computed = {
-            column: print_expression(rewrite(formula, lambda part: results.get(signature(part))))
-            for column, formula in formulas.items()
-        }
-        total = planner.build()
-        traits = replace(total.traits, is_unique=is_gathered(rows, key))
-        return Map(inputs=(total,), columns=(*key, *computed), traits=traits, computed=computed)
+        totals = _plan_local_aggregate(builder, rows, key, list(calls.values()))
+        results = dict(zip(calls, totals.columns[len(key) :], strict=True))
+        computed = {column: print_expression(substitute(formula, results)) for column, formula in formulas.items()}
+        return Map(inputs=(totals,), columns=(*key, *computed), traits=totals.traits, computed=computed)
 
     def _divide(self, call: Tree) -> Tree:
         if is_plain_sum(call) and is_wide(sql_type := self.values.find_type(arguments_of(call)[0])):

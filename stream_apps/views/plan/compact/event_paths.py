@@ -165,7 +165,10 @@ def _follow_statement(values: EventValues, node: Node) -> Replan:
         keys = node.accesses[0].scope
         texts = [node.clauses, *keys, *(text for column, text in node.select.items() if column not in passed)]
     computed = {}
-    for column in sorted(filter(values.reads_events, columns_in(*texts) & passed)):
+    read_columns = columns_in(*texts)
+    for column in (
+        column for column in node.inputs[0].columns if column in read_columns and values.reads_events(column)
+    ):
         if values.can_be_missing and column not in values.events.columns:
             raise NotCompactError
         rewrite = values.rewrite_key if column in keys else values.rewrite_value

@@ -7,8 +7,8 @@ sum(x) by ROLLUP (site, meter)          becomes     the union of one aggregate f
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from fluvial.stream_apps.views.plan.aggregates import recompute_groups
 from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.groups import recompute_groups
 from fluvial.stream_apps.views.plan.mergeable import MergeablePlanner, is_mergeable
 from fluvial.stream_apps.views.plan.nodes import Exchange, Map, Node, Recompute, Union
 from fluvial.stream_apps.views.plan.syntax import Tree, column_of, parse_expression

@@ -31,6 +31,8 @@ CREATE MATERIALIZED VIEW tumbling AS SELECT window_start, window_end, brand, avg
 CREATE MATERIALIZED VIEW looked_up AS SELECT (SELECT town FROM shops h WHERE h.shop = s.shop) AS town, sum(paid) AS paid FROM sales s GROUP BY 1;
 CREATE MATERIALIZED VIEW hopping AS SELECT town, window_start, max(kg) AS kg FROM hop(lines, sold, INTERVAL 2 DAY, INTERVAL 1 DAY) GROUP BY ALL;
 CREATE MATERIALIZED VIEW kept_sales AS SELECT town, count(*) AS c, max(kg) AS kg FROM sales a JOIN shops USING (shop) WHERE NOT EXISTS (FROM sales b WHERE b.shop = a.shop AND b.is_return AND b.sold BETWEEN a.sold AND a.sold + INTERVAL 5 MINUTE) GROUP BY ALL;
+CREATE MATERIALIZED VIEW unused_total AS SELECT town, kg FROM (SELECT town, sum(kg) AS kg, sum(note::INTEGER) AS n FROM sales LEFT JOIN shops USING (shop) GROUP BY ALL);
+CREATE MATERIALIZED VIEW all_pairs AS SELECT town, max(kg) AS kg FROM sales, towns GROUP BY ALL;
 CREATE MATERIALIZED VIEW by_age AS SELECT date_diff('day', opened, sold) AS age, count(*) AS c FROM sales JOIN shops USING (shop) GROUP BY ALL;
 
 -- Extremes and doubles of rows that change with their neighbours

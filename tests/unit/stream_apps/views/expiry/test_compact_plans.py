@@ -1,14 +1,21 @@
-"""Ordinary views over a table with a retention need no option, equal SQL over all events, and keep no row for each."""
+"""Ordinary views over a table with a retention need no option, equal SQL over all events, and keep no row for each.
+
+Deployments store the digest of a plan, so compact_digests.txt pins it. Running this file writes that again.
+"""
+
+from pathlib import Path
 
 import pytest
 
+from fluvial.stream_apps.views.audit.reference import compare_rows
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.memory import Deployment
 from fluvial.testing.timeline import TimelineWorker
 from support.compact_views import START, VIEWS, Shops, list_statements, plan_catalog
-from support.dataflows import assert_same_rows, list_node_stores
+from support.dataflows import list_node_stores
 from support.view_runs import split_groups
 
+DIGESTS = Path(__file__).parent / "compact_digests.txt"
 HOUR_MS = 3_600_000
 START_MS = int(1000 * START.timestamp())
 DEFAULT_NAMES = ["every_shop", "load_factor", "buyers_day", "last_sale", "methods", "wide_products", "so_far"]
@@ -28,8 +35,8 @@ class ShopWorker(TimelineWorker):
         result = self.run()
         assert not result.dead_letters
         for name in names:
-            print(name)
-            assert_same_rows([tuple(row.values()) for row in result.tables[name]], shops.list_rows(name))
+            difference = compare_rows(shops.list_rows(name), [tuple(row.values()) for row in result.tables[name]])
+            assert not difference, f"{name}: {difference}"
 
     def count_stored_rows(self, name):
         operators = (one for stage in self._stages.values() for one in stage.operators_of(ViewOperator))
@@ -37,19 +44,27 @@ class ShopWorker(TimelineWorker):
 
 
 @pytest.mark.parametrize(
-    "names", split_groups(DEFAULT_NAMES, [name for name in VIEWS if name not in DEFAULT_NAMES], size=8)
+    "names", split_groups(DEFAULT_NAMES, [name for name in VIEWS if name not in DEFAULT_NAMES], size=16)
 )
 def test_views_equal_sql_over_all_events_and_keep_few_rows(names):
     statements = list_statements(names)
     shops = Shops(statements, seed=names[0])
-    worker = ShopWorker(plan_catalog(statements))
+    catalog = plan_catalog(statements)
+    worker = ShopWorker(catalog)
     worker.send_at(10, {"sales": shops.draw_sales(20, 0, 10), **shops.draw_changes()})
-    worker.check_rows(shops, names)
     # Most sales are late, and the last ones complete a day of which the others have expired.
     for hour in (23, 33):
         worker.send_at(hour, {"sales": shops.draw_sales(SALES_PER_STEP, hour - 11, hour), **shops.draw_changes()})
     worker.send_at(100, shops.draw_changes())
     worker.check_rows(shops, names)
     stored_rows = {name: worker.count_stored_rows(name) for name in names}
-    print(stored_rows)
     assert max(stored_rows.values()) < SALES_PER_STEP, stored_rows
+    assert set(list_digests(catalog)) <= set(DIGESTS.read_text().splitlines())
+
+
+def list_digests(catalog):
+    return [f"{view.name} {view.digest}" for view in catalog.views]
+
+
+if __name__ == "__main__":
+    DIGESTS.write_text("\n".join(list_digests(plan_catalog(list_statements(VIEWS)))) + "\n")

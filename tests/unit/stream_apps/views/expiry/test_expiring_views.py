@@ -60,6 +60,7 @@ def test_view_equals_sql_over_all_events_and_drops_its_state(number, monkeypatch
     ("select", "expected"),
     [
         ("SELECT max(power) AS p FROM readings", [(5.0,)]),
+        ("SELECT sum(power * coalesce(weight, 2)) AS p FROM readings LEFT JOIN orders USING (meter)", [(12.0,)]),
         (f"{LEDGER} HAVING account = 'a'", [("a", -2)]),
         ("SELECT meter, arg_max(power, t) AS p, count(*) AS c FROM readings GROUP BY 1", [("a", 1.0, 2)]),
         ("SELECT meter, sum(power) AS p FROM readings GROUP BY meter, date_trunc('day', t)", [("a", 6.0)]),

@@ -115,7 +115,10 @@ def test_view_is_refused_if_each_event_would_have_its_own_summary(aggregate):
 @pytest.mark.extended
 def test_overflow_of_a_wide_sum_costs_only_its_group():
     amounts = [("a", 9 * 10**37), ("a", 9 * 10**37), ("b", 9 * 10**37), ("b", -1)]
-    sales = [{"id": number, "shop": shop, "sold": 0, "wei": str(wei)} for number, (shop, wei) in enumerate(amounts)]
+    sales = [
+        {"id": number, "shop": shop, "sold": "2026-06-01T12:00:00Z", "wei": str(wei)}
+        for number, (shop, wei) in enumerate(amounts)
+    ]
     result = run(declare("SELECT shop, sum(wei) AS wei FROM sales GROUP BY ALL"), {"sales": sales})
     assert result.tables["v"] == [{"shop": "b", "wei": 9 * 10**37 - 1}]
     assert result.dead_letters
