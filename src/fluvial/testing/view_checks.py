@@ -15,6 +15,7 @@ from fluvial.formats.columnar.arrow import arrow_type
 from fluvial.formats.columnar.records import Mask
 from fluvial.stream_apps.views.audit.comparison import EXPIRY_TOLERANCE_MS
 from fluvial.stream_apps.views.audit.reference import Row, RowDifference, compare_rows, list_rows
+from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import VERSION_FIELDS
@@ -91,6 +92,8 @@ class ViewChecks:
         name = self._view.name
         if any(ledger.get(name, {}).get("oversized") for _, _, ledger in simulation.ledgers()):
             return  # SQL cannot say what remains without the rows that are left out
+        if self._view.has_frozen_joins and self._has_horizon():
+            return  # nor which matches the events had when they expired
         try:
             expected = query.compute(query.whole_logs)
         except LimitExceededError:
@@ -112,6 +115,10 @@ class ViewChecks:
             topic = self._view.result_topic
             results = [record for log in simulation.kafka.topics[topic] for record in log.records]
             yield from check_epochs(self._view, query, results, simulation.deployment.decoder(topic))
+
+    def _has_horizon(self) -> bool:
+        logs = (log for topic in self._view.table_topics.values() for log in self._simulation.kafka.topics[topic])
+        return any(RETENTION_HEADER in dict(record.headers) for log in logs for record in log.records)
 
     def _compare(self, expected: list[Row], actual: list[Row]) -> RowDifference:
         """Rows that expire during the run may be there or not, because an outage delays that. Older ones must be gone."""

@@ -228,9 +228,9 @@ class ViewAuditor:
         for name, table in self._view.tables.items():
             states = filter(None, self._read_states(TABLE_PREFIX + name))
             stored = [TableHistory.from_json(state["history"]).horizon_ms for state in states]
-            due_ms = int(1000 * time.time()) - table.retention_ms if table.retention_ms else 0
-            if horizon_ms := max(*stored, known.get(name, 0), due_ms):
-                horizons[name] = horizon_ms
+            if horizon_ms := max([known.get(name, 0), *stored]):
+                due_ms = int(1000 * time.time()) - table.retention_ms if table.retention_ms else 0
+                horizons[name] = max(horizon_ms, due_ms)
         return horizons
 
     def _read_clocks(self) -> list[int]:

@@ -275,6 +275,7 @@ class ViewPlanner:
         losses += row_losses
         if expired.frozen_rows and self._has_stopped() and not self._has_restored_rows:
             losses.append("any changes of its frozen rows that it has missed while it did not run")
+        losses += self._list_lost_kept_events(tables)
         needs |= dict.fromkeys(filter(None, row_losses.values()))
         if self._must_finish_first:
             needs = {_FINISHED_REBUILD: None}
@@ -301,6 +302,14 @@ class ViewPlanner:
         input_losses += dict.fromkeys(frozen_losses)
         is_held = self._options.waits and not (self._is_new or self._table.is_missing)
         return replace(rebuild, is_held=is_held, losses=tuple(input_losses), frozen_rows=expired.frozen_rows), change
+
+    def _list_lost_kept_events(self, tables: "Sequence[TablePlanner]") -> list[str]:
+        """Return what goes with ``on_expiry = 'keep'``, even if no row changes."""
+        has_kept_events = self._deployed.description(self.view.name).get("on_expiry") == "keep"
+        if not has_kept_events or self.view.declared.on_expiry == "keep":
+            return []
+        expired = [table.find_expired_events() for table in tables]
+        return [f"the expired events of {one.table_name} that it has kept" for one in expired if one.horizon_ms]
 
     def _plan_continued(
         self, continuation: "Continuation", rebuild: Rebuild, reasons: Sequence[str], gaps: Sequence[AcceptedLoss]
