@@ -51,6 +51,7 @@ QUERIES = [
     "SELECT amount, date_trunc('hour', t) AS h, count(*) AS c, sum(power) AS p FROM {} GROUP BY ALL",
     "SELECT amount, count(*) AS c, count(DISTINCT n) AS d FROM {} GROUP BY amount",
     "SELECT t::DATE AS d, max(power * amount) AS most FROM {} GROUP BY d",
+    "SELECT amount, stddev(power) AS deviation, arg_max(minute(t), t) AS latest FROM {} GROUP BY amount",
 ]
 STEP_MINUTES = 20
 STEPS = 7
