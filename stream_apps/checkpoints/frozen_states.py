@@ -11,9 +11,15 @@ FROZEN_AT = "frozen_at"
 FROZEN_STEPS = "frozen_steps"
 # The digests of those that began after events had expired, and in which no time tells the complete rows from the others.
 LATE_STEPS = "late_steps"
-# The arrays of a state from which these values follow. The second only exists in a late one.
+# By digest: what each holds, as the JSON of a `StepContents`, unless only an equal step can use it.
+FROZEN_CONTENTS = "frozen_contents"
+# By digest, if some of the values there lack events: for each, the time before which it does, or 0.
+FROZEN_LACKS = "frozen_lacks"
+# The arrays of a state from which these values follow. Only the first exists in all.
 COMPLETE_FROM = "complete_from"
 BEGAN_LATE = "began_late"
+CONTENTS = "contents"
+LACKING_BEFORE = "lacking_before"
 # Part of the names of their arrays, before the digest.
 FROZEN = "frozen"
 # In a list: the views whose frozen states it lacks, because they are at another horizon.
@@ -38,13 +44,29 @@ def read_complete_from(state: Mapping[str, Any]) -> int | None:
     return next(map(int, state[COMPLETE_FROM]), None)
 
 
+def _rank_state(state: Mapping[str, Any]) -> tuple[float, ...]:
+    lacking_count = sum(map(bool, state.get(LACKING_BEFORE, ())))
+    return BEGAN_LATE in state, rank_completeness(read_complete_from(state)), lacking_count
+
+
 def summarize_frozen(horizon_ms: int, states: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     """Return the plain values of a component with some frozen states, which are by digest."""
     return {
         FROZEN_AT: horizon_ms,
         FROZEN_STEPS: {digest: read_complete_from(state) for digest, state in states.items()},
         LATE_STEPS: [digest for digest, state in states.items() if BEGAN_LATE in state],
+        FROZEN_CONTENTS: {
+            digest: one[CONTENTS].tobytes().decode() for digest, one in states.items() if CONTENTS in one
+        },
+        FROZEN_LACKS: {digest: one[LACKING_BEFORE].tolist() for digest, one in states.items() if LACKING_BEFORE in one},
     }
+
+
+def has_later_columns(component: Component) -> bool:
+    """Return whether some columns of a view have begun after others, and lack the events that had expired by then."""
+    return bool(component.get(FROZEN_LACKS)) or 0 < len(component.get(LATE_STEPS, ())) < len(
+        component.get(FROZEN_STEPS, ())
+    )
 
 
 def with_frozen_states(table: Component, components: Mapping[str, Component]) -> Component:
@@ -60,9 +82,7 @@ def with_frozen_states(table: Component, components: Mapping[str, Component]) ->
     states = {}
     for digest in sorted({digest for holder in current for digest in holder[FROZEN_STEPS]}):
         copies = [select_frozen_state(holder["arrays"], digest) for holder in current if digest in holder[FROZEN_STEPS]]
-        states[digest] = min(
-            copies, key=lambda state: (BEGAN_LATE in state, rank_completeness(read_complete_from(state)))
-        )
+        states[digest] = min(copies, key=_rank_state)
         arrays |= with_prefix(f"{FROZEN}.{digest}", states[digest])
     if versions := [holder[FORMAT_FIELD] for holder in (table, *current) if FORMAT_FIELD in holder]:
         table = {**table, FORMAT_FIELD: max(versions)}

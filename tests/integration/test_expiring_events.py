@@ -54,22 +54,25 @@ def test_results_outlive_their_events(cluster_settings, tmp_path, monkeypatch):
         assert "1 rows of views are equal" in run("audit", "total", "--recompute").out
 
         views.expire([views.catalog.tables["readings"].topic])
-        declare(RETAINED.replace("AS peak FROM", "AS peak, min(power) AS least FROM"))
+        declare(RETAINED.replace("max(power) AS peak", "min(power) AS peak"))
         assert "events that have expired" in run("apply", "--yes", code=None).err
 
         expiring = RETAINED.replace("medians AS", "medians WITH (retention = '60 days') AS")
+        expiring = expiring.replace("AS peak FROM", "AS peak, min(power) AS least FROM")
+        expiring += "CREATE MATERIALIZED VIEW devices AS SELECT device, median(power) AS power FROM days GROUP BY ALL;"
         declare(expiring.replace("AS middle", "AS middle, count(*) AS readings"))
         assert "as they are, without readings" in run("apply", "--yes", "--rebuild", "days,total,peak,steps").out
         views.publish("readings", list_readings(20))
         views.catch_up()
-        assert views.differences("days,total,peak,steps") == {}
+        assert views.differences("days,total,steps") == {}
+        assert views.read("devices")["power"].to_pylist() == [20, 20]
         medians = {(row["middle"], row["readings"]) for row in views.read("medians").to_pylist()}
         assert medians == {(40, None), (20, 1), (5, 1), (1, 1)}
         assert all(ttl for (ttl,) in views.session.execute("SELECT TTL(middle) FROM medians"))
 
         erased = run("erase", "--key", "device=b", "--yes").out
         assert "in the frozen rows and totals of peak" in erased
-        assert views.read("peak").to_pylist() == [{"peak": 90}]
+        assert views.read("peak").to_pylist() == [{"peak": 90, "least": 1}]
         for name, count in {"days": 5, "steps": 5, "medians": 4}.items():
             assert views.read(name)["device"].to_pylist() == ["a"] * count
         audited = run("audit", "medians", "--recompute").out

@@ -119,7 +119,9 @@ def test_undo_returns_the_totals_of_a_dropped_view(cluster_settings, tmp_path):
         assert views.differences() == {}
 
 
-def test_totals_survive_a_newer_planner_and_a_missed_horizon(cluster_settings, tmp_path):
+def test_totals_survive_a_newer_planner_and_a_missed_horizon(cluster_settings, tmp_path, monkeypatch):
+    # As in 0.4, the frozen states do not say what they hold. So only the same plan can continue them.
+    monkeypatch.setattr("fluvial.stream_apps.views.dataflow.frozen.describe_contents", lambda step: None)
     cluster = configured(cluster_settings, storage={"url": str(tmp_path / "storage")})
     with deployed_views(cluster, tmp_path, TABLE + TOTALS) as views:
         run = views.commands.run

@@ -145,7 +145,9 @@ def _may_have_former_functions(catalog: Catalog, deployment: DeploymentRecord) -
     """A function also changes with a module that it imports, or a version that it reads. Only a new process sees that."""
     rebuilds = deployment.rebuilds
     calling = (view for view in catalog.views if view.stored_function_names and view.name in rebuilds)
-    return any(rebuilds[view.name].is_unfinished and rebuilds[view.name].digest not in view.digests for view in calling)
+    return any(
+        rebuilds[view.name].is_unfinished and not view.can_continue(rebuilds[view.name].digest) for view in calling
+    )
 
 
 def _list_steps(revision: Revision) -> set[str]:

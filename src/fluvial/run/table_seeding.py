@@ -30,20 +30,23 @@ from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing, open_storage
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.protocol import Arrays, StageOutput
 from fluvial.stream_apps.publishing import publish_output
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild import rewriting
 from fluvial.stream_apps.views.rebuild.deletions import require_no_new_deletions
-from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
+from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
+from fluvial.stream_apps.views.rebuild.expired_input import ExpiredInput
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints, FormerPartition, FormerTable
 from fluvial.stream_apps.views.rebuild.frozen_seeds import FrozenSeeds
 from fluvial.stream_apps.views.rebuild.routed_inputs import choose_inputs_class
 from fluvial.stream_apps.views.rebuild.routed_rows import RoutedRows, choose_rows_class
+from fluvial.stream_apps.views.rebuild.scanned_rows import ScannedRows
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.stream_apps.views.rebuild.table_rows import LogListener, continue_partition
 from fluvial.stream_apps.views.runtime.table_operator import ObserveUpdate, TableOperator
@@ -107,7 +110,7 @@ class _PlanSeeding:
         """Repeat the choice of the plan with the present checkpoints. Return None if no view is continued."""
         if not self.plan.continued_topics:
             return None
-        running = RunningViews(FormerCheckpoints(self.settings, self.recorded), self.catalog)
+        running = RunningViews(FormerCheckpoints(self.settings, self.recorded), self.catalog, self.plan.histories)
         running.choose(self._new_views, self.plan.continued_topics)
         for change in self.plan.changes:
             for effect in running.effects[change.name]:
@@ -120,17 +123,17 @@ class _PlanSeeding:
         catalog = self.catalog
         plan = self.plan
         rebuilds = dict(plan.deployment.rebuilds)
-        shuffle_topic = catalog.shuffle_topic
-        if running is not None and shuffle_topic in running.topics:
-            for name, seeded in self._store_shuffled(shuffle_topic, number, running).items():
-                rebuilds[name] = replace(rebuilds[name], tables=(*rebuilds[name].tables, seeded))
+        scanned = ScannedRows(self.settings, catalog, self.recorded, plan, running, self.report)
         expired: dict[str, ExpiredEvents] = {}
         seeded_inputs = []
         continued = ContinuedViews(self.settings, catalog, plan, self.report) if plan.continuations else None
         for recipe in plan.recipes:
             step = recipe.step
             topic = step.table.task_topic
-            checkpoints = FormerCheckpoints(self.settings, self.recorded)
+            if running is not None and topic in running.topics:  # the frozen states must be of the same moment
+                checkpoints = running.checkpoints
+            else:
+                checkpoints = FormerCheckpoints(self.settings, self.recorded)
             former = FormerTable(checkpoints, catalog.plans()[topic], step, self.registry, recipe.restored)
             if not recipe.keeps_rows:
                 former.discard_rows()
@@ -141,7 +144,7 @@ class _PlanSeeding:
             inputs = choose_inputs_class(step.table)(
                 self.settings, self.registry, catalog.schema_of(topic), former, last_rebuild, recipe
             )
-            seeding = TableSeeding(catalog, plan.deployment, inputs, running, self.report)
+            seeding = TableSeeding(catalog, plan.deployment, inputs, running, scanned, self.report)
             for name, seeded in seeding.store(number).items():
                 tables = tuple(seeded if table.topic == topic else table for table in rebuilds[name].tables)
                 rebuilds[name] = replace(rebuilds[name], tables=tables)
@@ -154,6 +157,8 @@ class _PlanSeeding:
             if continued is not None:
                 continued.add_table(inputs, seeding.partitions)
             failpoints.hit("apply.after-seed")
+        for name, seeded in self._store_shuffled(number, running, scanned, list(expired.values())).items():
+            rebuilds[name] = replace(rebuilds[name], tables=(*rebuilds[name].tables, seeded))
         if continued is not None:
             for name, topics in self._store_continued(continued, number + 1).items():
                 rebuilds[name] = replace(rebuilds[name], tables=tuple(topics))
@@ -161,7 +166,7 @@ class _PlanSeeding:
             require_no_new_deletions(inputs)
         # Horizons may have moved since the plan was made.
         for view in {view for recipe in plan.recipes for view in recipe.views}:
-            remaining = ExpiredInput(view, [expired[name] for name in view.tables if name in expired])
+            remaining = scanned.describe_input(view, list(expired.values()))
             remaining.require_planned(next(change for change in plan.changes if change.name == view.name))
             rebuilds[view.name] = replace(rebuilds[view.name], frozen_rows=remaining.frozen_rows)
         return replace(plan.deployment, rebuilds=rebuilds)
@@ -178,9 +183,17 @@ class _PlanSeeding:
                 )
         return inputs
 
-    def _store_shuffled(self, topic: str, number: int, running: RunningViews) -> dict[str, RebuildInput]:
-        """Like `TableSeeding.store`, for the shuffle topic."""
-        views = {view.name: view for view in self._new_views if topic in view.topics.values()}
+    def _store_shuffled(
+        self, number: int, running: RunningViews | None, scanned: ScannedRows, expired: Sequence[ExpiredEvents]
+    ) -> dict[str, RebuildInput]:
+        """Like `TableSeeding.store`, for the shuffle topic. It only needs seeds if views begin with the rows of others."""
+        topic = self.catalog.shuffle_topic
+        computed_views = (view for view in self._new_views if view.name not in self.plan.continuations)
+        views = {view.name: view for view in computed_views if topic in view.topics.values()}
+        inputs = {name: scanned.describe_input(view, expired) for name, view in views.items()}
+        continues_views = running is not None and topic in running.topics
+        if not continues_views and not any(scanned.list_views(views[name], inputs[name], SHUFFLE) for name in views):
+            return {}
         logs = read_logs(self.settings, sorted({name for view in views.values() for name in view.topics.values()}))
         partition_counts = {name: len(one.end_offsets) for name, one in logs.items()}
         plan = self.catalog.plans()[topic]
@@ -191,14 +204,21 @@ class _PlanSeeding:
             partition_counts,
             self.plan.deployment,
         )
-        offsets = tuple(running.starts[topic, partition].offset for partition in range(partition_counts[topic]))
+        offsets = logs[topic].end_offsets
+        if running is not None and continues_views:
+            offsets = tuple(running.starts[topic, partition].offset for partition in range(len(offsets)))
+
+        for name, view in views.items():
+            scanned.read_tables(view, inputs[name], SHUFFLE, len(offsets))
 
         def begin_views(partition: int) -> PartitionStage:
             stage = factory.new_stage(topic, partition)
             for branch in stage.branches:
                 branch.next_offset = offsets[partition]
             for view in stage.operators_of(ViewOperator):
-                view.begin_with(None, running.select_states(view.name, (topic, partition)))
+                states = running.select_states(view.name, (topic, partition)) if running else {}
+                rows = scanned.select_partition(view.view, inputs[view.name], SHUFFLE, partition, len(offsets))
+                view.begin_with(None, states, scanned=rows)
             return stage
 
         shape = TopicShape(logs[topic].topic_id, len(offsets))
@@ -215,6 +235,7 @@ class TableSeeding:
         deployment: DeploymentRecord,
         inputs: TableInputs,
         running: RunningViews | None,
+        scanned: ScannedRows,
         report: ReportProgress,
     ) -> None:
         settings = inputs.settings
@@ -223,6 +244,8 @@ class TableSeeding:
         self._inputs = inputs
         self._report = report
         self._running = running
+        self._scanned = scanned
+        self._view_inputs: dict[str, ExpiredInput] = {}
         #: As of the seeds, after `store`.
         self.expired = ExpiredEvents(inputs)
         self.partitions: Sequence[TablePartition] = ()
@@ -265,6 +288,9 @@ class TableSeeding:
             self._require_planned([partition.table for partition in partitions])
         self.partitions = partitions
         self.expired.horizon_ms = max((one.table.history.horizon_ms for one in partitions), default=0)
+        for view in recipe.views:
+            expired_input = self._view_inputs[view.name] = self._scanned.describe_input(view, [self.expired])
+            self._scanned.read_tables(view, expired_input, self._step.table.name, self._partition_count)
         forks = {view.name: self._inputs.choose_forks(view) for view in recipe.views}
         shape = TopicShape("" if self._gets_new_log else self._former.log.topic_id, self._partition_count)
         stages = (self._begin_views(partition, forks) for partition in partitions)
@@ -435,9 +461,18 @@ class TableSeeding:
                 branch.head.begin_with(self._former.open(fork))
                 branch.next_offset = fork.next_offset
             else:
-                branch.head.begin_with(partition.table, frozen=self._frozen.select_partition(stage.partition))
+                self._begin_view(branch.head, partition.table, {})
                 branch.head.share(table_operator)
         return stage
+
+    def _begin_view(self, operator: ViewOperator, table: StoredTable, running: Mapping[str, Arrays]) -> None:
+        view = operator.view
+        number = table.partition
+        place = self._step.table.name
+        scanned = self._scanned.select_partition(
+            view, self._view_inputs[view.name], place, number, self._partition_count
+        )
+        operator.begin_with(table, running, self._frozen.select_partition(view, number), scanned)
 
     def _continue_views(self, stage: PartitionStage, table_operator: TableOperator, running: RunningViews) -> None:
         """Let the views begin at the offset of the running ones. If that is not the table's, they have one copy of it."""
@@ -448,8 +483,10 @@ class TableSeeding:
         if start.table is not None:
             table = open_table(self._step.table, self._former.workspace, stage.partition)
             table.restore(start.table)
+            if table.history.horizon_ms != table_operator.table.history.horizon_ms:
+                raise ChangeError(f"events of {self._topic} have expired since the plan was made", hint=APPLY_HINT)
             for view in views:
-                view.begin_with(table, running.select_states(view.name, place))
+                self._begin_view(view, table, running.select_states(view.name, place))
         for branch in stage.branches:
             if branch.head is not table_operator:
                 branch.head.share(lender)

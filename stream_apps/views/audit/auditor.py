@@ -32,6 +32,7 @@ from fluvial.storage.cassandra import connected
 from fluvial.storage.log.bounds import read_logs
 from fluvial.storage.log.sources import TopicSource
 from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.frozen_states import has_later_columns
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.shared_state import SHARES
@@ -146,8 +147,10 @@ class ViewAuditor:
 
     def _is_deployed(self) -> bool:
         if self._rebuild is not None:
-            return self._rebuild.status == "done" and self._rebuild.digest in self._view.digests
-        return all(state["fingerprint"] in self._view.digests for state in self._read_states(self._view.name) if state)
+            return self._rebuild.status == "done" and self._view.can_continue(self._rebuild.digest)
+        return all(
+            self._view.can_continue(state["fingerprint"]) for state in self._read_states(self._view.name) if state
+        )
 
     def _open_logs(self, registry: Registry) -> dict[str, TableInput]:
         view = self._view
@@ -174,6 +177,8 @@ class ViewAuditor:
         if doubts:
             return AuditedView(view.name, doubts=tuple(doubts))
         self._stored_names |= {name for name, log in logs.items() if not log.is_whole}
+        if any(map(has_later_columns, self._read_states(view.name))):  # the log would give these the expired events too
+            self._stored_names |= {name for name, table in view.tables.items() if table.retention_ms}
         inputs: dict[str, TableInput | StoredInput] = dict(logs)
         for name in self._stored_names:
             inputs[name] = StoredInput(self._settings, self._catalog, view, name, self._report)

@@ -123,7 +123,7 @@ class NodeExpiry:
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self.horizons |= {table: int(times[0]) for table, times in part_of("horizon", arrays).items()}
+        self.horizons |= read_horizons(arrays)
         for number, step in self._first_steps.items() if part_of(FROZEN, arrays) else ():
             stored_states = (
                 part_of(f"{FROZEN}.{number}.{digest}", arrays) for digest in list_stored_forms(step.digest)
@@ -132,6 +132,11 @@ class NodeExpiry:
                 self.open_frozen(number).restore(frozen_arrays)
                 self._inherited[number].restore(part_of(f"inherited.{number}", arrays))
         self._dataflow.update_statuses(self.frozen)
+
+
+def read_horizons(arrays: Arrays) -> dict[str, int]:
+    """Return `NodeExpiry.horizons` from its state."""
+    return {table: int(times[0]) for table, times in part_of("horizon", arrays).items()}
 
 
 class FirstStepRunner(RunnerWrapper):

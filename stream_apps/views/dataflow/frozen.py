@@ -4,12 +4,20 @@ The node's own state mixes expired and present events. An erasure or a rebuild n
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import zip_longest
 
 import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64, Mask
-from fluvial.stream_apps.checkpoints.frozen_states import BEGAN_LATE, COMPLETE_FROM, read_complete_from
+from fluvial.stream_apps.checkpoints.frozen_states import (
+    BEGAN_LATE,
+    COMPLETE_FROM,
+    CONTENTS,
+    LACKING_BEFORE,
+    rank_completeness,
+    read_complete_from,
+)
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, RefreshRequest
@@ -19,6 +27,7 @@ from fluvial.stream_apps.views.nodes.expiring import expire_rows
 from fluvial.stream_apps.views.nodes.homes import Homes, NodeHomes
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
+from fluvial.stream_apps.views.plan.expiry.contents import describe_contents
 from fluvial.stream_apps.views.plan.expiry.cutoffs import NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
@@ -40,6 +49,7 @@ class FrozenState:
     Attributes:
         complete_from: the time before which its output lacks rows or events, if there is one.
         began_late: whether any of its rows may lack events, which expired before it began.
+        lacking_before: see `FROZEN_LACKS`. It is empty unless an edit has added some of its columns.
         stale_scopes: those in which the node needs `correct` after an erasure.
     """
 
@@ -51,6 +61,7 @@ class FrozenState:
         self._dataflow, self.runner = self._open_copy()
         self.complete_from: int | None = None
         self.began_late = False
+        self.lacking_before: Sequence[int] = ()
         self.stale_scopes: I64 = _NO_SCOPES
 
     def _open_copy(self) -> tuple[Dataflow, NodeRunner]:
@@ -135,11 +146,21 @@ class FrozenState:
 
     # --- checkpoints
 
+    def adopt_gaps(self, other: "FrozenState") -> None:
+        """Lack what the same step lacks in another partition, whose rows move here."""
+        self.complete_from = max(self.complete_from, other.complete_from, key=rank_completeness)
+        self.began_late |= other.began_late
+        self.lacking_before = list(map(max, zip_longest(self.lacking_before, other.lacking_before, fillvalue=0)))
+
     def describe_completeness(self) -> State:
-        """Return the arrays of its state that say what it lacks."""
+        """Return the arrays of its state that say what it has and lacks."""
         state: State = {COMPLETE_FROM: np.array([] if self.complete_from is None else [self.complete_from], np.int64)}
         if self.began_late:
             state[BEGAN_LATE] = np.ones(1, np.int64)
+        if (contents := describe_contents(self.step)) is not None:
+            state[CONTENTS] = np.frombuffer(contents.to_json().encode(), np.uint8)
+        if any(self.lacking_before):
+            state[LACKING_BEFORE] = np.array(self.lacking_before, np.int64)
         return state
 
     def state(self) -> State:
@@ -154,5 +175,6 @@ class FrozenState:
         """Take over what `state` has returned, also for a step of another view with the same digest."""
         self.complete_from = read_complete_from(arrays)
         self.began_late = BEGAN_LATE in arrays
+        self.lacking_before = list(map(int, arrays.get(LACKING_BEFORE, ())))
         self.stale_scopes = arrays["stale"].copy()
         self._dataflow.restore(part_of("nodes", arrays))

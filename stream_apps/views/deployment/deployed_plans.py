@@ -28,7 +28,7 @@ def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: Depl
         return catalog
     digests = read_recorded_digests(settings, views, deployment)
     # Such a view is new, edited, of another worker group, or still run by 0.3.
-    if unknown_views := [view for view in views if digests.get(view.name) not in view.digests]:
+    if unknown_views := [view for view in views if not view.can_continue(digests.get(view.name, ""))]:
         own_topics = {view.original.shuffle_topic for view in unknown_views}
         topics = KafkaAdmin.connect(settings.kafka).find_partition_counts(own_topics)
         digests |= {view.name: view.original.digest for view in unknown_views if view.original.shuffle_topic in topics}

@@ -54,6 +54,11 @@ class _StoredEpochs(NamedTuple):
     newest: int
 
 
+def read_finished_epoch(arrays: Arrays) -> int:
+    """Return `Aligner.finished` from its state."""
+    return _StoredEpochs(*arrays["epochs"].tolist()).finished
+
+
 class Aligner:
     """The queues of all senders to one partition. It works on one epoch at a time.
 

@@ -16,7 +16,6 @@ import pyarrow as pa
 
 from fluvial.errors import MoveError
 from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.checkpoints.frozen_states import rank_completeness
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.views.messages.shuffle import Sender, choose_partitions
 from fluvial.stream_apps.views.moving.partials import PartialMove, expires_with_input, has_expired_input, must_subtract
@@ -153,8 +152,8 @@ class PartMove:
         for host in self.new.list_hosts(number) if sources else ():
             frozen = host.expiry.open_frozen(number)
             frozen.add_events([], host.dataflow.memory_mb)
-            frozen.complete_from = max((source.complete_from for source in sources), key=rank_completeness)
-            frozen.began_late = any(source.began_late for source in sources)
+            for source in sources:
+                frozen.adopt_gaps(source)
 
     # --- rows that are copied
 

@@ -81,9 +81,15 @@ class WindowAggregateRunner(RecomputeRunner):
         index = group_equal_rows(pa.table(columns), numbers_of(packs, SCOPE), buckets)
         columns[fold.bucket] = pa.array(buckets, self._output.schema.field(fold.bucket).type)
         groups = take_rows(pa.table(columns), index.first_rows)
-        [access] = fold.accesses
-        groups = with_columns(groups, {SCOPE: hash_rows(groups, access.scope), POSITION: positions_of(groups, access)})
-        return groups, index.numbers
+        return self._with_scopes(groups), index.numbers
+
+    def _with_scopes(self, groups: pa.Table) -> pa.Table:
+        [access] = self._node.accesses
+        return with_columns(groups, {SCOPE: hash_rows(groups, access.scope), POSITION: positions_of(groups, access)})
+
+    def adopt_totals(self, totals: pa.Table) -> None:
+        """See `SummaryRunner.adopt_totals`."""
+        self._replace(self._output.empty, [self._with_scopes(totals)])
 
     def _read_events(self, packs: pa.Table, failures: list[Failure]) -> pa.Table:
         """Return the group and the arguments of each event that passes the filter."""

@@ -15,8 +15,9 @@ from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, Rows, Status
-from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, SIGN, Access, Recompute
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Recompute, Total
 from fluvial.stream_apps.views.storage.changes import (
+    ADDED,
     REMOVED,
     Failure,
     has_removals,
@@ -24,7 +25,9 @@ from fluvial.stream_apps.views.storage.changes import (
     numbers_of,
     take_rows,
     with_columns,
+    with_sign,
 )
+from fluvial.stream_apps.views.storage.equality import make_distinct
 from fluvial.stream_apps.views.storage.hashing import positions_of, scopes_of
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
@@ -111,6 +114,13 @@ class SummaryRunner(NodeRunner):
 
     def _replace(self, old: pa.Table, new: pa.Table) -> pa.Table:
         return self._select_output(self._output.write_difference(old, new, self._compared))
+
+    def adopt_totals(self, totals: pa.Table) -> None:
+        """Store the partial results of groups that a total does not have yet, and pass nothing on."""
+        assert isinstance(self._node, Total)
+        ids = make_distinct(self._homes.hash_rows(totals, self._node.groups, first_seed=1))
+        rows = with_sign(with_columns(self._with_scopes(totals), {ID: ids}), ADDED)
+        self._output.write(rows.select(self._output.schema.names))
 
     def state(self) -> State:
         return super().state() | {"stale": self._stale_scopes}

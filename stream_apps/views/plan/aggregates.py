@@ -12,6 +12,7 @@ from fluvial.stream_apps.views.plan.compact.aggregates import compact_aggregatio
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.groups import compute_arguments, print_group_by, recompute_groups
 from fluvial.stream_apps.views.plan.nodes import Map, Node
+from fluvial.stream_apps.views.plan.own_counts import add_own_count
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     column_of,
@@ -57,6 +58,10 @@ def plan_aggregation(
     ``grouping_sets`` has numbers of ``groups``, if there are several sets.
     """
     calls = list({signature(call): call for call in calls}.values())
+    written_calls = calls
+    if builder.variant == "separate":
+        calls = list(map(add_own_count, calls))
+        builder.is_varied |= calls != written_calls
     node, group_columns, plain_calls = compute_arguments(builder, node, groups, calls)
     sets = [[group_columns[number] for number in numbers] for numbers in grouping_sets] or [group_columns]
     key = tuple(dict.fromkeys(group_columns))
@@ -74,7 +79,7 @@ def plan_aggregation(
     by_signature = {
         signature(group): column for group, column in zip(groups, group_columns, strict=True) if columns_of(group)
     }
-    return node, by_signature | dict(zip(map(signature, calls), results, strict=True))
+    return node, by_signature | dict(zip(map(signature, written_calls), results, strict=True))
 
 
 def _plan_formulas(

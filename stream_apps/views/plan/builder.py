@@ -77,6 +77,7 @@ class Builder:
         planned_queries: how often a query or subquery was planned.
         faults: those that the view has in the versions before 4.
         is_correcting: whether it avoids them. A first pass only records them; a second one then plans version 4.
+        variant: the one that it is planning, if any. ``is_varied`` says whether that has made a difference.
         on_expiry: the option of the view whose query it is planning.
         is_compacting: whether it is making the `compact` plan.
         event_times: the columns in which scans have the time of events.
@@ -90,6 +91,8 @@ class Builder:
         self.planned_queries = 0
         self.faults: set[Fault] = set()
         self.is_correcting = False
+        self.variant: str | None = None
+        self.is_varied = False
         self.on_expiry: OnExpiry | None = None
         self.is_compacting = False
         self.event_times: set[str] = set()
@@ -235,7 +238,7 @@ def unite_columns(builder: Builder, nodes: Sequence[Node]) -> Union:
     for node in nodes:
         nulls = {column: f"NULL::{builder.types[column]}" for column in columns if column not in node.columns}
         inputs.append(Map(inputs=(node,), columns=columns, traits=traits, computed=nulls))
-    return Union(inputs=tuple(inputs), columns=columns, traits=traits)
+    return Union(inputs=tuple(inputs), columns=columns, traits=traits, is_side_by_side=True)
 
 
 def _is_never_null(expression: Tree, not_null: frozenset[str]) -> bool:

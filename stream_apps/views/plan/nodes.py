@@ -219,7 +219,13 @@ class Exchange(Node):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Union(Node):
-    """All rows of its inputs, which have the same columns."""
+    """All rows of its inputs, which have the same columns.
+
+    Attributes:
+        is_side_by_side: whether each input has other aggregates of the same groups, and null in those of the others.
+    """
+
+    is_side_by_side: bool = field(default=False, repr=False)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -313,12 +319,14 @@ class Total(Recompute):
         groups: the columns of its ``GROUP BY``.
         partials: the meaning of its columns for events. The first one counts the rows.
         counted_column: the one of ``groups`` whose distinct values a later total counts, if there is one.
+        row_values: the value that its statement gives each of its partial columns for one row.
         double_sums: for each sum of changing doubles, the columns of its magnitude, and of its high and its low bits.
     """
 
     groups: tuple[str, ...]
     partials: Mapping[str, Partial]
     counted_column: str | None = field(default=None, repr=False)
+    row_values: Mapping[str, str] = field(default_factory=dict, repr=False)
     double_sums: Mapping[str, tuple[str, str, str]] = field(default_factory=dict, repr=False)
 
 

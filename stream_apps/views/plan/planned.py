@@ -1,7 +1,7 @@
 """A planned view, and the layout of its table. Importing this loads neither DuckDB nor Arrow."""
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Literal
@@ -31,6 +31,10 @@ from fluvial.stream_apps.views.plan.placement import adapt_exchange
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns
 from fluvial.stream_apps.views.results.layout import RESERVED_PREFIX, ViewLayout
 
+# Further plans of version 6, for a view that begins after events have expired.
+# "separate": its aggregates share as little as possible, so that some can have these events while others lack them.
+# "scanning": it scans all views that it reads, so that it can begin with their frozen rows.
+Variant = Literal["separate", "scanning"]
 # Readers ask for each shard of a time bucket, but scan a table without buckets.
 SHARDS_PER_BUCKET = 16
 SHARDS_PER_TABLE = 4096
@@ -104,6 +108,8 @@ class PlannedView:
         former_layout: the one that it has without its ``on_expiry``, which must not replace its table.
         place_columns: that of the last node with the `PLACE` of a row, if its table has one.
         division: the one whose topics it uses.
+        variant: that of its plan, if any.
+        plan_variants: returns itself with each variant that gives another plan. That takes as long as its first planning.
     """
 
     declared: View
@@ -128,6 +134,8 @@ class PlannedView:
     former_layout: ViewLayout | None = None
     place_columns: tuple[str, ...] = ()
     division: Division = field(default_factory=Division)
+    variant: Variant | None = None
+    plan_variants: "Callable[[], Sequence[PlannedView]]" = tuple
 
     @cached_property
     def name(self) -> str:
@@ -163,6 +171,12 @@ class PlannedView:
         """Whether its versions before 6 sort the items of a list by their values, also in the views that it reads."""
         return any(view.former_text for view in (*self.upstream, self.declared))
 
+    @cached_property
+    def variant_plans(self) -> "tuple[PlannedView, ...]":
+        """Itself with the plan of each `Variant`."""
+        plans = (replace(plan, event_times=self.event_times) for plan in self.plan_variants())
+        return tuple(plan.with_division(self.division) for plan in plans)
+
     def with_plan(self, version: int, nodes: tuple[Node, ...]) -> "PlannedView":
         """Return itself with the plan of a later version."""
         return replace(
@@ -197,7 +211,15 @@ class PlannedView:
 
     def as_deployed(self, digests: Collection[str]) -> "PlannedView":
         """Return the newest version that has one of some stored digests; itself if none has."""
-        return next((plan for plan in reversed(self.deployable_plans) if any(map(plan.matches, digests))), self)
+
+        def find(plans: Iterable[PlannedView]) -> PlannedView | None:
+            return next((plan for plan in plans if any(map(plan.matches, digests))), None)
+
+        return find(reversed(self.deployable_plans)) or (find(self.variant_plans) if any(digests) else None) or self
+
+    def can_continue(self, stored_digest: str) -> bool:
+        """Return whether one of its plans has a digest."""
+        return self.as_deployed([stored_digest]).matches(stored_digest)
 
     def matches(self, stored_digest: str) -> bool:
         """Return whether a checkpoint or rebuild with a digest is of this version."""

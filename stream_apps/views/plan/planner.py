@@ -21,7 +21,7 @@ from fluvial.stream_apps.views.plan.lossy_types import inline_lossy_columns, is_
 from fluvial.stream_apps.views.plan.names import Field, Relation
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Scan, ViewScan, is_time
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.planned import PlannedView, Variant
 from fluvial.stream_apps.views.plan.pruning import prune_columns
 from fluvial.stream_apps.views.plan.queries import QueryPlanner, Readable
 from fluvial.stream_apps.views.plan.syntax import (
@@ -43,7 +43,13 @@ from fluvial.stream_apps.views.plan.versions import (
     plan_version_2,
     plan_version_3,
 )
-from fluvial.stream_apps.views.plan.view_scans import is_worth_scanning, keeps_types, rename_outputs, scan_view
+from fluvial.stream_apps.views.plan.view_scans import (
+    can_be_scanned,
+    is_worth_scanning,
+    keeps_types,
+    rename_outputs,
+    scan_view,
+)
 from fluvial.stream_apps.views.plan.windows import plan_windows
 from fluvial.stream_apps.views.results.layout import NULL_TYPE
 
@@ -56,8 +62,12 @@ def plan_view(
     earlier: Sequence[View],
     result_topic: str,
     materialized: Sequence[PlannedView] = (),
+    variant: Variant | None = None,
 ) -> PlannedView:
-    """Return the plan of a view that can read some tables, and the ``earlier`` views. Of these, some are ``materialized``."""
+    """Return the plan of a view that can read some tables, and the ``earlier`` views. Of these, some are ``materialized``.
+
+    It only has the ``variant`` if that makes a difference.
+    """
     builder = Builder()
     builder.on_expiry = view.on_expiry
     readables = {
@@ -82,6 +92,11 @@ def plan_view(
         corrected = _add_version_4(planner, planned, scannable) if planned else None
         # If the faults leave no plan, or wrong types of columns, no table can be kept. All versions are corrected then.
         planned = corrected or plan_first_versions()
+    if variant is not None:
+        builder.variant = variant
+        varied = _add_version_4(planner, planned, scannable)
+        if varied is not None and (builder.is_varied or any(other.variant for other in scannable)):
+            planned = replace(varied, variant=variant)
     if view.on_expiry == "keep":  # without a `Fold`, the same query would get other time buckets
         without_option = plan_view(replace(view, on_expiry=None), tables, earlier, result_topic)
         planned = replace(planned, former_layout=without_option.layout)
@@ -256,7 +271,10 @@ def _include_view(planner: QueryPlanner, view: View, query: Tree) -> Relation:
 
 def _plan_with_scans(planner: QueryPlanner, view: PlannedView, materialized: Sequence[PlannedView]) -> PlannedView:
     """Return a view whose nodes scan other views, where that is worth it."""
-    scanned = {other.name: other for other in materialized if is_worth_scanning(other)}
+    builder = planner.builder
+    is_scanned = can_be_scanned if builder.variant == "scanning" else is_worth_scanning
+    scanned = {other.name: other for other in materialized if is_scanned(other)}
+    builder.is_varied |= not all(map(is_worth_scanning, scanned.values()))
     scanning = _replan(planner, view, scanned) if scanned else None
     return scanning if scanning and scanning.topics == view.topics else view
 

@@ -131,6 +131,7 @@ class TotalPlanner:
             event_times=list_frozen_times(self._node, self._builder.types),
             groups=self._key,
             partials=self._partials,
+            row_values=self._of_row,
             double_sums=self._double_sums,
         )
 

@@ -59,6 +59,7 @@ def add_versions_5_and_6(view: PlannedView, newest_root: Node, upstream: Sequenc
     builder.types = dict(view.types)
     builder.labels = dict(view.labels)
     builder.is_correcting = True
+    builder.variant = view.variant
 
     def upgrade(version: int, node: Node) -> Node:
         if isinstance(node, ViewScan):

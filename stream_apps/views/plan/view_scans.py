@@ -14,12 +14,17 @@ from fluvial.stream_apps.views.plan.nodes import DeltaJoin, KeptEvents, Map, Nod
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
+def can_be_scanned(view: PlannedView) -> bool:
+    """Return whether its readers can take its changes."""
+    return bool(view.tables) and not view.declared.alert
+
+
 def is_worth_scanning(view: PlannedView) -> bool:
     """Return whether its readers should take its changes.
 
     A view that only filters or joins events is better included: a reader can then aggregate them without storing a copy.
     """
-    if view.declared.alert or not view.tables:
+    if not can_be_scanned(view):
         return False
     if view.has_frozen_joins:  # a copy of its joins could freeze other matches
         return True

@@ -13,7 +13,8 @@ from fluvial.storage.log.bounds import Log
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents, ExpiredInput
+from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
+from fluvial.stream_apps.views.rebuild.expired_input import ExpiredInput
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.deployment import Rebuild

@@ -1,21 +1,19 @@
-"""What a new or rebuilt view gets instead of the expired events of its tables. For plan and apply alike.
+"""Finds the frozen states with which a new or rebuilt view begins. For plan and apply alike.
 
-Its first steps continue the frozen states of equal steps, of any view. Old rows that do not follow from these stay in Cassandra.
+A first step can take the state of any view that has all it needs. A state that lacks some of its columns must be the view's own.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from functools import cache, cached_property
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cache, cached_property, partial
 
 from fluvial.declare.digest_suffixes import list_stored_forms, remove_suffixes
 from fluvial.errors import LostFileError
-from fluvial.formats.parsing.timestamps import iso_from_ms
-from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.rebuild import ChangeError
-from fluvial.operations.rebuild.changes import Change
-from fluvial.operations.rebuild.reach import now_ms
 from fluvial.stream_apps.checkpoints.frozen_states import (
     FROZEN_AT,
+    FROZEN_CONTENTS,
+    FROZEN_LACKS,
     FROZEN_STEPS,
     LATE_STEPS,
     Component,
@@ -24,23 +22,23 @@ from fluvial.stream_apps.checkpoints.frozen_states import (
 )
 from fluvial.stream_apps.checkpoints.snapshots import list_segments
 from fluvial.stream_apps.shared_state import SOURCE_HISTORY
-from fluvial.stream_apps.views.plan.expiry.completeness import Completeness, FrozenTimes, name_old_rows
+from fluvial.stream_apps.views.plan.expiry.completeness import FrozenTimes
+from fluvial.stream_apps.views.plan.expiry.contents import StepContents
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep, list_first_steps
-from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
+from fluvial.stream_apps.views.plan.expiry.lacking_columns import Lacks, merge_lacks
+from fluvial.stream_apps.views.plan.nodes import Node
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.rebuild.adaptations import Adaptation, StoredState, can_lack, plan_adaptation
 from fluvial.stream_apps.views.rebuild.table_inputs import TableInputs
-from fluvial.transport.deployment import APPLY_HINT, FrozenRows
-
-_LOST_SHARE = "the share of the expired events of"
-EXPIRED_EVENTS = (
-    "events that have expired. To keep its results, leave it as it is, and declare the new query as another view. "
-    "`fluvial apply --incomplete` computes it without them"
-)
 
 
 @dataclass(frozen=True, slots=True)
 class FrozenSource:
-    """A view whose checkpoint has a frozen state, or a table whose list has one."""
+    """A view whose checkpoint has a frozen state, or a table whose list has one.
+
+    Attributes:
+        adaptation: None if the state is of an equal step, and lacks no column.
+    """
 
     partition: int
     name: str
@@ -49,6 +47,13 @@ class FrozenSource:
     complete_from: int | None
     began_late: bool
     stored_digest: str
+    stored: StoredState | None = None
+    adaptation: Adaptation | None = None
+
+    @property
+    def lacks(self) -> Lacks:
+        """What the stored columns of the new step lack."""
+        return self.adaptation.lacks if self.adaptation else {}
 
 
 class ExpiredEvents:
@@ -66,11 +71,12 @@ class ExpiredEvents:
         if horizons is None:
             horizons = {one.number: one.history.horizon_ms for one in inputs.former.partitions}
         self._horizons = {number: horizon_ms for number, horizon_ms in horizons.items() if horizon_ms}
+        self._chosen: dict[Node, dict[int, FrozenSource]] = {}
         self.table_name = inputs.recipe.step.table.name
         self.horizon_ms = max(self._horizons.values(), default=0)
 
     def list_continued_steps(self, view: PlannedView) -> list[FirstStep]:
-        """Return the first steps of a view that get all that they need of the expired events."""
+        """Return the first steps of a view that begin with a frozen state."""
         if not self._horizons and not self._recipe.step.table.retention_ms:
             return []
         return [
@@ -78,7 +84,7 @@ class ExpiredEvents:
             for part in view.parts
             for step in list_first_steps(part)
             if step.scan.table == self.table_name and (step.can_move or not self._recipe.redistributes)
-            if len(self._find_sources(self._find_digest(step))) == len(self._horizons)
+            if len(self._choose_sources(step)) == len(self._horizons)
         ]
 
     def _find_digest(self, step: FirstStep) -> str:
@@ -90,11 +96,28 @@ class ExpiredEvents:
         """Return from when the frozen states of a view are complete in all partitions."""
         times = {}
         for step in self.list_continued_steps(view):
-            sources = self._find_sources(self._find_digest(step)).values()
-            if any(one.began_late for one in sources) and not self._has_begun_late(view, step):
+            sources = self._choose_sources(step).values()
+            is_younger = any(one.began_late and one.name not in (view.name, step.part.name) for one in sources)
+            if is_younger and not self._has_begun_late(view, step):
                 continue  # the state of a younger view must not silently replace its totals
             times[step.digest] = max((one.complete_from for one in sources), key=rank_completeness, default=None)
         return times
+
+    def find_lacks(self, view: PlannedView) -> dict[FirstStep, Lacks]:
+        """Return the stored columns of the continued steps that lack expired events, in any partition."""
+        lacks = {}
+        for step in self.list_continued_steps(view):
+            if of_step := merge_lacks(source.lacks for source in self._choose_sources(step).values()):
+                lacks[step] = of_step
+        return lacks
+
+    def has_own_state(self, step: FirstStep) -> bool:
+        """Return whether the view of a step has had that step so far."""
+        sources = self._choose_sources(step).values()
+        return bool(sources) and all(map(partial(self._is_own, step), sources))
+
+    def _is_own(self, step: FirstStep, source: FrozenSource) -> bool:
+        return source.name in (step.part.name, self._recipe.step.name)
 
     def _has_begun_late(self, view: PlannedView, step: FirstStep) -> bool:
         components = (component for _, name, component in self._former.list_components() if name == view.name)
@@ -107,7 +130,7 @@ class ExpiredEvents:
         Raises:
             ChangeError: it cannot be read.
         """
-        source = self._find_sources(self._find_digest(step))[number]
+        source = self._choose_sources(step)[number]
         if (component := self._load_intact(source)) is None:
             raise ChangeError(
                 f"cannot read what {source.name} keeps of the expired events of {self.table_name}",
@@ -116,19 +139,53 @@ class ExpiredEvents:
             )
         return source, component
 
+    def _choose_sources(self, step: FirstStep) -> dict[int, FrozenSource]:
+        """Return the most complete state for a step, by partition. That of an equal step wins a tie."""
+        if step.node not in self._chosen:
+            equal = self._find_sources(self._find_digest(step)).values()
+            adapted = filter(None, (self._adapt(step, source) for source in self._candidates))
+            sources = [*(one for one in equal if not (one.stored and any(one.stored.lacking_before))), *adapted]
+            chosen = self._chosen[step.node] = {}
+            for source in sorted(sources, key=partial(self._rank_for, step)):
+                if source.partition not in chosen and self._can_load(source):
+                    chosen[source.partition] = source
+        return self._chosen[step.node]
+
+    def _rank_for(self, step: FirstStep, source: FrozenSource) -> tuple[float, ...]:
+        is_adapted = source.adaptation is not None
+        completeness = rank_completeness(source.complete_from)
+        return source.began_late, completeness, len(source.lacks), is_adapted, not self._is_own(step, source)
+
+    def _adapt(self, step: FirstStep, source: FrozenSource) -> FrozenSource | None:
+        if source.stored is None:
+            return None
+        # The state has the new names if an interrupted run has made it.
+        renames = self._former.edit.new_names.items()
+        former_names = {new: old for old, new in renames if old in source.stored.contents.field_types}
+        adaptation = plan_adaptation(step, source.stored, former_names)
+        if adaptation is None or (adaptation.lacks and not (self._is_own(step, source) and can_lack(step, adaptation))):
+            return None
+        return replace(source, adaptation=adaptation, complete_from=adaptation.complete_from)
+
+    def _can_load(self, source: FrozenSource) -> bool:
+        return not self._recipe.accepts_losses or self._load_intact(source) is not None
+
+    @cached_property
+    def _candidates(self) -> list[FrozenSource]:
+        """All states, the preferred ones first."""
+        return sorted(self._list_candidates(), key=self._rank) if self._horizons and self._keeps_groups() else []
+
     def _find_sources(self, digest: str) -> dict[int, FrozenSource]:
-        """Return those of a step, by partition."""
+        """Return the states of an equal step, by partition."""
         return self._sources.get(remove_suffixes(digest), {}) | self._sources.get(digest, {})
 
     @cached_property
     def _sources(self) -> dict[str, dict[int, FrozenSource]]:
         """By the digest of a step, and by partition."""
-        if not self._horizons or not self._keeps_groups():
-            return {}
         sources: dict[str, dict[int, FrozenSource]] = {}
-        for source in sorted(self._list_candidates(), key=self._rank):
+        for source in self._candidates:
             own = sources.setdefault(source.stored_digest, {})
-            if source.partition not in own and (not self._recipe.accepts_losses or self._load_intact(source)):
+            if source.partition not in own and self._can_load(source):
                 own[source.partition] = source
         return sources
 
@@ -157,9 +214,13 @@ class ExpiredEvents:
             if FROZEN_AT in component and self._can_reach_horizon(component, number):
                 for digest, complete_from in component[FROZEN_STEPS].items():
                     began_late = digest in component.get(LATE_STEPS, ())
-                    yield FrozenSource(
-                        number, name, component[FROZEN_AT], component["next_offset"], complete_from, began_late, digest
-                    )
+                    horizon_ms = component[FROZEN_AT]
+                    stored = None
+                    if text := component.get(FROZEN_CONTENTS, {}).get(digest):
+                        lacking_before = component[FROZEN_LACKS].get(digest, ())
+                        stored = StoredState(StepContents.from_json(text), lacking_before, horizon_ms, complete_from)
+                    offset = component["next_offset"]
+                    yield FrozenSource(number, name, horizon_ms, offset, complete_from, began_late, digest, stored)
 
     def _can_reach_horizon(self, component: Component, number: int) -> bool:
         """A view that is behind has a fork of the table. With the log, that gives the events which have expired since."""
@@ -188,74 +249,3 @@ class ExpiredEvents:
         except LostFileError:
             return None
         return component
-
-
-class ExpiredInput:
-    """What the expired events of its tables mean for a view that begins now.
-
-    Attributes:
-        frozen_rows: those that it does not compute.
-        lacks_events: whether the others may lack expired events.
-    """
-
-    def __init__(self, view: PlannedView, tables: Sequence[ExpiredEvents]) -> None:
-        horizons = {table.table_name: table.horizon_ms for table in tables if table.horizon_ms}
-        frozen = {digest: time for table in tables for digest, time in table.find_frozen_times(view).items()}
-        clock_ms = now_ms()
-        completeness = Completeness(view, horizons, frozen, clock_ms)
-        self._events = " and ".join(f"{name} before {iso_from_ms(time)}" for name, time in horizons.items())
-        self._need = next(filter(None, (table.describe_missing_partitions() for table in tables)), EXPIRED_EVENTS)
-        self._settled_rows = name_old_rows(view, Frontiers(view, horizons, clock_ms).bounds[view.nodes[-1]])
-        incomplete_rows = completeness.find_incomplete_rows()
-        self.lacks_events = not completeness.is_whole and incomplete_rows is None
-        self.frozen_rows = self._settled_rows if self.lacks_events else incomplete_rows
-
-    def list_effects(self, table: TableChange | None) -> list[str]:
-        """Return what happens. ``table`` is the change of the view's table, or None for a new view."""
-        effects = []
-        if self.frozen_rows is not None and table is not None and self.keeps_frozen_rows(table):
-            without = f", without {', '.join(table.added)}" if table.added else ""
-            effects.append(f"keep {_describe_rows(self.frozen_rows)} as they are{without}")
-        elif self.frozen_rows is not None and table is None:
-            effects.append(f"lack {_describe_rows(self.frozen_rows)}, whose events have expired")
-        if self.lacks_events and table is None:
-            effects.append(f"lack the expired events of {self._events}")
-        return effects
-
-    def list_restored_rows(self) -> list[str]:
-        """Like `list_effects`, for an undo."""
-        return [f"take {_describe_rows(self.frozen_rows)} from the snapshot"] if self.frozen_rows else []
-
-    def list_losses(self, table: TableChange, describe_count: Callable[[], str] | None = None) -> dict[str, str]:
-        """Return each loss of a rebuilt view, and what it needs unless it is accepted. Without that, a confirmation suffices.
-
-        ``describe_count`` says how many frozen rows its table has.
-        """
-        losses = {}
-        frozen = self.frozen_rows
-        settled = self._settled_rows
-        if self.lacks_events:
-            losses[f"{_LOST_SHARE} {self._events} in the rows that it computes"] = self._need
-        if frozen is not None and not self.keeps_frozen_rows(table):
-            count = f": {describe_count()}" if describe_count else ""
-            losses[f"{_describe_rows(frozen)}, whose events have expired{count}"] = self._need
-        elif frozen is not None and (settled is None or settled.before_ms < frozen.before_ms):
-            losses[f"further changes of {_describe_rows(frozen)}, by late events or joined rows"] = ""
-        return losses
-
-    def require_planned(self, change: Change) -> None:
-        """Raise a `ChangeError` if a rebuilt view would lack events, which its plan has not shown."""
-        is_shown = change.action == "add" or any(loss.startswith(_LOST_SHARE) for loss in change.losses)
-        if self.lacks_events and not is_shown:
-            raise ChangeError(
-                f"events that view {change.name} needs have expired since the plan was made", hint=APPLY_HINT
-            )
-
-    def keeps_frozen_rows(self, table: TableChange) -> bool:
-        """Return whether they stay in the view's table, and can be told from the others."""
-        has_column = self.frozen_rows is not None and self.frozen_rows.column not in table.added
-        return has_column and not table.is_missing and not table.replaced_because
-
-
-def _describe_rows(rows: FrozenRows) -> str:
-    return f"the rows whose {rows.column} is before {iso_from_ms(rows.before_ms)}"

@@ -10,7 +10,6 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
-from fluvial.stream_apps.checkpoints.frozen_states import rank_completeness
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.nodes.homes import Homes
 from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
@@ -70,8 +69,7 @@ class FrozenMove:
             scopes = np.concatenate(scope_parts[target])
             self.split_scopes += len(np.intersect1d(scopes, self._scopes[target]))
             self._scopes[target] = np.union1d(scopes, self._scopes[target])
-            state.complete_from = max(state.complete_from, source.complete_from, key=rank_completeness)
-            state.began_late |= source.began_late
+            state.adopt_gaps(source)
             state.runner.adopt_failures(source.runner, scopes)
 
     def _renumber(self, rows: pa.Table, column: str) -> pa.Table:

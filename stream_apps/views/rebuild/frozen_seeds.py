@@ -12,6 +12,8 @@ from fluvial.stream_apps.shared_state import SOURCE
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.rebuild.adapted_states import adapt_state
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
 from fluvial.stream_apps.views.rebuild.former_tables import FormerPartition
 from fluvial.stream_apps.views.rebuild.frozen_moves import FrozenMove, open_frozen_state
@@ -37,7 +39,8 @@ class FrozenSeeds:
         self._memory_mb = inputs.settings.worker.view_memory_mb
         self._expired = expired
         self._read_log = read_log
-        steps = {step.digest: step for view in inputs.recipe.views for step in expired.list_continued_steps(view)}
+        views = inputs.recipe.views
+        steps = {(step.part.name, step.digest): step for view in views for step in expired.list_continued_steps(view)}
         # For each step, by partition.
         self._states = [[self._load(step, former) for former in inputs.former.partitions] for step in steps.values()]
 
@@ -47,7 +50,11 @@ class FrozenSeeds:
         if not former.history.horizon_ms:
             return state
         source, component = self._expired.load_source(step, former.number)
-        state.restore(select_frozen_state(component["arrays"], source.stored_digest))
+        arrays = select_frozen_state(component["arrays"], source.stored_digest)
+        if source.adaptation is None:
+            state.restore(arrays)
+        else:
+            adapt_state(state, source.adaptation, arrays, self._workspace)
         if source.horizon_ms < former.history.horizon_ms:
             table.restore(part_of(SOURCE, component["arrays"]))
             fork = TablePartition(table, component["next_offset"])
@@ -88,6 +95,8 @@ class FrozenSeeds:
             log.warning("%s; each keeps those of one partition", problem)
         return move.states
 
-    def select_partition(self, number: int) -> dict[str, Arrays]:
-        """Return the states of a partition, by the digests of their steps."""
-        return {states[number].step.digest: arrays_of(states[number].state()) for states in self._states}
+    def select_partition(self, view: PlannedView, number: int) -> dict[str, Arrays]:
+        """Return the states of a view in a partition, by the digests of their steps."""
+        names = {part.name for part in view.parts}
+        own = (states[number] for states in self._states if states[number].step.part.name in names)
+        return {state.step.digest: arrays_of(state.state()) for state in own}

@@ -17,20 +17,24 @@ from fluvial.operations.provision.topics import required_retentions
 from fluvial.operations.rebuild.changes import Change, PlanOptions, table_effects
 from fluvial.operations.rebuild.compare import describe_changes, has_state, view_changes
 from fluvial.operations.rebuild.copies import NewCopy, PlanSources
+from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner
+from fluvial.plan.digests import SELECT_OF
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views, read_copier_gaps
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.rebuild.plan_versions import choose_sharing_version
 from fluvial.stream_apps.views.rebuild.removals import list_components
+from fluvial.stream_apps.views.rebuild.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.views.tables.completeness import REPAIR_HINT
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import PRESENT_STATE, AcceptedLoss, Rebuild
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.rebuild.continuation import Continuation
-    from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput
+    from fluvial.stream_apps.views.rebuild.edits.view_losses import ViewLosses
+    from fluvial.stream_apps.views.rebuild.expired_input import ExpiredInput
     from fluvial.stream_apps.views.rebuild.lost_table import LostTable
     from fluvial.stream_apps.views.rebuild.tables import TablePlanner
     from fluvial.stream_apps.views.rebuild.unchanged_views import PresentStates
@@ -193,12 +197,39 @@ class ViewPlanner:
     def _accepts_losses(self) -> bool:
         return self._options.incomplete and self.view.name in self._options.rebuild
 
-    def choose_version(self, tables: "Sequence[TablePlanner]", digests: Collection[str]) -> PlannedView:
-        """Return the newest plan among those that lose the least of the expired events, unless the user accepts the loss.
+    def describe_history(self) -> ViewHistory:
+        """Return what its table is worth to the change."""
+        if self._is_new:
+            return ViewHistory()
+        last = self._last
+        table = self._change_of_frozen_rows
+        has_lost_rows = self._lost_table is not None and not self._lost_table.refill.is_exact
+        has_lost_rows |= any(loss.kind == "frozen" for loss in last.losses)
+        is_replaced = self._has_restored_rows or self._is_half_restored or self._may_have_unwritten_frozen_rows()
+        described = self._deployed.description(self.view.name)
+        scanned_names = [part.removeprefix(SELECT_OF) for part in described if part.startswith(SELECT_OF)]
+        return ViewHistory(
+            table,
+            is_readable=self._edit is not None and not (has_lost_rows or is_replaced),
+            frozen_rows=last.frozen_rows,
+            scanned_names=frozenset(() if last.frozen_rows else scanned_names),
+            null_columns=tuple(self._edit.null_columns if self._edit and table.added else table.added),
+            dropped_before_ms=self._find_dropped_time(),
+        )
+
+    def _find_dropped_time(self) -> int:
+        """Return `Rebuild.dropped_before_ms`."""
+        retention_ms = self._edit.former.retention_ms if self._edit else 0
+        return max(self._last.dropped_before_ms, retention_ms and now_ms() - retention_ms)
+
+    def choose_version(
+        self, tables: "Sequence[TablePlanner]", digests: Collection[str], histories: Mapping[str, ViewHistory] = {}
+    ) -> PlannedView:
+        """Return the plan that loses the least of the expired events, unless the user accepts the loss; see `choose_plan`.
 
         If no events expire, it is the newest among those that share the most of the plans with some ``digests``.
         """
-        from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput  # loads DuckDB
+        from fluvial.stream_apps.views.rebuild.plan_choice import choose_plan  # loads DuckDB
 
         if self.continuation is not None:
             return self.continuation.view
@@ -206,26 +237,29 @@ class ViewPlanner:
         has_retention = any(table.retention_ms for table in self.view.tables.values())
         if not has_retention and not any(table.horizon_ms for table in expired):
             return choose_sharing_version(self.view, digests)
-        if self._is_new or self._accepts_losses or not any(table.horizon_ms for table in expired):
+        if self._accepts_losses or self.view.variant or not any(table.horizon_ms for table in expired):
             return self.view
+        return choose_plan(
+            self.view, None if self._is_new else self._change_of_frozen_rows, expired, histories, digests
+        )
 
-        def count_losses(version: PlannedView) -> tuple[int, int]:
-            needs = ExpiredInput(version, expired).list_losses(self._change_of_frozen_rows).values()
-            return sum(map(bool, needs)), len(needs)
-
-        earlier = [
-            one for one in self.view.deployable_plans[:-1] if any(table.list_continued_steps(one) for table in expired)
-        ]
-        return min([self.view, *reversed(earlier)], key=count_losses)
-
-    def plan(self, reasons: Sequence[str], damage: Damage, tables: "Sequence[TablePlanner]") -> tuple[Rebuild, Change]:
-        """Return its rebuild, and the description of that."""
-        from fluvial.stream_apps.views.rebuild.expired_events import ExpiredInput  # loads DuckDB
+    def plan(
+        self,
+        reasons: Sequence[str],
+        damage: Damage,
+        tables: "Sequence[TablePlanner]",
+        histories: ViewHistories,
+        shared_names: Collection[str],
+    ) -> tuple[Rebuild, Change]:
+        """Return its rebuild, and the description of that. It shares the running views with some names."""
+        from fluvial.stream_apps.views.rebuild.edits.view_losses import ViewLosses  # loads DuckDB
+        from fluvial.stream_apps.views.rebuild.expired_input import ExpiredInput
 
         name = self.view.name
         generation = self._choose_generation(damage)
         raised_by = generation - self._sources.settings.worker.generation
         rebuild = self._rebuilds.plan_view(self.view, raised_by, [table.plan_input() for table in tables])
+        rebuild = replace(rebuild, dropped_before_ms=self._find_dropped_time())
         if self.continuation is not None:
             return self._plan_continued(self.continuation, rebuild, reasons, list(self._find_gaps(damage, tables)))
         inputs = " and ".join(f"table {table}" for table in self.view.tables) or "its constants"
@@ -261,14 +295,15 @@ class ViewPlanner:
             effects += [f"lack {gap}" for gap in gaps]
         else:
             losses += [f"what follows from {gap}" for gap in gaps]
-        expired = ExpiredInput(self.view, [table.find_expired_events() for table in tables])
+        expired = ExpiredInput(self.view, [table.find_expired_events() for table in tables], histories, shared_names)
+        counts = ViewLosses(self._edit, expired.frozen_rows, self._sources.rows) if self._edit else None
         if self._has_restored_rows:
             effects += expired.list_restored_rows()
         else:
-            effects += expired.list_effects(None if self._is_new else self._change_of_frozen_rows)
-        if self.view not in self._sources.catalog.newest.views:
+            effects += expired.list_effects(None if self._is_new else self._change_of_frozen_rows, counts)
+        if self.view not in self._sources.catalog.newest.views and not self.view.variant:
             effects.append(self._explain_earlier_plan(tables))
-        row_losses = {} if self._is_new else self._list_row_losses(expired)
+        row_losses = {} if self._is_new else self._list_row_losses(expired, counts)
         if self._lost_table is not None and not self._has_restored_rows:
             row_losses |= self._lost_table.list_losses(expired.frozen_rows)
             frozen_losses += self._lost_table.list_lasting_losses(expired.frozen_rows)
@@ -353,10 +388,8 @@ class ViewPlanner:
         names = ",".join(part.name for part in self.view.parts[:-1])
         return f"get an earlier plan, like the views that it reads; with --rebuild {names}, all get the newest"
 
-    def _list_row_losses(self, expired: "ExpiredInput") -> dict[str, str]:
+    def _list_row_losses(self, expired: "ExpiredInput", counts: "ViewLosses | None") -> dict[str, str]:
         """Return what the rows of its table lose, and what each loss needs; see `ExpiredInput.list_losses`."""
-        from fluvial.stream_apps.views.rebuild.edits.view_losses import ViewLosses  # loads DuckDB
-
         table = self._change_of_frozen_rows
         if self._has_restored_rows:
             return expired.list_losses(table)
@@ -365,11 +398,10 @@ class ViewPlanner:
             losses["any frozen rows that its unfinished restore has yet to write"] = _FINISHED_REBUILD
         if self._may_have_unwritten_frozen_rows():
             losses["any renamed values of frozen rows that its unfinished rebuild has yet to write"] = _FINISHED_REBUILD
-        if self._edit is None:
+        if counts is None:
             losses |= {f"the values of column {column}": "" for column in table.dropped}
             return losses | expired.list_losses(table)
-        view_losses = ViewLosses(self._edit, expired.frozen_rows, self._sources.rows)
-        return losses | dict(view_losses.list_losses()) | expired.list_losses(table, view_losses.describe_frozen_rows)
+        return losses | dict(counts.list_losses()) | expired.list_losses(table, counts)
 
     def _may_have_unwritten_frozen_rows(self) -> bool:
         """Return whether only its result topic may have them, with new names. Sinks would skip them after another rebuild."""

@@ -6,6 +6,7 @@ a partition that has lost its checkpoint computes the same rows again.
 
 import logging
 from collections.abc import Collection, Iterable
+from functools import partial
 
 from fluvial.operations.rebuild.deployed import Deployed, read_deployed
 from fluvial.plan.graph import Catalog
@@ -46,11 +47,12 @@ def choose_sharing_version(view: PlannedView, digests: Collection[str]) -> Plann
     versions = [
         one for one in view.versions if one.version >= _OLDEST_VERSION_FOR_SHARING and one.topics == view.topics
     ]
+    return max(reversed(versions), key=partial(count_shared_parts, digests), default=view)
 
-    def count_shared(version: PlannedView) -> int:
-        return sum(any(map(part.matches, digests)) for part in version.parts[:-1])
 
-    return max(reversed(versions), key=count_shared, default=view)
+def count_shared_parts(digests: Collection[str], view: PlannedView) -> int:
+    """Return how many of the plans with some digests a view scans."""
+    return sum(any(map(part.matches, digests)) for part in view.parts[:-1])
 
 
 def advise_rebuild(view: PlannedView, deployed_digest: str) -> None:
@@ -59,7 +61,7 @@ def advise_rebuild(view: PlannedView, deployed_digest: str) -> None:
     deployed = view.as_deployed([deployed_digest])
     if warning := _describe_faults(view, deployed):
         log.warning("%s", warning)
-    elif deployed is not view and (view.has_improved_plan or view.sorts_backlogs):
+    elif deployed is not view and not deployed.variant and (view.has_improved_plan or view.sorts_backlogs):
         names = ",".join(part.name for part in view.parts)  # alone, it would follow the views that it reads
         log.info("view %s keeps its earlier plan; `fluvial apply --rebuild %s` gives it a better one", name, names)
 

@@ -30,6 +30,7 @@ from fluvial.stream_apps.views.plan.graph import list_parts
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import CLOCK_MS, ViewStep
+from fluvial.stream_apps.views.runtime.frozen_rows import FrozenScan
 from fluvial.stream_apps.views.runtime.mark_requests import MarkRequests
 from fluvial.stream_apps.views.runtime.outputs import ViewOutputs
 from fluvial.stream_apps.views.runtime.progress import ViewProgress
@@ -112,7 +113,11 @@ class ViewOperator(Operator):
         self._update_progress()
 
     def begin_with(
-        self, table: StoredTable | None, running: Mapping[str, Arrays] = {}, frozen: Mapping[str, Arrays] = {}
+        self,
+        table: StoredTable | None,
+        running: Mapping[str, Arrays] = {},
+        frozen: Mapping[str, Arrays] = {},
+        scanned: Mapping[str, FrozenScan] = {},
     ) -> None:
         """Begin with the rows that its inputs have at the offset of this new operator.
 
@@ -123,6 +128,7 @@ class ViewOperator(Operator):
             running: the states of the views that it continues instead of computing them; see `split_runners`. With each, it
                 needs those that this one reads. If a view has exchanges, all its partitions must continue it, or none.
             frozen: frozen states at the table's horizon, by the digests of their steps.
+            scanned: the frozen rows of the views that it scans, by their names.
         """
         self.table = None if table is None else table.fork()
         continued = {runner.view.name: runner for runner in self.runners if runner.view.name in running}
@@ -132,7 +138,7 @@ class ViewOperator(Operator):
                 continue
             if self.table is not None:
                 runner.begin_with(self.table, frozen)
-            runner.add_first_rows(continued, self.table)
+            runner.add_first_rows(continued, self.table, scanned)
         self._update_progress()
 
     def continue_after(self, settled: Sequence["ViewOperator"]) -> None:

@@ -23,7 +23,8 @@ from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, OperatorContext
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, Refreshed, RefreshRequest, serialize_for_scan
-from fluvial.stream_apps.views.dataflow.expiry import NodeExpiry
+from fluvial.stream_apps.views.dataflow.expiry import NodeExpiry, read_horizons
+from fluvial.stream_apps.views.epochs.alignment import read_finished_epoch
 from fluvial.stream_apps.views.epochs.input import EpochInput
 from fluvial.stream_apps.views.epochs.outbox import Outbox
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
@@ -51,7 +52,7 @@ from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN
 from fluvial.stream_apps.views.plan.placement import explain_unsafe_ids
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.alerts import ViewAlerts
-from fluvial.stream_apps.views.runtime.frozen_rows import drop_frozen
+from fluvial.stream_apps.views.runtime.frozen_rows import FrozenScan, ScanCutoffs, drop_frozen
 from fluvial.stream_apps.views.runtime.schedule import (
     RefreshCause,
     RefreshSchedule,
@@ -62,7 +63,7 @@ from fluvial.stream_apps.views.runtime.schedule import (
 from fluvial.stream_apps.views.runtime.shuffle_checksums import ShuffleChecksums
 from fluvial.stream_apps.views.runtime.table_updates import TableUpdate, open_table
 from fluvial.stream_apps.views.storage.changes import ADDED, REMOVED, Failure, numbers_of, with_sign
-from fluvial.stream_apps.views.storage.file_format import deserialize_rows
+from fluvial.stream_apps.views.storage.file_format import deserialize_rows, serialize_taken
 from fluvial.stream_apps.views.storage.workspace import Workspace
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.deployment import APPLY_HINT
@@ -122,6 +123,11 @@ class StoredPosition(NamedTuple):
     lineage: int
 
 
+def read_applied_times(arrays: Arrays) -> tuple[dict[str, int], int]:
+    """Return the horizons that the nodes in the state of a runner have applied, and the time of its last epoch."""
+    return read_horizons(part_of("nodes", arrays)), time_of(read_finished_epoch(part_of("epochs.lanes", arrays)))
+
+
 def _locate_failure(failure: Failure, table: StoredTable | None) -> Failure:
     """Nodes only know the number of an event, and not its offset."""
     if table is None or failure.offset is None:
@@ -163,6 +169,7 @@ class ViewRunner:
         self.scanned_names = {scan.view_name for scan in self.input.view_scans.values()}
         self._holds_output = view.has_transient_rows
         self._receiver = Receiver()
+        self._scan_cutoffs = ScanCutoffs()
         self._checksums = ShuffleChecksums(view) if view.stored_function_names and SHUFFLE in view.topics else None
         self.alerts = None
         if view.declared.alert and place == SHUFFLE:
@@ -251,19 +258,33 @@ class ViewRunner:
     def continue_after(self, settled: Sequence["ViewRunner"]) -> None:
         """See `ViewOperator.continue_after`. Runners that were equal in all partitions stay so."""
         self.input.continue_after([runner.input for runner in settled])
+        for runner in settled:
+            self._scan_cutoffs.extend(runner._scan_cutoffs)
         lineages = repr([runner.lineage for runner in settled])
         self.lineage = int.from_bytes(hashlib.blake2b(lineages.encode(), digest_size=7).digest())
         self.dataflow.update_statuses(self.dataflow.runners)
         if self.alerts is not None:
             self.alerts.forget_offsets()
 
-    def add_first_rows(self, running: Mapping[str, "ViewRunner"], table: StoredTable | None) -> None:
-        """Begin with the rows that some of the views which it reads have published so far. ``running`` is by name."""
+    def add_first_rows(
+        self, running: Mapping[str, "ViewRunner"], table: StoredTable | None, scanned: Mapping[str, FrozenScan]
+    ) -> None:
+        """Begin with the rows that some of the views which it reads have published so far. Both mappings are by name."""
         for number, scan in self.input.view_scans.items():
+            if (frozen := scanned.get(scan.view_name)) is not None:
+                self._scan_cutoffs.add(scan.view_name, frozen.cutoffs)
+                self._add_to_lineage(repr(frozen.cutoffs).encode())
+                for rows in frozen.read(scan):
+                    self._receive_first(number, serialize_taken(rows, np.arange(len(rows))))
             for rows in running[scan.view_name].read_published(running, table) if scan.view_name in running else ():
-                stream = self._serialize_scanned(number, rows)
-                self._extend_lineage(int.from_bytes(hashlib.blake2b(stream, digest_size=7).digest()))
-                self.input.receive(Sender(number), Changes(stream))
+                self._receive_first(number, self._serialize_scanned(number, rows))
+
+    def _receive_first(self, number: int, stream: pa.Buffer) -> None:
+        self._add_to_lineage(stream)
+        self.input.receive(Sender(number), Changes(stream))
+
+    def _add_to_lineage(self, content: pa.Buffer | bytes) -> None:
+        self._extend_lineage(int.from_bytes(hashlib.blake2b(content, digest_size=7).digest()))
 
     def read_published(self, running: Mapping[str, "ViewRunner"], table: StoredTable | None) -> Iterator[pa.Table]:
         """Yield the rows that it has published in this partition. Its plan must satisfy `can_read_output`.
@@ -368,7 +389,9 @@ class ViewRunner:
         return is_triggered
 
     def _serialize_scanned(self, number: int, changes: pa.Table) -> pa.Buffer:
-        return serialize_for_scan(self.input.view_scans[number], changes, self.dataflow.list_home_columns(number))
+        scan = self.input.view_scans[number]
+        changes = self._scan_cutoffs.drop_frozen(scan, changes)
+        return serialize_for_scan(scan, changes, self.dataflow.list_home_columns(number))
 
     def _extend_lineage(self, checksum: int) -> None:
         self.lineage = (self.lineage + checksum) % (1 << 63)
@@ -509,6 +532,7 @@ class ViewRunner:
             "recipients": np.frombuffer(",".join(self.recipients).encode(), np.uint8),
             **({"homes": self.homes.as_array()} if self.homes else {}),
             **(self.alerts.state() if self.alerts else {}),
+            **self._scan_cutoffs.state(),
             **with_prefix("epochs", self.input.state()),
             **with_prefix("nodes", self.dataflow.state() | self.expiry.state()),
             **with_prefix("epochs.outbox", self._outbox.state()),
@@ -524,6 +548,7 @@ class ViewRunner:
         self.recipients = tuple(arrays["recipients"].tobytes().decode().split(","))
         if self.alerts is not None:
             self.alerts.restore(arrays)
+        self._scan_cutoffs.restore(arrays)
         self.dataflow.restore(part_of("nodes", arrays))
         self.expiry.restore(part_of("nodes", arrays))
         self.input.restore(part_of("epochs", arrays))

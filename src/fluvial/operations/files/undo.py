@@ -28,7 +28,7 @@ def list_other_declarations(snapshot: Snapshot, catalog: Catalog) -> Iterator[st
     views = {view.name: view for view in catalog.views}
     for name, digest in _list_digests(snapshot).items():
         if not name.startswith(TABLE_PREFIX):
-            if name not in views or with_installed_duckdb(digest) not in views[name].digests:
+            if name not in views or not views[name].can_continue(with_installed_duckdb(digest)):
                 yield f"view {name}"
             continue
         table_name = name.removeprefix(TABLE_PREFIX)

@@ -9,6 +9,7 @@ from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.copies import CopyChange
 from fluvial.operations.snapshots.model import RestoredTable
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
+from fluvial.stream_apps.views.rebuild.view_history import ViewHistories
 from fluvial.stream_apps.views.saved.folder import SavedView
 from fluvial.transport.deployment import DeploymentRecord
 
@@ -118,6 +119,7 @@ class ChangePlan:
         left_out_tables: the stored rows of each table that is no longer declared, and not dropped.
         tables_to_validate: those that get a NOT NULL without a rebuild; see `views.rebuild.edits.required_columns`.
         continued_topics: those of the running views with whose states new readers begin.
+        histories: those of all views, by name. New readers begin with the frozen rows in their tables.
         saved_views: those whose events expire, so that their rows belong in the storage.
         tasks: how many a resize makes, after the other changes; 0: none.
         is_first_step: it only lets views continue that stand still. Another plan must follow.
@@ -145,6 +147,7 @@ class ChangePlan:
     restored_rows: Mapping[str, SavedView] = field(default_factory=dict)
     tasks: int = 0
     is_first_step: bool = False
+    histories: ViewHistories = field(default_factory=dict)
     continuations: "Mapping[str, Continuation]" = field(default_factory=dict)
     replayed_views: "ReplayedViews | None" = None
 

@@ -61,9 +61,11 @@ from fluvial.stream_apps.views.rebuild.removals import (
     refuse_to_discard_rows,
 )
 from fluvial.stream_apps.views.rebuild.table_changes import TableRecipe
+from fluvial.stream_apps.views.rebuild.view_history import ViewHistories
 from fluvial.transport.deployment import Horizon, Rebuild, Status, read_deployment
 
 if TYPE_CHECKING:
+    from fluvial.operations.rebuild.running_views import RunningViews
     from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints
     from fluvial.stream_apps.views.rebuild.lost_table import LostTable
     from fluvial.stream_apps.views.rebuild.tables import TablePlanner
@@ -214,14 +216,19 @@ class _ChangePlanner:
                 changes.append(self._describe_unfinished(name, rebuilds[name]))
             if not table.reasons:
                 _add_losses(changes, table.step.table.name, table.list_edit_losses())
-        continued_topics, sharing_effects = self._plan_sharing(tables)
+        running = self._plan_sharing(tables)
+        continued_topics = running.topics if running else set()
         for name, planner in self._views.items():
             if name in reasons or name in self._added_views:
-                rebuild, change = planner.plan(
-                    reasons.get(name, []), damage, [tables[one] for one in planner.view.tables]
-                )
+                own_tables = [tables[one] for one in planner.view.tables]
+                shared_names = running.continued[name] if running else ()
+                rebuild, change = planner.plan(reasons.get(name, []), damage, own_tables, self._histories, shared_names)
                 rebuilds[name] = replace(rebuild, status=status)
-                effects = (*change.effects, *sharing_effects.get(name, ()), *self._describe_left_readers(name))
+                effects = (
+                    *change.effects,
+                    *(running.effects[name] if running else ()),
+                    *self._describe_left_readers(name),
+                )
                 changes.append(replace(change, effects=effects))
             elif name in rebuilds and rebuilds[name].is_unfinished:
                 changes.append(self._describe_unfinished(name, rebuilds[name]))
@@ -279,6 +286,7 @@ class _ChangePlanner:
                 for name, table in self._lost_tables.items()
             ),
             restored_rows={name: one for name, one in self._options.restored_rows.items() if name not in continuations},
+            histories=self._histories,
             continuations=continuations,
             replayed_views=self._options.snapshot_views,
         )
@@ -288,6 +296,10 @@ class _ChangePlanner:
         from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints  # loads DuckDB
 
         return FormerCheckpoints(self._settings, self._deployment)
+
+    @cached_property
+    def _histories(self) -> ViewHistories:
+        return {name: planner.describe_history() for name, planner in self._views.items()}
 
     def _plan_recipe(self, table: "TablePlanner", continued_topics: Collection[str]) -> TableRecipe | None:
         """The views that continue a snapshot need the table's seeds, but get their own."""
@@ -308,11 +320,11 @@ class _ChangePlanner:
             if not any(state.is_left_out for state in self._deployed.current(name, name)):
                 self._add_reason(name, "it shares the work of a view that --rebuild names")
 
-    def _plan_sharing(self, tables: "dict[str, TablePlanner]") -> tuple[set[str], Mapping[str, list[str]]]:
-        """Return `ChangePlan.continued_topics`, and how each new view gets the views that it reads."""
+    def _plan_sharing(self, tables: "dict[str, TablePlanner]") -> "RunningViews | None":
+        """Return how each new view gets the views that it reads, if it can continue any."""
         views = [planner.view for name, planner in self._views.items() if self._is_beginning(name)]
         if all(len(view.parts) == 1 for view in views) or any(one.continuation for one in self._views.values()):
-            return set(), {}
+            return None
         from fluvial.operations.rebuild.running_views import RunningViews  # loads DuckDB
 
         intact_topics = {
@@ -323,9 +335,9 @@ class _ChangePlanner:
         # A seed in the shuffle topic depends on the numbers of partitions of all its senders.
         if not self._lost_topics:
             intact_topics.add(self._catalog.shuffle_topic)
-        running = RunningViews(self._checkpoints, self._catalog)
+        running = RunningViews(self._checkpoints, self._catalog, self._histories)
         running.choose(views, intact_topics.difference(self._lost_topics))
-        return running.topics, running.effects
+        return running
 
     def _describe_left_readers(self, view: str) -> Iterator[str]:
         for name, planner in self._views.items():
@@ -386,7 +398,7 @@ class _ChangePlanner:
                 scanned = {digest for part in planner.view.parts for digest in digests.get(part.name, ())}
                 own_tables = [tables[one] for one in planner.view.tables]
                 planner.choose_continuation(own_tables)
-                versions[name] = planner.choose_version(own_tables, scanned)
+                versions[name] = planner.choose_version(own_tables, scanned, self._histories)
                 digests[name] = {versions[name].digest}
             else:
                 digests[name] = {state.fingerprint for state in self._deployed.current(name, name)}

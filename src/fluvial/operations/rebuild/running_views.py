@@ -16,15 +16,17 @@ from fluvial.stream_apps.left_out import IS_LEFT_OUT, PAUSED
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.rebuilds import StageRebuilds, view_generations
 from fluvial.stream_apps.shared_state import SHARES, SOURCE, SOURCE_HISTORY
+from fluvial.stream_apps.views.plan.expiry.listed_rows import find_dropped_rows
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.readable import can_read_output
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.stream_apps.views.rebuild.former_tables import FormerCheckpoints
+from fluvial.stream_apps.views.rebuild.view_history import ViewHistories, ViewHistory
 from fluvial.stream_apps.views.runtime.view_operator import split_runners
-from fluvial.stream_apps.views.runtime.view_runner import StoredPosition
+from fluvial.stream_apps.views.runtime.view_runner import StoredPosition, read_applied_times
 from fluvial.stream_apps.views.tables.history import TableHistory
-from fluvial.transport.deployment import Rebuild
+from fluvial.transport.deployment import FrozenRows, Rebuild
 from fluvial.transport.erased import read_skipped_by_views
 from fluvial.transport.offsets import PartitionId
 
@@ -44,19 +46,19 @@ class _ObstacleError(Exception):
     """Says why a view cannot be continued. Its text follows "because"."""
 
 
-class _ExpiredEventsError(_ObstacleError):
-    """A view may have dropped rows that it has published. A rebuild would share it, but may lose results."""
-
-
 class RunningViews:
     """The checkpoints of the views that some readers scan. Blocking; raises a `FluvialError` if a server does not answer.
 
     Attributes:
         starts: for all partitions of the continued views. They hold for all new views, so that these share their work too.
         effects: what the plan says about it, by reader.
+        continued: by reader, the views of which it gets all rows in this way.
+        cutoffs: by reader and view, those of them that only the view's table still has, by partition.
     """
 
-    def __init__(self, checkpoints: FormerCheckpoints, catalog: Catalog) -> None:
+    def __init__(self, checkpoints: FormerCheckpoints, catalog: Catalog, histories: ViewHistories) -> None:
+        self.checkpoints = checkpoints
+        self._histories = histories
         self._settings = checkpoints.settings
         self._deployment = checkpoints.deployment
         self._plans = catalog.plans()
@@ -64,6 +66,8 @@ class RunningViews:
         self._runners = defaultdict[str, _Runners](dict)
         self.starts: dict[PartitionId, Start] = {}
         self.effects = defaultdict[str, list[str]](list)
+        self.continued = defaultdict[str, set[str]](set)
+        self.cutoffs = defaultdict[str, dict[str, list[tuple[FrozenRows, ...]]]](dict)
 
     @property
     def topics(self) -> set[str]:
@@ -86,12 +90,12 @@ class RunningViews:
                 try:
                     if view.name in new_digests:
                         raise _ObstacleError("it gets the plan of another release")
-                    _require_readable(view, reader, continued)
-                    self._continue(view, reader, intact_topics)
+                    self._continue(view, reader, _list_read_parts(view, reader, continued), intact_topics)
                 except _ObstacleError as obstacle:
                     self.effects[reader.name].append(_describe_obstacle(view, obstacle))
                 else:
                     continued.update(part.name for part in view.parts)
+                    self.continued[reader.name].add(view.name)
                     self.effects[reader.name].append(f"begin with the rows of view {view.name}, and share its work")
 
     def _is_unused(self, view: PlannedView) -> bool:
@@ -105,7 +109,9 @@ class RunningViews:
     def _find_rebuild(self, view: PlannedView) -> Rebuild:
         return self._deployment.rebuilds.get(view.name, Rebuild("", 0))
 
-    def _continue(self, view: PlannedView, reader: PlannedView, intact_topics: Collection[str]) -> None:
+    def _continue(
+        self, view: PlannedView, reader: PlannedView, read_parts: Sequence[PlannedView], intact_topics: Collection[str]
+    ) -> None:
         """Give a reader the states of a view in all partitions, or raise an `_ObstacleError` and change nothing."""
         starts: dict[PartitionId, Start] = {}
         runners: _Runners = {}
@@ -118,8 +124,21 @@ class RunningViews:
             _require_same_inputs(view, states, chosen_states)
             starts[place] = start
             runners[place] = {**states, **chosen_states}
+        self.cutoffs[reader.name] |= {part.name: list(self._list_cutoffs(part, runners)) for part in read_parts}
         self.starts |= starts
         self._runners[reader.name] |= runners
+
+    def _list_cutoffs(self, view: PlannedView, runners: _Runners) -> Iterator[tuple[FrozenRows, ...]]:
+        """Yield for each partition of a view's last node the rows that it has dropped, or has never computed."""
+        last_topic = view.with_division(self._deployment.division).topics[view.nodes[-1].traits.place]
+        for states in (states for (topic, _), states in runners.items() if topic == last_topic):
+            horizons, clock_ms = read_applied_times(states[view.name]) if states else ({}, 0)
+            if (dropped_rows := find_dropped_rows(view, horizons, clock_ms)) is None:
+                raise _ObstacleError(f"no time tells which rows of {view.name} can still change")
+            cutoffs = (*dropped_rows, *filter(None, [self._find_rebuild(view).frozen_rows]))
+            if cutoffs and not self._histories.get(view.name, ViewHistory()).is_readable:
+                raise _ObstacleError(f"the table of {view.name} lacks rows")
+            yield cutoffs
 
     def _load_partitions(self, view: PlannedView) -> Iterator[tuple[PartitionId, Start, dict[str, Arrays]]]:
         logs = read_logs(self._settings, list(view.topics.values()))
@@ -141,9 +160,6 @@ class RunningViews:
                     yield (topic, number), Start(0), {}
 
     def _require_healthy(self, view: PlannedView, component: _Component) -> None:
-        # Not only the table's horizon counts: the checkpoint of another partition may be newer.
-        if any("epochs.horizons." in name for name in component["arrays"]):
-            raise _ExpiredEventsError
         if not view.matches(component["fingerprint"]):
             raise _ObstacleError("it has the plan of another release")
         is_current = component["generation"] == self._deployment.generation(view.name)
@@ -161,8 +177,6 @@ class RunningViews:
         if (stored := self._load_table(view, table, number)) is None:
             raise _ObstacleError(f"table {table} has no checkpoint")
         history = TableHistory.from_json(stored["history"])
-        if history.horizon_ms:
-            raise _ExpiredEventsError
         offset = component["next_offset"]
         if SHARES in component:
             if offset == stored["next_offset"]:
@@ -182,7 +196,9 @@ def _is_plain_copy(component: _Component, of_table: TableHistory) -> bool:
     history = TableHistory.from_json(component[SOURCE_HISTORY])
     has_same_columns = [one.columns for one in history.periods] == [one.columns for one in of_table.periods]
     has_differed = any(generation >= 0 for generation in component["arrays"].get("differs_from", ()))
-    return has_same_columns and history.missing_records == of_table.missing_records and not has_differed
+    # The frozen states of the new views are those at the table's horizon.
+    has_same_events = (history.missing_records, history.horizon_ms) == (of_table.missing_records, of_table.horizon_ms)
+    return has_same_columns and has_same_events and not has_differed
 
 
 def _require_same_log(snapshot: Mapping[str, Any], offset: int, log: Log) -> None:
@@ -192,13 +208,16 @@ def _require_same_log(snapshot: Mapping[str, Any], offset: int, log: Log) -> Non
         raise _ObstacleError(f"{snapshot['topic']} does not have the records that follow its checkpoint")
 
 
-def _require_readable(view: PlannedView, reader: PlannedView, continued: Collection[str]) -> None:
-    """Check that a view, and those that it reads, can give their rows to the plans that begin without a state."""
+def _list_read_parts(view: PlannedView, reader: PlannedView, continued: Collection[str]) -> list[PlannedView]:
+    """Return the parts of a view that must give their rows to the plans that begin without a state, if they all can."""
     names = {part.name for part in view.parts}
     new_parts = [part for part in reader.parts if part.name not in names and part.name not in continued]
-    for node in (node for part in new_parts for node in part.nodes):
-        if isinstance(node, ViewScan) and node.view_name in names and not can_read_output(node.view):
-            raise _ObstacleError(f"the workers do not store all rows of {node.view_name}")
+    scanned_names = {node.view_name for part in new_parts for node in part.nodes if isinstance(node, ViewScan)}
+    read_parts = [part for part in view.parts if part.name in scanned_names]
+    for part in read_parts:
+        if not can_read_output(part):
+            raise _ObstacleError(f"the workers do not store all rows of {part.name}")
+    return read_parts
 
 
 def _require_same_inputs(view: PlannedView, states: Mapping[str, Arrays], chosen: Mapping[str, Arrays]) -> None:
@@ -216,9 +235,5 @@ def _require_same_inputs(view: PlannedView, states: Mapping[str, Arrays], chosen
 
 def _describe_obstacle(view: PlannedView, obstacle: _ObstacleError) -> str:
     effect = f"compute view {view.name} again, because"
-    if isinstance(obstacle, _ExpiredEventsError):
-        return (
-            f"{effect} some of its events have expired; `fluvial plan --rebuild {view.name}` shows what sharing costs"
-        )
     names = ",".join(part.name for part in view.parts)
     return f"{effect} {obstacle}; with --rebuild {names}, they begin together and share their work"

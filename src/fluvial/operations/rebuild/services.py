@@ -143,7 +143,7 @@ def _mismatch(
     if isinstance(declared, TableStep):
         digest = declared.digest
     elif isinstance(declared, PlannedView):
-        known_digests = [rebuild.digest] if rebuild.digest in declared.digests else rebuild.earlier_digests
+        known_digests = [rebuild.digest] if declared.can_continue(rebuild.digest) else rebuild.earlier_digests
         version = declared.as_deployed(known_digests)
         digest = next(filter(version.matches, known_digests), version.digest)
         if digest not in rebuild.earlier_digests and not rebuild.is_unfinished:

@@ -6,6 +6,9 @@ cutoffs         which stored rows of a node can go
 frontiers       which rows can still change, and so which stored rows can go
 completeness    which rows can be computed again
 first_steps     the nodes that keep a frozen state
+contents        what such a state holds, so that an edited view can begin with it
+lacking_columns which columns lack expired events after that
+listed_rows     which rows a running view can still give to a new reader
 lifetimes       how long each node keeps its rows, and which nodes need expired events
 kept_events     plans on_expiry = 'keep'
 event_times     plans on_expiry = 'freeze'

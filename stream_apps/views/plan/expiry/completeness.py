@@ -33,9 +33,19 @@ FrozenTimes = Mapping[str, int | None]
 
 
 class Completeness:
-    """``bounds`` has None for a node whose rows are all complete. Otherwise those are that meet one of its bounds."""
+    """``bounds`` has None for a node whose rows are all complete. Otherwise those are that meet one of its bounds.
 
-    def __init__(self, view: PlannedView, horizons: Mapping[str, int], frozen: FrozenTimes, clock_ms: int) -> None:
+    ``given`` has the bounds of the nodes that get their rows in another way, like a scan that begins with a view's table.
+    """
+
+    def __init__(
+        self,
+        view: PlannedView,
+        horizons: Mapping[str, int],
+        frozen: FrozenTimes,
+        clock_ms: int,
+        given: Mapping[Node, Bounds | None] = {},
+    ) -> None:
         self._view = view
         self._horizons = horizons
         self._clock_ms = clock_ms
@@ -44,7 +54,9 @@ class Completeness:
         for part in view.parts:
             frozen_times = {step.node: frozen[step.digest] for step in list_first_steps(part) if step.digest in frozen}
             for node in part.nodes:
-                if isinstance(node, Recompute) and node in frozen_times:
+                if node in given:
+                    self.bounds[node] = given[node]
+                elif isinstance(node, Recompute) and node in frozen_times:
                     self.bounds[node] = self._follow_frozen(part, node, frozen_times[node])
                 else:
                     self.bounds[node] = self._follow(part, node)

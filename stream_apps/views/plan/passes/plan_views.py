@@ -8,14 +8,15 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args
 
 from fluvial.errors import PipelineError
 from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.views.declare.definitions import OnExpiry, View
 from fluvial.stream_apps.views.declare.renames import resolve_renames
 from fluvial.stream_apps.views.plan.nodes import Recompute
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
+from fluvial.stream_apps.views.plan.planned import PlannedView, Variant
 from fluvial.stream_apps.views.plan.rereads import describe_rereads, describe_unkeyed_steps
 
 if TYPE_CHECKING:
@@ -67,6 +68,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
     from fluvial.stream_apps.views.plan.partition_sizes import describe_partition_risks
     from fluvial.stream_apps.views.plan.planner import plan_view
     from fluvial.stream_apps.views.plan.reading_hints import describe_lost_order
+    from fluvial.stream_apps.views.plan.syntax import PlanTooLargeError
 
     by_name = {view.name: view for view in views}
 
@@ -88,6 +90,21 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
             with suppress(PipelineError):  # an invalid view gets its own error
                 readers += [view.name for other in resolver.resolve(view).upstream if other.name == name]
         return readers
+
+    @cache
+    def plan_variant(name: str, variant: Variant) -> PlannedView:
+        resolved = resolver.resolve(by_name[name])
+        materialized = [plan_variant(other.name, variant) for other in resolved.upstream if other.name in by_name]
+        with suppress(NotDivisibleError, PlanTooLargeError):
+            topic = plan(name).result_topic
+            varied = plan_view(resolved.view, resolved.tables, resolved.upstream, topic, materialized, variant)
+            if varied.variant and varied.topics == plan(name).topics:
+                return varied
+        return plan(name)
+
+    def plan_variants(name: str) -> list[PlannedView]:
+        plans = (plan_variant(name, variant) for variant in get_args(Variant))
+        return [one for varied in plans if varied.variant for one in dict.fromkeys((varied, varied.compact))]
 
     def add_view(view: View) -> None:
         planned = plan(view.name)
@@ -119,6 +136,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
         graph.views[view.name] = replace(
             planned,
             event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},
+            plan_variants=partial(plan_variants, view.name),
         )
         graph.schemas |= {version.shuffle_topic: version.shuffle_schema for version in (planned.original, planned)}
 

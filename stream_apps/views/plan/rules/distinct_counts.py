@@ -4,13 +4,15 @@ SELECT day, count(*), count(DISTINCT bidder) … GROUP BY day
 
 rows ─┬─ total by day ─────────── Exchange by day ───────────────────────────────────────────┬─ merge by day
       └─ total by (day, bidder) ─ Exchange by day ─ total by (day, bidder) ─ total by day ───┘
+
+In a separate plan, aggregates such as a median get a further branch. The totals then stay what they were without these.
 """
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, gather, is_gathered, unite_columns
-from fluvial.stream_apps.views.plan.mergeable import MergeablePlanner
+from fluvial.stream_apps.views.plan.mergeable import MergeablePlanner, is_mergeable
 from fluvial.stream_apps.views.plan.nodes import Node, Partial, Recompute
 from fluvial.stream_apps.views.plan.rules.summaries import accumulate
 from fluvial.stream_apps.views.plan.syntax import (
@@ -33,16 +35,21 @@ def split_distinct_counts(builder: Builder, node: Node, can_merge: Callable[[Bui
     # By counted column: the condition of each result.
     counts: dict[str, dict[str, str | None]] = {}
     totals = {}
+    remaining = []
+    is_separating = builder.variant == "separate"
     for column in (column for column in node.columns if column not in key):
         call = parse_expression(node.select[column])
         if (counted := find_counted_column(call)) and counted not in key:
             counts.setdefault(counted, {})[column] = print_expression(call["filter"]) if call["filter"] else None
-        elif can_merge(builder, call):
+        elif can_merge(builder, call) or (is_separating and is_mergeable(builder, call)):
             totals[column] = call
+        elif is_separating:
+            remaining.append(column)
         else:
             return node
-    if not counts:
+    if not counts and not (totals and remaining):
         return node
+    builder.is_varied |= is_separating
     rows = before_exchange(node.inputs[0])
     planner = MergeablePlanner(builder, rows, key)
     results = {column: planner.merge_partitions(planner.add(call)) for column, call in totals.items()}
@@ -52,6 +59,10 @@ def split_distinct_counts(builder: Builder, node: Node, can_merge: Callable[[Bui
             return node
         branches.append(branch)
         results |= {column: f"coalesce(sum({column}), 0)" for column in conditions}
+    if remaining:
+        select = {column: text for column, text in node.select.items() if column not in results}
+        branches.append(replace(node, columns=(*key, *remaining), select=select))
+        results |= {column: f"any_value({column})" for column in remaining}
     partials = unite_columns(builder, [gather(branch, key) for branch in branches])
     return replace(
         node,

@@ -27,10 +27,13 @@ def shorten_distinct_counts(builder: Builder, node: Node) -> Node:
     read_columns = columns_in(node.clauses, *node.select.values())
     results = [column for column in others.columns if column in read_columns and column not in key]
     only_counts_rows = all(others.partials.get(column) == Partial("count") for column in results)
-    branches: list[Node] = [] if only_counts_rows else [replace(others, columns=(*key, *results))]
+    needs_others = not only_counts_rows or builder.variant == "separate"
+    branches: list[Node] = [replace(others, columns=(*key, *results))] if needs_others else []
     for count in counts:
-        assert isinstance(count, Accumulate)
-        branches.append(_count_values(builder, rows, count, row_counts=[] if branches else results))
+        if isinstance(count, Accumulate):
+            branches.append(_count_values(builder, rows, count, row_counts=[] if branches else results))
+        else:  # the remaining aggregates of a separate plan
+            branches.append(count)
     if len({branch.traits.place for branch in branches}) > 1:
         branches = [gather(branch, key) for branch in branches]
     partials = branches[0] if len(branches) == 1 else unite_columns(builder, branches)

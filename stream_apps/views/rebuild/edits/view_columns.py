@@ -1,4 +1,4 @@
-"""Carries the frozen rows of a view over to renamed columns and new types. Only its table has them."""
+"""Carries the frozen rows of a view over to renamed columns, new types and other time buckets. Only its table has them."""
 
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.records import Mask
+from fluvial.formats.quoting import quote_name
 from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.stored_rows import StoredRows
@@ -16,8 +17,9 @@ from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.declare.renames import resolve_renames
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild.edits.casts import cast_values
+from fluvial.stream_apps.views.rebuild.edits.derived_columns import derive_columns
 from fluvial.stream_apps.views.rebuild.old_rows import publish_frozen_rows
-from fluvial.stream_apps.views.results.layout import PLACE, ROW_ID, ViewLayout, carrier_type
+from fluvial.stream_apps.views.results.layout import PARTITION, PLACE, ROW_ID, ViewLayout, carrier_type
 from fluvial.stream_apps.views.results.rows import find_expired, restore_rows, run_query, store_rows
 from fluvial.stream_apps.views.runtime.frozen_rows import find_frozen
 from fluvial.stream_apps.views.storage.changes import with_columns
@@ -73,6 +75,16 @@ class ViewEdit:
         """Those of its new columns."""
         return {name: kind for name, kind in self.view.layout.columns if name not in dict(self.renamed.columns)}
 
+    @cached_property
+    def derived_columns(self) -> dict[str, str]:
+        """The new columns that follow from the other ones of a row, with their expressions."""
+        return derive_columns(self.view, self.added_types)
+
+    @property
+    def null_columns(self) -> list[str]:
+        """The new columns in which frozen rows have null."""
+        return [name for name in self.added_types if not (self.converts_rows and name in self.derived_columns)]
+
     @property
     def retyped_names(self) -> list[str]:
         """The columns that get another SQL type."""
@@ -81,12 +93,20 @@ class ViewEdit:
 
     @property
     def converts_rows(self) -> bool:
-        """Whether frozen rows need other cells, and can have them under the same primary key."""
+        """Whether frozen rows need other cells, and can have them. Of their primary key, only the time bucket may change."""
         old = self.renamed
         new = self.view.layout
-        has_same_key = (old.partition_key, old.clustering_order) == (new.partition_key, new.clustering_order)
+        has_same_columns = (old.key, old.time, old.order) == (new.key, new.time, new.order)
+        has_other_bucket = has_same_columns and old.bucket != new.bucket
+        needs_cells = self.new_names or self.retyped_names or has_other_bucket or self.derived_columns
         has_same_cells = all(old.cql_types.get(name, kind) == kind for name, kind in new.cql_types.items())
-        return bool(self.new_names or self.retyped_names) and has_same_key and has_same_cells
+        return bool(needs_cells) and (self._has_same_key or has_other_bucket) and has_same_cells
+
+    @property
+    def _has_same_key(self) -> bool:
+        old = self.renamed
+        new = self.view.layout
+        return (old.partition_key, old.clustering_order) == (new.partition_key, new.clustering_order)
 
     def adjust_change(self, table: TableChange) -> TableChange:
         """Return the change of the table as frozen rows experience it. Converted ones even outlive its replacement."""
@@ -110,16 +130,28 @@ class ViewEdit:
         """Return the values with their new type, and which of them that alters."""
         return cast_values(values[name], dict(self.renamed.columns)[name], dict(self.view.layout.columns)[name])
 
+    def convert_values(self, cells: pa.Table) -> pa.Table:
+        """Return the values of former rows with the new names, types and columns."""
+        values = self.read_values(cells)
+        columns = {name: self.cast_column(values, name)[0] for name in self.retyped_names}
+        values = with_columns(values, columns)
+        kept = [(name, kind) for name, kind in self.view.layout.columns if name not in self.added_types]
+        inputs = ", ".join(f"c{number}::{kind} AS {quote_name(name)}" for number, (name, kind) in enumerate(kept))
+        for name, sql_type in self.added_types.items():
+            expression = "NULL" if name in self.null_columns else self.derived_columns[name]
+            query = f"FROM (FROM input SELECT {inputs}) SELECT {expression}::{carrier_type(sql_type)}"
+            [columns[name]] = run_query(query, [values[name] for name, _ in kept])
+        return with_columns(values, columns)
+
     def convert_cells(self, cells: pa.Table) -> pa.Table:
         """Return former rows as rows of the new table. It needs `converts_rows`."""
         layout = self.view.layout
-        values = self.read_values(cells)
-        columns = {name: self.cast_column(values, name)[0] for name in self.retyped_names}
-        for name, sql_type in self.added_types.items():
-            [columns[name]] = run_query(f"FROM input SELECT NULL::{carrier_type(sql_type)}", [cells[ROW_ID]])
-        if layout.placed_columns:
-            columns[PLACE] = cells[PLACE]
-        new_cells = store_rows(layout, with_columns(values, columns), cells[ROW_ID].to_numpy(), partition=0)
+        places = {PLACE: cells[PLACE]} if layout.placed_columns else {}
+        new_cells = store_rows(
+            layout, with_columns(self.convert_values(cells), places), cells[ROW_ID].to_numpy(), partition=0
+        )
+        if not self._has_same_key:
+            return with_columns(new_cells, {PARTITION: cells[PARTITION]})
         # With the former primary key, including the partition, each row replaces its former version.
         former_key = cells.select([*self.former.partition_key, *self.former.clustering]).columns
         return with_columns(new_cells, dict(zip((*layout.partition_key, *layout.clustering), former_key, strict=True)))

@@ -1,0 +1,43 @@
+"""Gives each mean a count of its own, which it would otherwise share with other aggregates.
+
+An aggregate that is added after events have expired lacks these, but the others have them.
+It must not divide its sum by their count.
+
+avg(power)        becomes        avg(power) FILTER (WHERE 'own count of avg' IS NOT NULL OR power IS NULL)
+"""
+
+from fluvial.stream_apps.views.plan.mergeable import VARIANCES
+from fluvial.stream_apps.views.plan.nodes import Total
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    arguments_of,
+    function_of,
+    parse_expression,
+    parse_query,
+    print_expression,
+    walk,
+)
+
+# Marks such a filter, which is true for all rows.
+OWN_COUNT = "'own count of "
+_FAMILIES = {"avg": "avg", "mean": "avg", "bool_and": "bool_and", **dict.fromkeys(VARIANCES, "variance")}
+
+
+def shares_counts(view: PlannedView) -> bool:
+    """Return whether a mean among a view's own nodes may use the count of another aggregate."""
+    if view.variant == "separate" or not any(isinstance(node, Total) for node in view.nodes):
+        return False
+    scanned_names = {part.name for part in view.parts[:-1]}
+    queries = [parse_query(one.select) for one in (view.declared, *view.upstream) if one.name not in scanned_names]
+    return any(part.get("function_name", "").lower() in _FAMILIES for part in walk(queries))
+
+
+def add_own_count(call: Tree) -> Tree:
+    """Return an aggregate with the same value. If that depends on a count and on other partial results, it shares none."""
+    family = _FAMILIES.get(function_of(call))
+    if family is None or call["distinct"] or len(arguments_of(call)) != 1:
+        return call
+    conditions = [print_expression(call["filter"])] if call["filter"] else []
+    conditions.append(f"({OWN_COUNT}{family}' IS NOT NULL OR {print_expression(arguments_of(call)[0])} IS NULL)")
+    return {**call, "filter": parse_expression(" AND ".join(conditions))}

@@ -1,0 +1,162 @@
+"""An edited aggregate takes from the frozen state of its former version all that is there."""
+
+import random
+from datetime import UTC, datetime, timedelta
+
+import pyarrow as pa
+import pytest
+
+from fluvial import Declaration
+from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
+from fluvial.stream_apps.views.dataflow.frozen import FrozenState
+from fluvial.stream_apps.views.plan.expiry.contents import StepContents, describe_contents
+from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.views.plan.expiry.lacking_columns import LackingColumns
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.rebuild.adaptations import StoredState, can_lack, plan_adaptation
+from fluvial.stream_apps.views.rebuild.adapted_states import adapt_state
+from fluvial.stream_apps.views.rebuild.edits.derived_columns import derive_columns
+from support.dataflows import shared_workspace
+
+TABLE = """
+CREATE TABLE readings (meter VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, power DOUBLE, wh BIGINT NOT NULL, ok BOOLEAN)
+WITH (key = 'meter', time = 't');
+"""
+START = datetime(2026, 1, 1, tzinfo=UTC)
+HOURLY = "SELECT meter, date_trunc('hour', t) AS hour, {} FROM readings GROUP BY ALL"
+TOTAL = "SELECT meter, {} FROM readings GROUP BY ALL"
+LATEST = "SELECT meter, {} FROM readings QUALIFY row_number() OVER (PARTITION BY meter ORDER BY t DESC) = 1"
+
+
+def plan(select, options=""):
+    return Catalog([Declaration.from_sql(f"{TABLE} CREATE MATERIALIZED VIEW v {options} AS {select}")]).views[0]
+
+
+def add_events(state, ids):
+    rows = []
+    for number in ids:
+        rng = random.Random(number)
+        values = {"power": rng.choice([None, 1.5, 2.0, 8.25]), "wh": rng.randrange(99), "ok": rng.random() < 0.9}
+        time = START + timedelta(seconds=rng.randrange(10_000))
+        rows.append({ID: number << 16, SIGN: 1, "meter": rng.choice("abc"), "t": time, **values})
+    types = state.step.part.types | {column.name: column.type for column in state.step.part.tables["readings"].columns}
+    state.add_events([pa.Table.from_pylist(rows, shared_workspace().schema_of(list(rows[0]), types))], 512)
+    return state
+
+
+def open_state(step):
+    return FrozenState(step, shared_workspace(), 0)
+
+
+def adapt(source, step):
+    contents = StepContents.from_json(describe_contents(source.step).to_json())
+    adaptation = plan_adaptation(step, StoredState(contents, source.lacking_before, 1000, None), {})
+    if adaptation is None:
+        return None, None
+    state = open_state(step)
+    adapt_state(state, adaptation, arrays_of(source.state()), shared_workspace())
+    return state, adaptation
+
+
+def list_results(state):
+    rows = [row for part in state.runner.stores[-1].scan() for row in part.select(state.step.node.columns).to_pylist()]
+    return sorted(
+        (tuple(round(one, 6) if isinstance(one, float) else one for one in row.values()) for row in rows), key=repr
+    )
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "options"),
+    [
+        (TOTAL.format("avg(power), max(wh)"), TOTAL.format("max(wh), sum(power), count(*)"), ""),
+        (HOURLY.format("avg(power), min(wh)"), HOURLY.format("min(wh), count(power)"), ""),
+        (HOURLY.format("stddev(power), sum(wh)"), HOURLY.format("avg(wh)"), ""),
+        (TOTAL.format("stddev(power), arg_max(wh, t), sum(wh)"), TOTAL.format("arg_max(wh, t), var_pop(power)"), ""),
+        (HOURLY.format("median(power)"), HOURLY.format("median(power), max(power * 2)"), ""),
+        (HOURLY.format("median(power)"), HOURLY.format("sum(power)"), ""),
+        (TOTAL.format("count(*), count(DISTINCT wh)"), TOTAL.format("count(*)"), ""),
+        (LATEST.format("power, wh"), LATEST.format("wh"), ""),
+        (
+            TOTAL.format("median(power), max(wh)"),
+            "SELECT wh, mode(meter) FROM readings GROUP BY ALL",
+            "WITH (on_expiry = 'keep')",
+        ),
+    ],
+)
+def test_a_state_with_all_that_a_step_needs_gives_its_exact_state(before, after, options):
+    [source] = list_first_steps(plan(before, options))
+    [step] = list_first_steps(plan(after, options))
+
+    state, adaptation = adapt(add_events(open_state(source), range(60)), step)
+
+    assert adaptation.lacks == {}
+    assert list_results(add_events(state, range(60, 80))) == list_results(add_events(open_state(step), range(80)))
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "names"),
+    [
+        (
+            TOTAL.format("count(*) AS n"),
+            TOTAL.format("count(*) AS n, max(wh) AS top, top + n AS both"),
+            {"top", "both"},
+        ),
+        (TOTAL.format("count(*) AS n"), TOTAL.format("count(*) AS n") + " HAVING max(wh) > 5", {"meter", "n"}),
+        (LATEST.format("power"), LATEST.format("power, wh"), {"wh"}),
+    ],
+)
+def test_only_the_columns_that_read_a_new_value_lack_events(before, after, names):
+    [source] = list_first_steps(plan(before))
+    [step] = list_first_steps(plan(after))
+
+    _, adaptation = adapt(add_events(open_state(source), range(9)), step)
+
+    assert LackingColumns(step.part, {step.node: adaptation.lacks}).by_name.keys() == names
+
+
+def test_a_mean_never_divides_a_partial_sum_by_a_whole_count():
+    [counted] = list_first_steps(plan(TOTAL.format("count(*)")))
+    [summed] = list_first_steps(plan(TOTAL.format("count(*), sum(wh)")))
+    state, _ = adapt(add_events(open_state(counted), range(60)), summed)
+    view = plan(TOTAL.format("count(*), avg(wh)"))
+    [regular] = list_first_steps(view)
+    [separate] = list_first_steps(view.variant_plans[0])
+
+    assert not can_lack(regular, adapt(state, regular)[1])
+    state, adaptation = adapt(add_events(state, range(60, 70)), separate)
+    assert can_lack(separate, adaptation)
+    assert sorted(row[2:] for row in list_results(state)) == [(0, None)] * 3
+    assert sum(row[1] for row in list_results(state)) == 70
+
+
+@pytest.mark.parametrize(
+    "after",
+    [
+        "SELECT meter, sum(wh) FROM readings WHERE ok GROUP BY ALL",
+        "SELECT meter, ok, sum(wh) FROM readings GROUP BY ALL",
+        TOTAL.format("median(wh)"),
+    ],
+)
+def test_totals_are_of_no_use_for_other_events_or_finer_groups(after):
+    [source] = list_first_steps(plan(TOTAL.format("sum(wh)")))
+    [step] = list_first_steps(plan(after))
+
+    assert adapt(open_state(source), step) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("items", "is_derived"),
+    [
+        ("max(power) AS high, min(power) AS low, high - low AS new", True),
+        ("count(*) AS n, sum(wh) AS total, avg(wh) AS new", True),
+        ("count(power) AS n, avg(power) AS mean, sum(power) AS new", True),
+        ("count(*) AS n, sum(power) AS total, avg(power) AS new", False),
+        ("sum(wh) AS total, sum(wh) FILTER (ok) AS new", False),
+        ("sum(wh) AS total, sum(sum(wh)) OVER () AS new", False),
+    ],
+)
+def test_frozen_rows_get_the_new_columns_that_follow_from_their_others(items, is_derived):
+    view = plan(f"SELECT meter, {items} FROM readings GROUP BY meter")
+
+    assert ("new" in derive_columns(view, ["new"])) == is_derived
