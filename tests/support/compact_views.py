@@ -15,6 +15,7 @@ from fluvial.stream_apps.views.plan.database import WINDOW_MACROS
 from fluvial.stream_apps.views.results.python_values import list_values
 
 START = datetime(2026, 6, 1, tzinfo=UTC)
+LAST_HOUR = 100
 _SQL = (Path(__file__).parents[1] / "unit/stream_apps/views/expiry/compact_views.sql").read_text()
 _STATEMENTS = [text.strip() for text in re.sub(r"(?m)^--.*", "", _SQL).split(";\n") if text.strip()]
 DEFINITIONS = [text for text in _STATEMENTS if "MATERIALIZED" not in text]
@@ -39,7 +40,7 @@ def plan_catalog(statements):
 
 
 class Shops:
-    """Draws records, and keeps them all in DuckDB."""
+    """Draws records, and keeps them all in DuckDB, whose clock is at `LAST_HOUR`."""
 
     def __init__(self, statements, seed):
         self._rng = random.Random(seed)
@@ -47,7 +48,8 @@ class Shops:
         self.database = duckdb.connect(config={"threads": 1})
         self.database.execute(f"SET TimeZone = 'UTC'; {WINDOW_MACROS}")
         for text in statements:
-            self.database.execute(re.sub(r" WITH \(\w+ = [^)]*\)", "", text).replace("MATERIALIZED ", ""))
+            plain = re.sub(r" WITH \(\w+ = [^)]*\)", "", text).replace("MATERIALIZED ", "")
+            self.database.execute(plain.replace("now()", f"TIMESTAMPTZ '{START + timedelta(hours=LAST_HOUR)}'"))
 
     def draw_sales(self, count, first_hour, last_hour):
         """Return sales in a random order. No two of any call share a time."""

@@ -80,7 +80,7 @@ class Builder:
         variant: the one that it is planning, if any. ``is_varied`` says whether that has made a difference.
         on_expiry: the option of the view whose query it is planning.
         is_compacting: whether it is making the `compact` plan.
-        event_times: the columns in which scans have the time of events.
+        event_times: the columns in which scans have the time of events, or that of the rows of a view.
         identities: for each scan of events, the columns that tell the events of a key apart.
     """
 

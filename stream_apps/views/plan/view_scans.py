@@ -43,6 +43,8 @@ def scan_view(builder: Builder, view: PlannedView) -> Relation:
     """Return the rows of a view."""
     declared = dict(zip(view.outputs, view.columns, strict=True))
     renamed = {output: builder.new_column(column.type, column.name) for output, column in declared.items()}
+    if view.time is not None:
+        builder.event_times.add(renamed[view.output_by_name[view.time]])
     scan = ViewScan(
         columns=tuple(renamed.values()),
         traits=_rename_traits(view.nodes[-1].traits, renamed),

@@ -10,6 +10,7 @@ aggregates      computes an aggregate from these totals
 arithmetic      does so for sums and extremes of expressions over both sides of a join
 wide_sums       divides numbers of more than 18 digits, so that no sum can overflow
 first_rows      keeps only the events that can be in a top N
+first_matches   does so for the matches of another row
 correlated      applies all this to the subqueries that are run for each outer row
 stored_times    lets the output of window functions expire with its bucket
 need            finds the regular plans that could be more compact

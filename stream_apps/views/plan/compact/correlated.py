@@ -5,7 +5,6 @@ LATERAL (SELECT * FROM readings r WHERE r.device = d.device ORDER BY t DESC LIMI
 EXISTS (SELECT 1 FROM readings r WHERE r.device = d.device AND r.t > d.installed)         the latest row of each device
 """
 
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -16,7 +15,7 @@ from fluvial.stream_apps.views.plan.compact.aggregates import rewrite_aggregate
 from fluvial.stream_apps.views.plan.compact.early_totals import EarlyTotals
 from fluvial.stream_apps.views.plan.compact.event_paths import EventPath, has_events, list_paths
 from fluvial.stream_apps.views.plan.compact.event_values import EventValues, NotCompactError
-from fluvial.stream_apps.views.plan.compact.first_rows import plan_first_events
+from fluvial.stream_apps.views.plan.compact.first_matches import keep_first_matches, keep_one_match
 from fluvial.stream_apps.views.plan.from_clause import Correlated
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
@@ -31,7 +30,6 @@ from fluvial.stream_apps.views.plan.syntax import (
     rewrite,
     signature,
 )
-from fluvial.stream_apps.views.plan.windows import BY_ID
 
 
 def compact_correlated(builder: Builder, plan: Correlated) -> Correlated:
@@ -47,17 +45,10 @@ def compact_correlated(builder: Builder, plan: Correlated) -> Correlated:
 
 
 def compact_existence(builder: Builder, plan: Correlated) -> Correlated:
-    """Return a subquery of ``EXISTS`` with the same result. Of the events of a key, one extreme can decide an inequality."""
-    if not has_events(plan.node) or find(plan.query, lambda part: is_window(part) or is_aggregate(part)):
+    """Return a subquery of ``EXISTS`` with the same result."""
+    if find(plan.query, lambda part: is_window(part) or is_aggregate(part)):
         return plan
-    for path in (*list_paths(plan.node), EventPath(plan.node)):
-        with suppress(NotCompactError, duckdb.Error):
-            values = EventValues(builder, path.events)
-            path.follow(values)
-            orders = (_find_admitting_order(values, values.expand(condition)) for condition in plan.conditions)
-            if order := next(filter(None, orders), None):
-                return _keep_first(values, path, plan, [order], 1)
-    return plan
+    return replace(plan, node=keep_one_match(builder, plan.node, plan.conditions))
 
 
 def _aggregate_events(values: EventValues, path: EventPath, plan: Correlated) -> Correlated:
@@ -100,32 +91,4 @@ def _limit_events(values: EventValues, path: EventPath, plan: Correlated) -> Cor
             raise NotCompactError
         orders.append(order | {"expression": value})
     path.follow(values)
-    return _keep_first(values, path, plan, orders, sum(filter(None, counts)))
-
-
-def _keep_first(
-    values: EventValues, path: EventPath, plan: Correlated, orders: Sequence[Tree], limit: int
-) -> Correlated:
-    for condition in map(values.expand, plan.conditions):
-        # Such a condition only cuts off the end of the order.
-        admitting = _find_admitting_order(values, condition)
-        if not (orders and admitting and _describe_order(values, admitting) == _describe_order(values, orders[0])):
-            values.rewrite_condition(condition)
-    return replace(plan, node=path.replace_events(plan_first_events(values, orders, "row_number", limit)))
-
-
-def _find_admitting_order(values: EventValues, condition: Tree) -> Tree | None:
-    """Return the order in which the events that meet an inequality come first."""
-    kind = condition["type"].removesuffix("OREQUALTO")
-    if kind not in ("COMPARE_GREATERTHAN", "COMPARE_LESSTHAN"):
-        return None
-    for own, other in (("left", "right"), ("right", "left")):
-        if values.is_of_events(condition[own]) and not values.reads_events(signature(condition[other])):
-            is_greater = (kind == "COMPARE_GREATERTHAN") == (own == "left")
-            return BY_ID | {"expression": condition[own], "type": "DESCENDING" if is_greater else "ASCENDING"}
-    return None
-
-
-def _describe_order(values: EventValues, order: Tree) -> tuple[str, bool, bool]:
-    value = print_expression(values.expand(order["expression"]))
-    return value, order["type"] == "DESCENDING", order["null_order"] == "NULLS FIRST"
+    return replace(plan, node=keep_first_matches(values, path, plan.conditions, orders, sum(filter(None, counts))))

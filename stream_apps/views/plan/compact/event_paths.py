@@ -72,16 +72,21 @@ def has_events(node: Node) -> bool:
 
 
 def list_paths(last: Node) -> Iterator[EventPath]:
-    """Yield the paths up to a node that begin before a join or a subquery. Longer ones come first."""
+    """Yield the paths up to a node that begin before a join, a subquery or the clock. Longer ones come first."""
     for side in _list_open_sides(last):
         source = last.inputs[side]
         if not has_events(source):
             continue
         for path in list_paths(source):
             yield replace(path, steps=(*path.steps, (last, side)))
-        if len(last.inputs) == 2:
+        if len(last.inputs) == 2 or isinstance(last, ClockFilter):
             exchanges = ((source, 0),) if isinstance(source, Exchange) else ()
             yield EventPath(before_exchange(source), (*exchanges, (last, side)))
+
+
+def list_conditions(join: Join) -> list[Tree]:
+    """Return the parts of a join's ``ON``."""
+    return _parse_conjuncts(*(text for text in (join.safe_condition, join.fallible_condition) if text != "true"))
 
 
 def add_columns(rows: Node, computed: Mapping[str, str]) -> Node:
@@ -133,8 +138,7 @@ def _hop_over_panes(values: EventValues, hop: Map) -> Map:
 
 
 def _follow_join(values: EventValues, join: Join, side: int) -> Replan:
-    texts = [text for text in (join.safe_condition, join.fallible_condition) if text != "true"]
-    conditions = [values.rewrite_condition(values.expand(part)) for part in _parse_conjuncts(*texts)]
+    conditions = [values.rewrite_condition(values.expand(part)) for part in list_conditions(join)]
     if side in OPTIONAL_SIDES.get(join.join_type, ()):
         values.pass_outer_join()
 

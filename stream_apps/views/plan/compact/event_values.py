@@ -4,11 +4,11 @@ readings JOIN devices USING (device) WHERE state = expected GROUP BY building, t
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterator
 
 from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of
 from fluvial.stream_apps.views.plan.infallible import cannot_fail
-from fluvial.stream_apps.views.plan.nodes import Map, Node, columns_in, is_time, replace_columns
+from fluvial.stream_apps.views.plan.nodes import Map, Node, ViewScan, columns_in, is_time, replace_columns
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
@@ -36,6 +36,25 @@ _FAILURE = "error('an expression fails for some of these events')"
 
 class NotCompactError(Exception):
     """Summaries would not give the exact result, or there would be one for each event."""
+
+
+def is_bucket(rows: Node, time: str) -> bool:
+    """Return whether an expression over some rows is a time bucket."""
+    return any(map(_BUCKET.search, _trace(rows, time)))
+
+
+def _trace(rows: Node, text: str) -> Iterator[str]:
+    """Yield an expression, and those from which the maps up to a node compute its columns."""
+    yield text
+    sought = columns_in(text)
+    for node in reversed(list_nodes(rows)):
+        if isinstance(node, ViewScan):
+            outputs = (node.view.output_by_name[name] for column, name in node.fields.items() if column in sought)
+            yield from _trace(node.view.nodes[-1], " ".join(outputs))
+        elif isinstance(node, Map):
+            definitions = [definition for column, definition in node.computed.items() if column in sought]
+            sought |= columns_in(*definitions)
+            yield from definitions
 
 
 class EventValues:
@@ -139,7 +158,7 @@ class EventValues:
         for text, column in self.groups.items():
             sql_type = self.builder.types[column]
             if sql_type.startswith("TIMESTAMP"):
-                is_shared = self._is_bucket(text)
+                is_shared = is_bucket(self.events, text)
             else:
                 is_shared = text in self._keys or columns_in(text) <= key_columns or bool(_CATEGORY.fullmatch(sql_type))
             if not is_shared:
@@ -214,16 +233,3 @@ class EventValues:
         if calls_function(parse_expression(text)):
             return False
         return bool(fetch_value(f"try(({self._insert_nulls(text)}) IS NULL)"))
-
-    def _is_bucket(self, text: str) -> bool:
-        return any(map(_BUCKET.search, self._trace(text)))
-
-    def _trace(self, text: str) -> Iterable[str]:
-        """Yield an expression, and those from which the maps before ``events`` compute its columns."""
-        yield text
-        sought = columns_in(text)
-        for node in reversed(list_nodes(self.events)):
-            for column, definition in node.computed.items() if isinstance(node, Map) else ():
-                if column in sought:
-                    sought |= columns_in(definition)
-                    yield definition

@@ -1,10 +1,11 @@
 """Finds the regular plans that the compact rules may improve. Most views need not be planned a second time."""
 
 from fluvial.stream_apps.views.plan.compact.event_paths import has_events
+from fluvial.stream_apps.views.plan.compact.event_values import is_bucket
 from fluvial.stream_apps.views.plan.compact.stored_times import lacks_scope_time
 from fluvial.stream_apps.views.plan.compact.wide_sums import is_wide
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
-from fluvial.stream_apps.views.plan.nodes import SUMMARIZING_KINDS, Recompute, ViewScan, is_time
+from fluvial.stream_apps.views.plan.nodes import SUMMARIZING_KINDS, Join, Recompute, ViewScan, is_time
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
@@ -19,7 +20,8 @@ def stores_avoidable_events(view: PlannedView) -> bool:
         has_wide_column = any(is_wide(view.types[column]) for column in node.inputs[0].columns)
         has_rule = {
             "aggregate": not has_bucket,
-            "join": has_summaries,
+            "clock": has_summaries and is_bucket(node.inputs[0], node.accesses[0].position or ""),
+            "join": has_summaries or _may_ignore_matches(node),
             "subquery": True,
             "top": True,
             "total": not has_bucket,
@@ -28,6 +30,10 @@ def stores_avoidable_events(view: PlannedView) -> bool:
         if has_rule.get(node.kind) or lacks_scope_time(view.types, node):
             return True
     return False
+
+
+def _may_ignore_matches(node: Recompute) -> bool:
+    return isinstance(node, Join) and node.join_type in ("LEFT", "SEMI", "ANTI") and has_events(node.inputs[1])
 
 
 def scans_compact_plan(view: PlannedView) -> bool:

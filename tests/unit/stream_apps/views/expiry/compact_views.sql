@@ -33,6 +33,7 @@ CREATE MATERIALIZED VIEW hopping AS SELECT town, window_start, max(kg) AS kg FRO
 CREATE MATERIALIZED VIEW kept_sales AS SELECT town, count(*) AS c, max(kg) AS kg FROM sales a JOIN shops USING (shop) WHERE NOT EXISTS (FROM sales b WHERE b.shop = a.shop AND b.is_return AND b.sold BETWEEN a.sold AND a.sold + INTERVAL 5 MINUTE) GROUP BY ALL;
 CREATE MATERIALIZED VIEW unused_total AS SELECT town, kg FROM (SELECT town, sum(kg) AS kg, sum(note::INTEGER) AS n FROM sales LEFT JOIN shops USING (shop) GROUP BY ALL);
 CREATE MATERIALIZED VIEW all_pairs AS SELECT town, max(kg) AS kg FROM sales, towns GROUP BY ALL;
+CREATE MATERIALIZED VIEW recent_days AS SELECT town, sum(kg) AS kg FROM sales LEFT JOIN shops USING (shop) WHERE sold::DATE >= now()::DATE - 3 GROUP BY ALL;
 CREATE MATERIALIZED VIEW by_age AS SELECT date_diff('day', opened, sold) AS age, count(*) AS c FROM sales JOIN shops USING (shop) GROUP BY ALL;
 
 -- Extremes and doubles of rows that change with their neighbours
@@ -67,6 +68,8 @@ CREATE MATERIALIZED VIEW last_in_town AS SELECT t.town, l.sold FROM towns t, LAT
 CREATE MATERIALIZED VIEW last_since AS SELECT shop, (SELECT kg FROM sales s WHERE s.shop = h.shop AND s.sold >= h.opened ORDER BY s.sold DESC LIMIT 1) AS kg FROM shops h;
 CREATE MATERIALIZED VIEW shop_totals AS SELECT h.shop, l.*, (SELECT count(*) FROM sales s WHERE s.shop = h.shop) AS c FROM shops h LEFT JOIN LATERAL (SELECT max(sold) AS seen, avg(kg) AS kg, stddev(kg) AS s, count(DISTINCT sku) AS skus FROM sales s WHERE s.shop = h.shop) l ON true;
 CREATE MATERIALIZED VIEW never_sold AS SELECT shop FROM shops h WHERE NOT EXISTS (FROM sales s WHERE s.shop = h.shop AND s.sold > h.opened);
+CREATE MATERIALIZED VIEW silent_shops AS SELECT h.shop FROM shops h LEFT JOIN sales s ON s.shop = h.shop AND s.sold > h.opened WHERE s.shop IS NULL;
+CREATE MATERIALIZED VIEW slow_start AS SELECT h.shop FROM shops h ANTI JOIN sales s ON s.shop = h.shop AND s.sold::DATE BETWEEN h.opened::DATE AND h.opened::DATE + 1;
 CREATE MATERIALIZED VIEW town_newest AS SELECT DISTINCT ON (town) town, shop, sold, kg FROM sales JOIN shops USING (shop) ORDER BY town, sold DESC;
 CREATE MATERIALIZED VIEW brand_top AS SELECT brand, sold::DATE AS day, paid FROM sales LEFT JOIN products USING (sku) QUALIFY row_number() OVER (PARTITION BY brand, day ORDER BY paid DESC, sold) <= 2;
 CREATE MATERIALIZED VIEW heaviest AS SELECT shop, sold, kg FROM sales ORDER BY kg DESC, sold LIMIT 5;
@@ -91,4 +94,7 @@ CREATE MATERIALIZED VIEW share_of_day AS SELECT sold, paid / sum(paid) OVER (PAR
 -- Views over views
 CREATE MATERIALIZED VIEW label_total AS SELECT label, sum(revenue) AS revenue FROM revenue GROUP BY label;
 CREATE MATERIALIZED VIEW region_buyers AS SELECT region, day, max(buyers) AS buyers FROM buyers_day LEFT JOIN towns USING (town) GROUP BY ALL;
+CREATE MATERIALIZED VIEW steps AS SELECT shop, sold, date_trunc('day', sold) AS day, kg - lag(kg) OVER (PARTITION BY shop ORDER BY sold) AS step FROM sales;
+CREATE MATERIALIZED VIEW town_steps AS SELECT town, max(step) AS step FROM steps LEFT JOIN shops USING (shop) GROUP BY ALL;
+CREATE MATERIALIZED VIEW daily_steps AS SELECT town, day, avg(step) AS step FROM steps JOIN shops USING (shop) GROUP BY ALL;
 CREATE MATERIALIZED VIEW light_sales AS SELECT shop, kg FROM last_sale WHERE kg < 3;

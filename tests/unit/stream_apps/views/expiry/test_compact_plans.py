@@ -11,7 +11,7 @@ from fluvial.stream_apps.views.audit.reference import compare_rows
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.memory import Deployment
 from fluvial.testing.timeline import TimelineWorker
-from support.compact_views import START, VIEWS, Shops, list_statements, plan_catalog
+from support.compact_views import LAST_HOUR, START, VIEWS, Shops, list_statements, plan_catalog
 from support.dataflows import list_node_stores
 from support.view_runs import split_groups
 
@@ -55,7 +55,7 @@ def test_views_equal_sql_over_all_events_and_keep_few_rows(names):
     # Most sales are late, and the last ones complete a day of which the others have expired.
     for hour in (23, 33):
         worker.send_at(hour, {"sales": shops.draw_sales(SALES_PER_STEP, hour - 11, hour), **shops.draw_changes()})
-    worker.send_at(100, shops.draw_changes())
+    worker.send_at(LAST_HOUR, shops.draw_changes())
     worker.check_rows(shops, names)
     stored_rows = {name: worker.count_stored_rows(name) for name in names}
     assert max(stored_rows.values()) < SALES_PER_STEP, stored_rows
