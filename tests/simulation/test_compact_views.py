@@ -11,6 +11,7 @@ from fluvial.run.applying import Application
 from fluvial.stream_apps.views.messages import expiry_marks
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
+from support.deployment import configured
 from support.simulated.expiring_shop import (
     CUSTOMERS,
     RETENTION_SECONDS,
@@ -33,6 +34,8 @@ WITHOUT_RETENTION = WITH_RETENTION.replace(f", retention = '{RETENTION_SECONDS} 
 
 
 class CompactShop(ExpiringShop):
+    parallelism = 2
+
     def __init__(self):
         super().__init__(1, WITHOUT_RETENTION, SELECTS)
         self.rebuilt_views = []
@@ -44,6 +47,8 @@ class CompactShop(ExpiringShop):
             await self._apply(WITH_RETENTION)
             await self._wait_until_none(lambda: SELECTS.keys() - list_views_with_horizon(read_manifests(self.settings)))
             await self._delete_processed_records()
+            self.settings = configured(self.settings, worker={"parallelism": 3})
+            await self._apply(WITH_RETENTION)
             await self._apply(WITHOUT_RETENTION)
             await self._apply(WITHOUT_RETENTION, "shops", "largest")
 
@@ -73,6 +78,7 @@ def test_views_equal_sql_while_a_retention_is_added_and_removed(monkeypatch):
     assert deployment._list_failures() == []
     assert deployment.rebuilt_views == [
         {name: ["its deployed plan needs the events that the retention lets expire"] for name in ("shops", "largest")},
+        {},
         {},
         {name: ["--rebuild names it"] for name in ("shops", "largest")},
     ]

@@ -13,6 +13,7 @@ from fluvial.stream_apps.views.plan.clock_checks import check_clock_is_planned
 from fluvial.stream_apps.views.plan.compact.first_matches import limit_filtering_join
 from fluvial.stream_apps.views.plan.compact.first_rows import keep_first_events
 from fluvial.stream_apps.views.plan.compact.need import have_same_stores, scans_compact_plan, stores_avoidable_events
+from fluvial.stream_apps.views.plan.compact.unused_items import drop_unused_items
 from fluvial.stream_apps.views.plan.declared_layout import LayoutChooser, resolve_order
 from fluvial.stream_apps.views.plan.expiry.kept_events import keep_events, passes_on_single_events
 from fluvial.stream_apps.views.plan.faults import Fault
@@ -295,6 +296,7 @@ def _replan(planner: QueryPlanner, view: PlannedView, scanned: Mapping[str, Plan
     former_columns = (*view.outputs, *view.alert_columns, *view.place_columns)
     sources = dict(zip(former_columns, (*result.columns, *alert_columns, *place_columns), strict=True))
     if builder.is_compacting:
+        last = drop_unused_items(last, set(sources.values()))
         last = rewrite_nodes(last, partial(limit_filtering_join, builder))
         last = rewrite_nodes(last, partial(keep_first_events, builder))
     last = plan_version_3(plan_version_2(builder, as_tree(last), set(sources.values()), view.tables))

@@ -12,6 +12,7 @@ wide_sums       divides numbers of more than 18 digits, so that no sum can overf
 first_rows      keeps only the events that can be in a top N
 first_matches   does so for the matches of another row
 correlated      applies all this to the subqueries that are run for each outer row
+unused_items    lets such a subquery read only the columns that the view needs
 stored_times    lets the output of window functions expire with its bucket
 need            finds the regular plans that could be more compact
 choice          decides which plan a view runs

@@ -267,8 +267,8 @@ class _AggregateRewriter:
         clause = print_filter(self._of_summaries, f"{count} > 0", f"{mean} IS NOT NULL")
         size = f"sum({count}){clause}"
         centre = f"least(greatest(sum({count} * {mean}){clause} / {size}, min({mean}){clause}), max({mean}){clause})"
-        parts = f"list([{count}, {mean}]){clause}"
-        between = f"list_sum(list_transform({parts}, lambda __part: __part[1] * (__part[2] - {centre}) ** 2))"
+        summaries = f"list([{count}, {mean}]){clause}"
+        between = f"list_sum(list_transform({summaries}, lambda __part: __part[1] * (__part[2] - {centre}) ** 2))"
         divisor = f"nullif({size} - 1, 0)" if self._function in SAMPLE_VARIANCES else size
         result = f"(sum({count} * {variance}){clause} + {between}) / {divisor}"
         return f"sqrt({result})" if self._function.startswith("stddev") else result

@@ -96,6 +96,14 @@ def test_view_keeps_its_regular_plan_if_that_suits_the_retention(join, continued
     assert [version.version for version in regular.versions if version.digest in view.digests] == continued_versions
 
 
+@pytest.mark.parametrize("outputs", ["l.kg", "h.town"])
+def test_star_in_a_lateral_subquery_reads_only_the_columns_that_the_view_uses(outputs):
+    latest = "SELECT {} FROM sales s WHERE s.shop = h.shop ORDER BY sold DESC LIMIT 1"
+    views = [plan(f"SELECT {outputs} FROM shops h, LATERAL ({latest.format(items)}) l") for items in ("*", "sold, kg")]
+    assert "wei" not in views[0].fields_of("sales")
+    assert views[0].digest == views[1].digest
+
+
 @pytest.mark.parametrize(
     "aggregate",
     [
