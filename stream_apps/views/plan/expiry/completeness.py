@@ -80,6 +80,14 @@ class Completeness:
         }
         return name_old_rows(self._view, bounds)
 
+    def lacks_open_rows(self) -> bool:
+        """Return whether punctual events still change incomplete rows, as in windows that are longer than the retention."""
+        if (incomplete := self.find_incomplete_rows()) is None:
+            return not self.is_whole
+        view = self._view
+        punctual = Frontiers(view, dict.fromkeys(self._horizons, self._clock_ms), self._clock_ms).bounds[view.nodes[-1]]
+        return punctual.get(view.output_by_name[incomplete.column], UNLIMITED) < 1000 * incomplete.before_ms
+
     def _follow_frozen(self, part: PlannedView, node: Recompute, time: int | None) -> Bounds | None:
         if time is None:
             return None

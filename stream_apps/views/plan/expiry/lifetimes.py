@@ -14,6 +14,8 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 
 # The last millisecond of 2023, a Sunday. The current day, week, month and year reach furthest back then.
 SAMPLE_CLOCK_MS = 1_704_067_199_999
+# A local year ends earlier or later than that. These are the offsets of UTC, and of the zones furthest east and west.
+_SAMPLE_UTC_OFFSETS_MS = (0, 14 * 3_600_000, -12 * 3_600_000)
 
 
 class Lifetimes:
@@ -78,17 +80,21 @@ class Lifetimes:
 
     def needs_all_totals(self) -> bool:
         """Return whether a rebuild needs the totals of frozen buckets too, because rows that still change include them."""
+        return any(self._needs_all_totals_at(SAMPLE_CLOCK_MS - offset_ms) for offset_ms in _SAMPLE_UTC_OFFSETS_MS)
+
+    def _needs_all_totals_at(self, clock_ms: int) -> bool:
         view = self._view
-        last = view.nodes[-1]
+        horizons = {table.name: clock_ms - table.retention_ms for table in self._tables}
+        frontiers = Frontiers(view, horizons, clock_ms)
         steps = [step for part in view.parts for step in list_first_steps(part) if step.node in self.derived]
-        cutoffs = {step.digest: self.frontiers.cutoffs.get(step.node, NodeCutoffs(())).output for step in steps}
-        frozen = {digest: cutoff.time if cutoff else None for digest, cutoff in cutoffs.items()}
-        completeness = Completeness(view, self._horizons, frozen, SAMPLE_CLOCK_MS)
-        if completeness.is_whole or not any(
-            cutoffs[one.digest] and one.node.kind in SUMMARIZING_KINDS for one in steps
-        ):
+        cutoffs = {step.digest: frontiers.cutoffs.get(step.node, NodeCutoffs(())).output for step in steps}
+        if not any(cutoffs[step.digest] and step.node.kind in SUMMARIZING_KINDS for step in steps):
             return False
-        return not self.frontiers.bounds[last] or completeness.find_incomplete_rows() is None
+        frozen = {digest: cutoff.time if cutoff else None for digest, cutoff in cutoffs.items()}
+        completeness = Completeness(view, horizons, frozen, clock_ms)
+        if completeness.is_whole:
+            return False
+        return not frontiers.bounds[view.nodes[-1]] or completeness.lacks_open_rows()
 
 
 def list_lasting_totals(views: Iterable[PlannedView]) -> set[str]:
