@@ -12,7 +12,7 @@ from fluvial.operations.erase.remaining import UNTIL_APPLIED, UNTIL_DECLARED, UN
 from fluvial.operations.erase.topics import Subject
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.opening import lease_files, remove_unused_files
+from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing, remove_unused_files
 from fluvial.stream_apps.checkpoints.reading import StoredCheckpoints, read_all_checkpoints
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.shared_state import SHARES, SOURCE_HISTORY
@@ -195,6 +195,9 @@ def remove_former_files(
             return [Remaining("former checkpoints and their files", "workers run, and this command is repeated")]
         time.sleep(POLL_SECONDS)
     tables = [step for step in steps if isinstance(step, TableStep)]
+    for table in (step.table for step in tables if step.table.division.is_routed):
+        # A worker may have written the last list of a former task after the resize had deleted the others.
+        open_checkpoints_for_writing(settings).drop_listed_table(table.name, first_partition=table.division.tasks)
     list_offsets = {
         (step.table.name, partition): offset + 1
         for step in tables
