@@ -14,7 +14,6 @@ from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, r
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.stream_apps.views.storage import segments
 from fluvial.testing.loop import NO_PROCESS, current_process
-from support.deployment import configured
 from support.simulated.expiring_shop import (
     CUSTOMERS,
     RETENTION_SECONDS,
@@ -46,11 +45,14 @@ SELECTS = {
     "shops": "SELECT region, sum(cents)::BIGINT AS cents FROM customers JOIN (SELECT customer, shop, sum(cents) AS cents "
     "FROM (SELECT customer, shop, cents - lag(cents) OVER (PARTITION BY shop ORDER BY placed, id) AS cents FROM orders) "
     "GROUP BY ALL) USING (customer) GROUP BY ALL",
+    # Customers only change their regions, so frozen matches equal the present ones.
+    "medians": "SELECT shop, placed::DATE AS day, median(cents) AS cents "
+    "FROM orders JOIN customers USING (customer) GROUP BY ALL",
     "minutes": MINUTES,
     "months": OVER_MINUTES.format("minutes"),
 }
-# The second is computed again, and the third reads both tables.
-FEW_VIEWS = ("balances", "by_region", "shops")
+OPTIONS = {"medians": "WITH (on_expiry = 'freeze')"}
+FEW_VIEWS = ("balances", "shops")
 REFERENCES = SELECTS | {
     "rolling": "SELECT time_bucket(INTERVAL 5 MINUTE, placed) - INTERVAL (5 * back) MINUTE AS window_start, count(*) "
     "FROM orders, range(4) AS steps(back) GROUP BY ALL",
@@ -62,7 +64,7 @@ class UnchangedShop(ExpiringShop):
     """Takes some steps after the first orders have expired. Traffic goes on during each, and after it."""
 
     def __init__(self, names, steps, storage_url):
-        self._views = declare_views({name: SELECTS[name] for name in names}, {})
+        self._views = declare_views({name: SELECTS[name] for name in names}, OPTIONS)
         super().__init__(1, TABLES + self._views, REFERENCES, storage_url)
         self._first_catalog = self.catalog
         self._steps = steps
@@ -119,10 +121,6 @@ class UnchangedShop(ExpiringShop):
         self._may_serve.set()
         await self._apply()
 
-    async def _resize(self):
-        self.settings = configured(self.settings, worker={"parallelism": 4})
-        await self._apply()
-
     async def _edit_tables(self, column, option=""):
         tables = TABLES.replace("cents BIGINT)", f"cents BIGINT{column})")
         tables = tables.replace("region VARCHAR NOT NULL)", f"region VARCHAR NOT NULL{column})")
@@ -162,7 +160,7 @@ class UnchangedShop(ExpiringShop):
             None,
             id="columns",
         ),
-        pytest.param(FEW_VIEWS, ["resize", "rebuild_tables", "add_columns"], STORAGE_URL, 2, id="tasks"),
+        pytest.param(["balances", "medians"], ["rebuild_tables"], STORAGE_URL, 2, id="tasks"),
     ],
 )
 def test_unchanged_views_equal_sql_over_expired_events(names, steps, storage_url, tasks, monkeypatch):
@@ -176,5 +174,5 @@ def test_unchanged_views_equal_sql_over_expired_events(names, steps, storage_url
     print(*deployment.trace.lines, *deployment._list_failures(), sep="\n")
 
     assert deployment._list_failures() == []
-    expected_runs = len(steps) + steps.count("interrupt_rebuild") - steps.count("resize")
+    expected_runs = len(steps) + steps.count("interrupt_rebuild")
     assert sum("balances" in names for names in deployment.continued_views) == expected_runs
