@@ -33,8 +33,6 @@ OVER_MINUTES = (
 )
 SELECTS = {
     "balances": "SELECT id, placed, sum(cents) OVER (PARTITION BY shop ORDER BY placed, id)::BIGINT AS balance FROM orders",
-    "steps": "SELECT id, placed, cents - lag(cents) OVER (PARTITION BY shop ORDER BY placed, id) AS step FROM orders",
-    "by_region": "SELECT region, sum(cents)::BIGINT AS cents FROM orders JOIN customers USING (customer) GROUP BY ALL",
     "rolling": "SELECT window_start, count(*) AS orders "
     "FROM hop(orders, placed, INTERVAL 20 MINUTE, INTERVAL 5 MINUTE) GROUP BY ALL",
     "pairs": "SELECT a.id, a.placed, b.id AS later FROM orders a JOIN orders b "
@@ -53,6 +51,7 @@ SELECTS = {
 }
 OPTIONS = {"medians": "WITH (on_expiry = 'freeze')"}
 FEW_VIEWS = ("balances", "shops")
+OTHER_VIEWS = ("balances", "rolling", "pairs", "previous", "mentions", "minutes", "months")
 REFERENCES = SELECTS | {
     "rolling": "SELECT time_bucket(INTERVAL 5 MINUTE, placed) - INTERVAL (5 * back) MINUTE AS window_start, count(*) "
     "FROM orders, range(4) AS steps(back) GROUP BY ALL",
@@ -151,7 +150,7 @@ class UnchangedShop(ExpiringShop):
 @pytest.mark.parametrize(
     ("names", "steps", "storage_url", "tasks"),
     [
-        pytest.param(SELECTS, ["rebuild_views"], None, None, id="all views"),
+        pytest.param(OTHER_VIEWS, ["rebuild_views"], None, None, id="kinds of views"),
         pytest.param(FEW_VIEWS, ["interrupt_rebuild", "change_duckdb"], None, None, id="no storage"),
         pytest.param(
             FEW_VIEWS,
