@@ -205,6 +205,7 @@ class ViewPlanner:
         table = self._change_of_frozen_rows
         has_lost_rows = self._lost_table is not None and not self._lost_table.refill.is_exact
         has_lost_rows |= any(loss.kind == "frozen" for loss in last.losses)
+        has_lost_rows |= self._has_stopped()  # its readers may have gone on
         is_replaced = self._has_restored_rows or self._is_half_restored or self._may_have_unwritten_frozen_rows()
         described = self._deployed.description(self.view.name)
         scanned_names = [part.removeprefix(SELECT_OF) for part in described if part.startswith(SELECT_OF)]

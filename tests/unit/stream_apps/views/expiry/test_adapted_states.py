@@ -26,6 +26,7 @@ WITH (key = 'meter', time = 't');
 START = datetime(2026, 1, 1, tzinfo=UTC)
 HOURLY = "SELECT meter, date_trunc('hour', t) AS hour, {} FROM readings GROUP BY ALL"
 TOTAL = "SELECT meter, {} FROM readings GROUP BY ALL"
+STEPS = "SELECT meter, t, {} OVER (PARTITION BY meter ORDER BY t) FROM readings"
 LATEST = "SELECT meter, {} FROM readings QUALIFY row_number() OVER (PARTITION BY meter ORDER BY t DESC) = 1"
 
 
@@ -77,6 +78,7 @@ def list_results(state):
         (HOURLY.format("median(power)"), HOURLY.format("sum(power)"), ""),
         (TOTAL.format("count(*), count(DISTINCT wh)"), TOTAL.format("count(*)"), ""),
         (LATEST.format("power, wh"), LATEST.format("wh"), ""),
+        (STEPS.format("lag(power)"), STEPS.format("power - lag(power)"), ""),
         (
             TOTAL.format("median(power), max(wh)"),
             "SELECT wh, mode(meter) FROM readings GROUP BY ALL",
