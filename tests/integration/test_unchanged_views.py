@@ -7,6 +7,7 @@ from pathlib import Path
 import duckdb
 import pytest
 
+from fluvial.stream_apps.views.deployment.deployed_plans import record_digests
 from support.deployment import configured
 from support.horizons import set_horizon
 from support.view_deployments import deployed_views
@@ -42,6 +43,8 @@ def test_results_survive_rebuilds_columns_duckdb_and_resizes(cluster_settings, t
             views.commands.environment = {**views.commands.environment, "FLUVIAL_WORKER__PARALLELISM": str(tasks)}
             assert "resize" in run("apply").out
 
+        # As after an upgrade from 0.4.
+        record_digests(views.settings, [view.in_version(5) for view in views.catalog.select_views("balances")])
         views.publish("accounts", [{"account": "a", "owner": "old"}, {"account": "b", "owner": "old"}])
         pay(20, 100)
         pay(2, 1)
@@ -55,7 +58,9 @@ def test_results_survive_rebuilds_columns_duckdb_and_resizes(cluster_settings, t
         pay(3, 20)
         monkeypatch.setattr(duckdb, "__version__", "2.0.99")
         (tmp_path / "views.sql").write_text(SQL.replace("amount INT", "amount INT, currency VARCHAR DEFAULT 'EUR'"))
-        assert "continue its state" in run("apply").out
+        applied = run("apply").out
+        assert "continue its state" in applied
+        assert "keep its earlier plan" in applied
         assert views.differences() == {}
 
         resize(3)
