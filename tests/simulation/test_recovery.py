@@ -18,7 +18,8 @@ from fluvial.stream_apps.views.routing.positions import set_router_start
 from support.deletions import select_events
 from support.deployment import configured
 from support.expiring import START_MS
-from support.simulated.recovery import BACKUP, RECENT_DAYS, SYSTEMS, Recovery
+from support.simulated.command_line import SYSTEMS
+from support.simulated.recovery import BACKUP, RECENT_DAYS, Recovery
 
 pytestmark = pytest.mark.extended
 

@@ -7,41 +7,31 @@ services too early. Afterwards, each view must equal DuckDB over the acknowledge
 import asyncio
 import random
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 from unittest import mock
 
 import pyarrow as pa
 import pytest
-import typer
 
 from fluvial.cli import change, erase, storage
-from fluvial.cli.console import progress
-from fluvial.cli.settings import settings_for
 from fluvial.declare.durations import DAY_MS
-from fluvial.diagnostics.progress import no_report
 from fluvial.errors import FluvialError
 from fluvial.operations.erase.deletion import EventDeletion
-from fluvial.operations.files import backup
 from fluvial.operations.files.restore import open_own_storage
 from fluvial.operations.rebuild.protection import protect_deletion
 from fluvial.operations.snapshots.schema_ids import record_schemas
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.checkpoints.table_lists import read_list
-from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
-from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
-from fluvial.stream_apps.views.saved import task
-from fluvial.stream_apps.views.saved.folder import ViewFolder
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.loop import NO_PROCESS, current_process
 from fluvial.testing.view_checks import decode_rows
 from support.deletions import select_events
 from support.deployment import configured
 from support.expiring import START_MS
-from support.simulated.sql_deployments import SqlDeployment, ViolationError
+from support.simulated.command_line import CommandLineDeployment
 from support.simulated.stored_tables import _draw_plan
 from support.simulated.view_operations import declare
 from support.sql import query
@@ -64,7 +54,6 @@ MISTAKES = {
     "dropped column": SQL.replace("median(cents) AS middle, ", ""),
     "dropped view": SQL.replace(VIEWS["daily"], ""),
 }
-SYSTEMS = ("kafka", "registry", "cassandra", "storage")
 BACKUP = "/backup"
 CUSTOMERS = ("anna", "boris", "chloe")
 ERASED_CUSTOMER = "dario"
@@ -73,7 +62,7 @@ RECENT_DAYS = (0, 1, 2, 3)
 UNSTORED_LOSS = "any lost records that it had not stored yet"
 
 
-class Recovery(SqlDeployment):
+class Recovery(CommandLineDeployment):
     """Takes steps, each of which is the name of a method and its arguments. Random faults last for ``fault_seconds``."""
 
     def __init__(self, seed: int, steps: Sequence[tuple[str, ...]], fault_seconds: float = 30) -> None:
@@ -82,20 +71,7 @@ class Recovery(SqlDeployment):
         self._choices = random.Random(seed)
         self._orders: list[dict[str, Any]] = []
         self._traffic = asyncio.Lock()
-        self._output: list[str] = []
-        self._has_lost_system = False
-        self._may_start = asyncio.Event()
-        self._may_start.set()
         self.killed_restores = 0
-
-    def run(self) -> None:
-        with pytest.MonkeyPatch.context() as self._patch:
-            self._patch.setattr(task, "SAVE_SECONDS", 30.0)
-            self._patch.setattr(typer, "echo", self._print)
-            self._patch.setattr(typer, "secho", self._print)
-            # Real threads would draw the delays of the store in any order.
-            self._patch.setattr(backup, "ThreadPoolExecutor", lambda *_: nullcontext(mock.Mock(map=map)))
-            super().run()
 
     async def operate(self) -> None:
         await self._send_orders(20, OLD_DAYS + RECENT_DAYS)
@@ -248,22 +224,6 @@ class Recovery(SqlDeployment):
         await self._run(partial(erase.erase, key=f"customer={ERASED_CUSTOMER}", yes=True))
         self._orders = [order for order in self._orders if order["customer"] != ERASED_CUSTOMER]
 
-    def _empty(self, systems: Collection[str]) -> None:
-        if "kafka" in systems:
-            for topic in list(self.brokers.topic_ids):
-                self.brokers.delete(topic)
-                self.kafka.create(topic, len(self.kafka.topics[topic]))  # simulated sinks would read the old logs
-        if "registry" in systems:
-            self.registry.clear()
-        if "cassandra" in systems:
-            for table in list(self.cassandra.tables):
-                self.cassandra.execute(f"DROP TABLE {table}")
-        if "storage" in systems:
-            self._delete_files(self.settings.worker.group)
-
-    def _delete_files(self, folder: str) -> None:
-        self.store.files = {path: file for path, file in self.store.files.items() if not path.startswith(folder)}
-
     # --- the operator
 
     async def _restore(self, source: str | None = None, snapshot: str | None = None) -> str:
@@ -279,58 +239,6 @@ class Recovery(SqlDeployment):
         self.killed_restores += len(attempts) > 1
         self._delete_files(BACKUP.lstrip("/"))  # the next one may be of another deployment
         return output
-
-    async def _run(self, command: Callable[[], Any]) -> str:
-        """Return the output of all attempts."""
-
-        def run() -> None:
-            try:
-                command()
-            except typer.Exit:
-                raise FluvialError("the command is unfinished") from None
-
-        self._output = []
-        await self.run_command("command", run)
-        if failures := self._list_failures():
-            raise ViolationError(failures[0])
-        return "\n".join(self._output)
-
-    def _print(self, line: str = "", **_: Any) -> None:
-        self._output.append(line)
-        self.trace.note(f"> {line}")
-
-    async def _stop_services(self) -> None:
-        await self._wait_until_none(lambda: [] if self.faults_ended else ["faults may start services"])
-        self._has_lost_system = True
-        self._may_start.clear()
-        for service in self.services:
-            if service.kind != "gateway" and service.process is not None:
-                service.process.kill()
-        await self._wait_until_none(lambda: [name for name, group in self._groups.items() if group.members])
-
-    async def _start_services(self) -> None:
-        """Return when a worker has refused to start, or runs."""
-        process_count = len(self.processes)
-        worker_count = len(self._workers)
-        self._may_start.set()
-        await self._wait_until_none(
-            lambda: [] if self.processes[process_count:] or self._workers[worker_count:] else ["no worker has started"]
-        )
-
-    async def _serve(self, service: Any, build_apps: Any) -> None:
-        await self._may_start.wait()
-        await super()._serve(service, build_apps)
-
-    def is_justified(self, error: FluvialError) -> bool:
-        return self._has_lost_system or super().is_justified(error)
-
-    def _list_replacements(self) -> dict[Any, Any]:
-        return super()._list_replacements() | {
-            list_unmarked_groups: lambda *_: [],  # there is one worker group
-            settings_for: lambda *_: self.settings,
-            load_catalog: lambda *_: self.catalog,
-            progress: lambda: nullcontext(no_report),
-        }
 
     # --- traffic and checks
 
@@ -358,9 +266,6 @@ class Recovery(SqlDeployment):
         await asyncio.gather(*(self._send([message]) for message in messages))
         self._orders += orders
 
-    async def read_tables(self) -> None:
-        """Do nothing: rows go back to older versions here."""
-
     async def _require_equal_views(self) -> None:
         async with self._traffic:
             await self._wait_until_none(self._find_differences)
@@ -384,7 +289,4 @@ class Recovery(SqlDeployment):
         count = sum(order["placed"] >= START_MS - max(RECENT_DAYS) * DAY_MS for order in self._orders)
         if sum(component["rows"] for component in self._read_lists()) != count:
             yield "the lists are behind"
-        for view in self.catalog.views:
-            saved = ViewFolder(open_own_storage(self.settings), view.name).saved
-            if saved is None or saved.next_offsets != tuple(log.end for log in self.kafka.topics[view.result_topic]):
-                yield f"{view.name} is not saved"
+        yield from self._find_unsaved()
