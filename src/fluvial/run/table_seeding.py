@@ -194,9 +194,9 @@ class _PlanSeeding:
         continues_views = running is not None and topic in running.topics
         if not continues_views and not any(scanned.list_views(views[name], inputs[name], SHUFFLE) for name in views):
             return {}
-        logs = read_logs(self.settings, sorted({name for view in views.values() for name in view.topics.values()}))
-        partition_counts = {name: len(one.end_offsets) for name, one in logs.items()}
         plan = self.catalog.plans()[topic]
+        logs = read_logs(self.settings, sorted({topic, *plan.upstream_topics}))
+        partition_counts = {name: len(one.end_offsets) for name, one in logs.items()}
         factory = StageFactory(
             self.settings.worker,
             {topic: replace(plan, steps=tuple(step for step in plan.steps if step.name in views))},
