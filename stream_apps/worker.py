@@ -174,6 +174,9 @@ class Worker:
         async with self._changing_stages:
             await self.assignment.wait_for_restores()
             self.context.switch_revision(factory, guard)
+            if guard is not None:  # checkpoints of a new topic must name its log too
+                new_ids = {topic: id_ for topic, id_ in guard.topic_ids.items() if topic not in former_plans}
+                self.app.topic_ids = {**self.app.topic_ids, **new_ids}
             self.path.replace_writers(writers)
             await self._reload_stages()
         has_idle_partitions = self.assignment.unused or self.assignment.list_outdated() or self._sealed.is_waiting

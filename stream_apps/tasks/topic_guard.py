@@ -36,6 +36,11 @@ class TopicGuard:
         self._complete_at = clock()
         self._paused_until = 0.0
 
+    @property
+    def topic_ids(self) -> dict[str, str]:
+        """The ids that it expects, by topic."""
+        return {topic: shape.id for topic, shape in self._shapes.items()}
+
     def covers(self, batch: FetchedBatch) -> bool:
         """Return whether the topics were unchanged after a batch had been published. One check covers a whole backlog."""
         return batch.next_offset <= self._confirmed_ends.get((batch.topic, batch.partition), 0)

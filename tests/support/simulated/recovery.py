@@ -158,8 +158,6 @@ class Recovery(CommandLineDeployment):
             if tasks:
                 self.settings = configured(self.settings, worker={"parallelism": int(tasks)})
                 await self._run(partial(change.apply, yes=True))
-                await self._stop_services()  # simulated workers only learn the ids of topics when they start
-                await self._start_services()
             await self._erase()
             await self._send_orders(3)
             await self._wait_until_none(self._find_unstored)

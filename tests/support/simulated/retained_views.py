@@ -211,6 +211,7 @@ class RetainedViews(CommandLineDeployment):
             self._views.append(add_offered_option(self._views, reader))
             self.trace.note(str(self._views[-1]))
         await self._apply(change.apply)
+        assert not any("does not have the records that follow its checkpoint" in line for line in self._output)
 
     async def _apply(self, command) -> None:
         messages = self._encode_records(self._source.draw(self._now, MAX_DELAY, FURTHER_RECORDS))
