@@ -37,7 +37,7 @@ def list_part_obstacles(part: Part) -> Iterator[str]:
         # While the first horizon is on its way, only some partitions have frozen states.
         has_all_horizons = all(host.expiry.horizons for host in part.list_hosts(number))
         if is_partial(node) and has_all_horizons and not can_take_removals(node) and must_subtract(part, number):
-            yield f"view {view.name} has no frozen state of its expired events; {_suggest_rebuild(view.name)}"
+            yield f"view {view.name} has no separate totals of its expired events; {_suggest_rebuild(view.name)}"
 
 
 def _suggest_rebuild(name: str) -> str:

@@ -68,7 +68,7 @@ def plan_continuation(
                 f"{iso_from_ms(snapshot.summary.taken_ms)}, and are behind its horizon by now"
             )
     if gaps and not would_lose_results(view, expired):
-        return "its frozen states are newer than the snapshot"
+        return "its totals of expired events are newer than the snapshot"
     if not view.matches(source.digests[name]) and not would_lose_results(view, expired):
         return "the snapshot is of another version of DuckDB"
     return Continuation(view, snapshot.summary.id, snapshot.deployment.rebuilds.get(name, Rebuild("", 0)), gaps)
