@@ -4,7 +4,7 @@ With ``t >= 10:20``, ``date_trunc('hour', t)`` is at least 10:00, and no earlier
 expression itself, so months and time zones need no rules. Local times step back in autumn, so a day around the bound is sampled.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
 
 from fluvial.stream_apps.views.plan.builder import columns_of
@@ -33,8 +33,11 @@ _ORDERED_ARGUMENTS = {
 }
 _MINUTE_US = 60_000_000
 _SAMPLED_MINUTES = 25 * 60
-# How long before the name of a bucket it can begin: not at all, by a time zone, or by a month if it is named after its end.
-_BUCKET_MARGINS_US = (0, _SAMPLED_MINUTES * _MINUTE_US, 33 * 24 * 60 * _MINUTE_US)
+# Time zones differ by multiples of it.
+_QUARTER_US = 15 * _MINUTE_US
+# A bucket begins up to a month before its name, if it is named after its end, and up to a day after it, by a time zone.
+_QUARTERS_BEFORE_NAME = 33 * 24 * 4
+_QUARTERS_AFTER_NAME = _SAMPLED_MINUTES // 15
 # Distances that grow by half skip no bucket. So many reach from a microsecond to over a century.
 _GROWING_DISTANCES = 90
 
@@ -56,6 +59,21 @@ def find_next_value(expression: str, column: str, sql_type: str, bound: int) -> 
     later = _sample(expression, column, sql_type, later_time, _GROWING_DISTANCES)
     following: int | None = fetch_value(f"min(value) FROM {later} WHERE value > (FROM {earlier} SELECT max(value))")
     return following
+
+
+@lru_cache(4096)
+def _find_bucket_start(expression: str, column: str, sql_type: str, bound: int) -> int | None:
+    """Return a time before which all values are less than a bound. For the usual buckets, it is the latest such time."""
+    first_time = bound - _QUARTERS_BEFORE_NAME * _QUARTER_US
+    count = _QUARTERS_BEFORE_NAME + _QUARTERS_AFTER_NAME
+    samples = _sample(expression, column, sql_type, f"{first_time} + sample * {_QUARTER_US}", count)
+    earlier_count: int = fetch_value(f"count(*) FROM {samples} WHERE value < {bound}")
+    reaching_time = first_time + earlier_count * _QUARTER_US
+    for time in (reaching_time, reaching_time - _QUARTER_US, first_time):
+        following = find_next_value(expression, column, sql_type, time)
+        if following is not None and following <= bound:
+            return time
+    return None
 
 
 def _sample(expression: str, column: str, sql_type: str, time: str, count: int) -> str:
@@ -97,14 +115,25 @@ def find_source_bounds(rows: Node, buckets: Bounds, types: Mapping[str, str]) ->
     """
     sources: dict[str, int] = {}
     for bucket, bound in buckets.items():
-        expression = _find_definition(rows, bucket)
-        for column in columns_in(expression).intersection(rows.columns):
-            for time in (bound - margin for margin in _BUCKET_MARGINS_US if is_time(types[column])):
-                following = move_bound(expression, {column: time}, types, find_next_value)
-                if following is not None and following <= bound:
-                    sources[column] = max(time, sources.get(column, time))
-                    break
+        for column, time in _list_bucket_starts(rows, bucket, bound, types):
+            sources[column] = max(time, sources.get(column, time))
     return sources
+
+
+def find_exact_source_bounds(rows: Node, bucket: str, bound: int, types: Mapping[str, str]) -> Bounds:
+    """Return those of `find_source_bounds` that select the same rows as the bound of one bucket."""
+    expression = _find_definition(rows, bucket)
+    starts = _list_bucket_starts(rows, bucket, bound, types)
+    return {one: time for one, time in starts if find_least_value(expression, one, types[one], time) == bound}
+
+
+def _list_bucket_starts(rows: Node, bucket: str, bound: int, types: Mapping[str, str]) -> Iterator[tuple[str, int]]:
+    expression = _find_definition(rows, bucket)
+    for column in columns_in(expression).intersection(rows.columns):
+        if is_time(types[column]):
+            time = move_bound(expression, {column: bound}, types, _find_bucket_start)
+            if time is not None:
+                yield column, time
 
 
 def _find_definition(node: Node, column: str) -> str:

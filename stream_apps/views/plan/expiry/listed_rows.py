@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
-from fluvial.stream_apps.views.plan.expiry.bounds import Bounds, find_next_value, map_bounds
+from fluvial.stream_apps.views.plan.expiry.bounds import Bounds, find_exact_source_bounds, find_next_value, map_bounds
 from fluvial.stream_apps.views.plan.expiry.completeness import name_old_rows
 from fluvial.stream_apps.views.plan.expiry.cutoffs import NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
@@ -60,4 +60,8 @@ def _find_stored(view: PlannedView, node: Recompute, frontiers: Frontiers) -> Bo
         return frontier
     outputs = (output for link in list_links(node, view.types) for output in list_output_times(node, link))
     exact_columns = [column for column, earlier, later in outputs if earlier == later == Reach()]
-    return {column: max(times) for column in exact_columns if frontier.get(column) == max(times)}
+    listed = {column: max(times) for column in exact_columns if frontier.get(column) == max(times)}
+    # A window function within a bucket passes on single times, and a query rarely selects that bucket too.
+    for bucket in list(listed) if node.kind in ("window", "ranking") else ():
+        listed = {**find_exact_source_bounds(node.inputs[0], bucket, max(times), view.types), **listed}
+    return listed
