@@ -3,7 +3,6 @@
 import codecs
 import importlib
 import importlib.util
-import logging
 import sys
 import traceback
 from collections.abc import Callable, Sequence
@@ -28,8 +27,6 @@ from fluvial.stream_apps.views.declare.definitions import Location
 from fluvial.stream_apps.views.declare.functions import list_functions
 from fluvial.stream_apps.views.declare.problems import Problems
 
-log = logging.getLogger(__name__)
-
 _HINT = "`fluvial up FILE` or worker.declarations lists SQL files, and Python files or modules with functions or a DECLARATION"
 
 
@@ -43,14 +40,6 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.
         PipelineError, SchemaError: a declaration is invalid.
     """
-    catalog = load_catalog_quietly(settings, given)
-    for notice in catalog.notices:
-        log.warning("%s", notice)
-    return catalog
-
-
-def load_catalog_quietly(settings: Settings, given: Sequence[Declaration] = ()) -> Catalog:
-    """Like `load_catalog`, for commands that read or write rows. Warnings about declarations would bury their output."""
     return _build_catalog(settings, given, DeployedSubjects(settings.registry).has_subject, _load_declaration)
 
 

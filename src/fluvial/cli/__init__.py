@@ -60,13 +60,23 @@ COMMAND_FILES = (
 )
 
 SECTIONS: Mapping[str, tuple[str, ...]] = {
-    "Start here": ("demo", "infer", "up", "import", "sql", "run", "api", "down"),
-    "Send events": ("gateway", "push", "feed", "simulate", "lookups"),
-    "Read results": ("query", "plot", "tables", "series", "alerts"),
-    "Deploy and change": ("explain", "init", "plan", "apply", "config", "keys", "compile"),
-    "Run services separately": ("worker", "sink", "ticker", "copier", "archive"),
-    "Check": ("status", "doctor", "ledger", "audit"),
-    "Correct": ("dead-letters", "replay", "compare", "promote", "erase", "storage"),
+    "Start here": ("demo", "infer", "up", "import", "sql", "run", "status", "down"),
+    "Change views": ("explain", "plan", "apply"),
+    "Send events": ("gateway", "push", "feed", "simulate"),
+    "Read results": ("api", "query", "plot", "tables", "series", "alerts"),
+    "Check and correct": ("doctor", "audit", "ledger", "dead-letters", "erase", "storage"),
+    "Deploy on your own servers": (
+        "init",
+        "config",
+        "keys",
+        "compile",
+        "worker",
+        "sink",
+        "ticker",
+        "copier",
+        "archive",
+    ),
+    "Only for Python pipelines, not for SQL views": ("lookups", "replay", "compare", "promote"),
 }
 
 NOTHING: "Servers" = ()

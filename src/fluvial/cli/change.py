@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fluvial.cli.console import confirm, print_error, progress
+from fluvial.cli.notices import warn_of_changed
 from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive, names
 from fluvial.cli.settings import settings_for
 
@@ -66,8 +67,8 @@ def plan(
 ) -> None:
     """Show what `fluvial apply` would change.
 
-    Compares the declarations with the workers' checkpoints and with the tables. For each pipeline that differs, it shows
-    why, what would happen, which windows can be computed again, and what would be lost. Nothing is changed.
+    Compares the declarations with the workers' checkpoints and with the tables. For each table, view or pipeline that
+    differs, it shows why, what would happen, what can be computed again, and what would be lost. Nothing is changed.
 
     Example: fluvial plan
 
@@ -79,7 +80,8 @@ def plan(
     options = PlanOptions(
         incomplete, names(",".join(rebuild or ())), drop_removed, keep_copies=keep_copies, forgets_gaps=True
     )
-    _, _, changes = _plan(archive, options)
+    settings, catalog, changes = _plan(archive, options)
+    warn_of_changed(settings, catalog, changes)
     if output == "json":
         shown = {
             "changes": [asdict(c) for c in changes.changes],
@@ -158,6 +160,7 @@ def apply_changes(
 
     settings, catalog, changes = _plan(archive, options, settle_division)
     _print_plan(changes)
+    warn_of_changed(settings, catalog, changes)
     if review is not None:
         review(changes)
     changes.require_applicable()

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fluvial.cli.notices import print_notices
 from fluvial.cli.options import TextOrJsonOption
 from fluvial.declare.durations import format_duration
 from fluvial.serving.output.text_tables import aligned_lines
@@ -71,6 +72,9 @@ def explain(
     else:
         sections = [*map(_topic_lines, graph), *map(format_view, described), *map(format_saved, saved)]
         typer.echo("\n\n".join(map("\n".join, sections)))
+    notices = catalog.select_notices([name.strip() for name in names.split(",")]) if pipelines else catalog.notices
+    shown = tuple(f"view {view['view']} {warning}" for view in described for warning in view["table_warnings"])
+    print_notices(notice for notice in notices if not notice.endswith(shown))
 
 
 def describe_graph(

@@ -10,7 +10,7 @@ from fluvial.serving.output.text_tables import aligned_lines
 from fluvial.settings import Settings, WorkerSettings
 from fluvial.stream_apps.views.plan.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
 from fluvial.stream_apps.views.plan.expiry.kept_events import list_kept_columns
-from fluvial.stream_apps.views.plan.nodes import Exchange
+from fluvial.stream_apps.views.plan.nodes import Exchange, Node
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import SHARD
 
@@ -18,6 +18,7 @@ from fluvial.stream_apps.views.results.layout import SHARD
 def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "fluvial") -> dict[str, Any]:
     """Return the plan of a view, its table and its costs, as plain values."""
     from fluvial.stream_apps.views.plan.expiry.lifetimes import Lifetimes  # loads DuckDB
+    from fluvial.stream_apps.views.plan.growth import estimate_growth
     from fluvial.stream_apps.views.plan.partition_sizes import describe_partition_risks
     from fluvial.stream_apps.views.results.read_statement import format_read_statement
 
@@ -25,8 +26,12 @@ def describe_view(view: PlannedView, settings: WorkerSettings, keyspace: str = "
     numbers = {node: number for number, node in enumerate(view.nodes, 1)}
     costs = {node: estimate_costs(view, node) for node in view.nodes}
     repartitions = sum(isinstance(node, Exchange) for node in view.nodes)
+    recent = estimate_growth(view).recent
     growth = [
-        f"step {numbers[node]}: {_describe_growth(cost)}" for node in costs for cost in costs[node] if cost.grows_with
+        f"step {numbers[node]}: {_describe_growth(node, cost, recent)}"
+        for node in costs
+        for cost in costs[node]
+        if cost.grows_with
     ]
     return {
         "view": view.name,
@@ -96,8 +101,9 @@ def analyze_views(views: Sequence[PlannedView], settings: Settings) -> list[dict
     return descriptions
 
 
-def _describe_growth(cost: Cost) -> str:
-    return cost.grows_with + (", however old" if cost.grows_with_history else "")
+def _describe_growth(node: Node, cost: Cost, recent: set[Node]) -> str:
+    has_time_limit = recent.issuperset(cost.read_inputs or node.inputs)
+    return cost.grows_with + (", however old" if cost.grows_with_history and not has_time_limit else "")
 
 
 def format_view(view: dict[str, Any]) -> list[str]:

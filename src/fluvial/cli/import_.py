@@ -177,13 +177,13 @@ def import_(
     from fluvial.run.importing import dry_run as try_out
     from fluvial.run.importing import import_files, import_plan
     from fluvial.settings import merge_settings
-    from fluvial.stream_apps.loading import load_catalog_quietly
+    from fluvial.stream_apps.loading import load_catalog
 
     if drop_flags and decimal == ",":
         raise typer.BadParameter("it would remove the decimals of --decimal ,", param_hint="--drop-flags")
     warn_without_effect({"--no-backfill": not backfill}, "because workers repair the windows of late events")
     settings = merge_settings()
-    catalog = load_catalog_quietly(settings)
+    catalog = load_catalog(settings)
     result_names = {result.name.lower() for result in catalog.select_results()}
     if show is not None and show.lower() not in result_names:
         raise typer.BadParameter(f"choose from: {', '.join(sorted(result_names))}", param_hint="--show")

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from fluvial.cli.notices import warn_of_created
 from fluvial.cli.options import TextOrJsonOption
 
 if TYPE_CHECKING:
@@ -102,6 +103,7 @@ def init(
         _print_text(report, quiet)
         if created:
             typer.echo(created)
+    warn_of_created(catalog, report)
     if catalog.views:
         from fluvial.stream_apps.views.rebuild.new_views import check_new_views  # slow to import
 

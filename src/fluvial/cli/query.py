@@ -146,10 +146,10 @@ def query(
         raise QueryError("--plot and the data would both go to stdout", hint="write the data to a file with --output")
     if wait:
         from fluvial.serving.freshness import wait_for_views
-        from fluvial.stream_apps.loading import load_catalog_quietly
+        from fluvial.stream_apps.loading import load_catalog
 
         seconds = settings.sql.timeout_seconds if timeout is None else timeout
-        wait_for_views(settings, load_catalog_quietly(settings), [table], seconds)
+        wait_for_views(settings, load_catalog(settings), [table], seconds)
     else:
         warn_without_effect({"--timeout": timeout}, "without --wait")
     found = _answer(settings, request, form, plot, output)
@@ -161,9 +161,9 @@ def report_expired_rows(settings: "Settings", query: "Query") -> None:
     """Print on stderr where rows are that the table no longer has."""
 
     from fluvial.serving.query import iso
-    from fluvial.stream_apps.loading import load_catalog_quietly
+    from fluvial.stream_apps.loading import load_catalog
 
-    for pipeline in load_catalog_quietly(settings).pipelines:
+    for pipeline in load_catalog(settings).pipelines:
         days = pipeline.table.retention_days
         if pipeline.table.name == query.table.name and days:
             kept_since = datetime.now(UTC) - timedelta(days=days)
@@ -513,7 +513,7 @@ def series(
     if rebuild:
         from fluvial.sinks.scans import table_lifetimes
         from fluvial.sinks.series_catalogue import rebuild_series
-        from fluvial.stream_apps.loading import load_catalog_quietly
+        from fluvial.stream_apps.loading import load_catalog
 
         warn_without_effect(
             {
@@ -527,7 +527,7 @@ def series(
         )
 
         rejected = 0
-        lifetimes = table_lifetimes(load_catalog_quietly(settings).pipelines, settings.sink)
+        lifetimes = table_lifetimes(load_catalog(settings).pipelines, settings.sink)
         for done in rebuild_series(settings.cassandra, table, lifetimes):
             rejected += done.rejected
             lacking = f"; Cassandra rejects {done.rejected:,} more" if done.rejected else ""

@@ -69,7 +69,9 @@ def replay(
     ] = None,
     http_port: HttpPortOption = None,
 ) -> None:
-    """Recompute a time range from the log, including late events.
+    """Recompute a time range of a pipeline, with its late events.
+
+    It does not apply to SQL views, which take late events by themselves. `fluvial apply --rebuild VIEW` recomputes one.
 
     Only rows that differ are written.
 
@@ -198,7 +200,7 @@ def compare(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
     drop: Drop = False,
 ) -> None:
-    """Compare a table with a side table.
+    """Compare a pipeline's table with a side table.
 
     The exit code is 0 if they are equal and 1 if they differ.
 

@@ -62,7 +62,7 @@ def sql(
     from fluvial.cli.sql_session import SqlSession
     from fluvial.serving.output.tabular import BINARY
     from fluvial.serving.sql import Options, StatementError, connect
-    from fluvial.stream_apps.loading import load_catalog_quietly
+    from fluvial.stream_apps.loading import load_catalog
 
     settings = settings_for({"sql.timeout_seconds": timeout})
     form = fmt or format_of(output)
@@ -80,7 +80,7 @@ def sql(
         warn=lambda text: typer.echo(f"Warning: {text}", err=True),
         wait_seconds=settings.sql.timeout_seconds if wait else None,
     )
-    catalog = load_catalog_quietly(settings)
+    catalog = load_catalog(settings)
     with connect(settings, catalog) as database, ExitStack() as connections:
         may_ask = not yes and sys.stdin.isatty()
         run = _build_runner(SqlSession(settings, catalog, database, options, form, output, may_ask), connections)

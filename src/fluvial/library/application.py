@@ -1,6 +1,7 @@
 """`Fluvial`: one deployment as an object."""
 
 import asyncio
+import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -42,6 +43,8 @@ Key = str | int | Sequence[str | int | None] | None
 # Cassandra does not order concurrent changes of its schema, not even those of different keyspaces.
 _provisioning = threading.Lock()
 
+log = logging.getLogger(__name__)
+
 
 class Fluvial:
     """One deployment inside an asyncio program: its declaration, its settings and its connections.
@@ -77,6 +80,8 @@ class Fluvial:
                 )
         self.settings = settings_from({"worker.shipped": False} if declarations else {}, settings or {})
         self.catalog = load_catalog(self.settings, declarations)
+        for notice in self.catalog.notices:
+            log.warning("%s", notice)
         self._events = EventPublisher(self.settings, self.catalog)
         self._session: Any = None
         self._database: Database | None = None

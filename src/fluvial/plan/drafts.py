@@ -1,6 +1,6 @@
 """The unfinished plan, which the passes of `fluvial.plan.planner` read and complete."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -35,6 +35,7 @@ class GraphDraft:
         order: the result topics, each after the one that its pipeline reads.
         schemas: the Avro schema of each topic.
         planned: the finished pipelines by result topic.
+        notices: each warning, with the names of the tables, views or pipelines that it is about.
     """
 
     declarations: Sequence[Declaration]
@@ -50,12 +51,17 @@ class GraphDraft:
     planned: dict[str, PlannedPipeline] = field(default_factory=dict)
     lookups: dict[str, Lookup] = field(default_factory=dict)
     alerts: dict[str, AlertRule] = field(default_factory=dict)
-    notices: list[str] = field(default_factory=list)
+    notices: dict[str, set[str]] = field(default_factory=dict)
     tables: dict[str, SqlTable] = field(default_factory=dict)
     functions: dict[str, Function[..., Any]] = field(default_factory=dict)
     views: dict[str, PlannedView] = field(default_factory=dict)
     saved_views: dict[str, SavedView] = field(default_factory=dict)
     macros: dict[str, Macro] = field(default_factory=dict)
+
+    def add_notices(self, names: Sequence[str], notices: Iterable[str]) -> None:
+        """Warn about some tables, views or pipelines."""
+        for notice in notices:
+            self.notices.setdefault(notice, set()).update(names)
 
     @property
     def pipelines(self) -> tuple[PlannedPipeline, ...]:

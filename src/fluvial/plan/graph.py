@@ -1,6 +1,6 @@
 """The catalog: all topics, schemas and pipelines of a deployment, as `fluvial.plan.planner` derives them."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -58,7 +58,7 @@ class Catalog:
         views: the planned materialized views.
         saved_views, macros: by their names in lower case.
         functions: the Python functions that SQL can call.
-        notices: what services should say when they start.
+        notices: all warnings about the declarations.
         division: the one whose topics its tables and views use.
 
     Raises:
@@ -101,6 +101,7 @@ class Catalog:
         self.macros: Mapping[str, Macro] = graph.macros
         self.functions = tuple(graph.functions.values())
         self.notices = tuple(graph.notices)
+        self._notice_subjects = graph.notices
         self.division = Division()
         self._schemas = graph.schemas
         self._newest: Catalog | None = None
@@ -178,6 +179,10 @@ class Catalog:
         requested = {name.strip() for name in names.split(",")} - {""}
         read_by_views = {name for view in self.select_views(names) for name in view.tables}
         return tuple(table for name, table in self.tables.items() if not requested or name in requested | read_by_views)
+
+    def select_notices(self, names: Collection[str]) -> list[str]:
+        """Return the warnings about some tables, views and pipelines."""
+        return [notice for notice, subjects in self._notice_subjects.items() if not subjects.isdisjoint(names)]
 
     def select_results(self, names: str = "") -> tuple[ResultTable, ...]:
         """Return all that has a table and a result topic: the pipelines of `select`, and then the views."""

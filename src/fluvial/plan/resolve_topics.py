@@ -67,7 +67,8 @@ def _resolve_topic(graph: GraphDraft, name: str, inline_schemas: Mapping[str, di
         fields = [field["name"] for field in schema["fields"]]
         choice = choose_record_key(name, key, deciding, fields, graph.is_deployed)
         key = choice.field
-        graph.notices += [choice.notice] if choice.notice else []
+        if choice.notice:
+            graph.add_notices([reader.name for reader in readers], [choice.notice])
     source = next((statement.source for statement, _ in statements if statement.source), None)
     if source is not None:
         _check_source(name, source, schema)

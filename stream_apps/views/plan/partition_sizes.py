@@ -3,10 +3,11 @@
 from collections.abc import Iterator
 
 from fluvial.declare.durations import HOUR_MS
+from fluvial.stream_apps.views.plan.growth import estimate_growth
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
 from fluvial.stream_apps.views.plan.nodes import Fold, Map, Recompute, columns_in, is_time
 from fluvial.stream_apps.views.plan.planned import PlannedView, is_coarse
-from fluvial.stream_apps.views.plan.rereads import classify_nodes
+from fluvial.stream_apps.views.plan.syntax import arguments_of, function_of, parse_query
 from fluvial.stream_apps.views.plan.top_rows import find_top, is_rank_of
 
 _AGGREGATES = ("aggregate", "merge", "merge panes", "total")
@@ -63,7 +64,7 @@ class _Partitions:
             return False
         if self._grows_slowly() or self._has_id_in_key():
             return False
-        growing, _ = classify_nodes(view)
+        growing = estimate_growth(view).growing
         has_row_per_event = layout.time is not None and self._outputs[layout.time] not in self._list_moving_columns()
         return view.nodes[-1] in growing or has_row_per_event or not layout.key
 
@@ -85,8 +86,19 @@ class _Partitions:
 
     def find_moving_column(self) -> str | None:
         """Return the first clustering column that ordinary events change."""
-        moving = self._list_moving_columns()
+        moving = self._list_moving_columns() - self._list_first_times()
         return next((name for name in self._layout.clustering if self._outputs.get(name) in moving), None)
+
+    def _list_first_times(self) -> set[str]:
+        """Return the columns like ``min(time)``, which only late events change."""
+        items = parse_query(self._view.declared.select).get("select_list", ())
+        event_times = {table.time for table in self._view.tables.values()} - {None}
+        return {
+            self._outputs[item["alias"]]
+            for item in items
+            if function_of(item) == "min" and item["alias"] in self._outputs and not self._view.has_clock
+            if arguments_of(item)[0].get("column_names", [""])[-1] in event_times
+        }
 
     def _list_moving_columns(self) -> set[str]:
         moving: set[str] = set()

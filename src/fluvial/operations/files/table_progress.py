@@ -21,7 +21,7 @@ from fluvial.stream_apps.checkpoints.reading import CheckpointFollower, read_all
 from fluvial.stream_apps.checkpoints.storage import FileStorage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import TABLE_PREFIX, ListedTable, read_list
-from fluvial.stream_apps.loading import load_catalog_quietly
+from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
@@ -187,7 +187,7 @@ class TableProgress:
 def _list_declared_topics(settings: Settings) -> dict[str, str]:
     """Return the topics by table. Only the declarations know a table of which nothing could be stored yet."""
     try:
-        tables = load_catalog_quietly(settings).select_tables(settings.worker.pipelines)
+        tables = load_catalog(settings).select_tables(settings.worker.pipelines)
     except FluvialError as error:  # a mistake in them must not prevent a backup
         log.warning("cannot check for tables that were never stored: %s", error.message)
         return {}

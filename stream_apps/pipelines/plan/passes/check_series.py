@@ -31,13 +31,14 @@ _DTYPES: dict[str, type] = {"text": np.str_, "number": np.float64}
 def check_series(graph: GraphDraft, draft: PipelineDraft) -> None:
     """Add notices about series that a pipeline may divide or mix."""
     pipeline = draft.pipeline
-    graph.notices += _describe_divisions(pipeline, graph.schemas[pipeline.source], draft.source)
+    graph.add_notices([pipeline.name], _describe_divisions(pipeline, graph.schemas[pipeline.source], draft.source))
     record_key = draft.source.key if isinstance(draft.source, Topic) else None
     if record_key is not None and record_key not in pipeline.key and (ordered := pipeline.named_aggregates.ordered()):
-        graph.notices.append(
+        notice = (
             f"pipeline {pipeline.name}: {ordered[0]} treats all events of a key as one series of readings, but the key "
             f"lacks {record_key}. If it covers several devices, compute {ordered[0]} for each, and combine them in a rollup"
         )
+        graph.add_notices([pipeline.name], [notice])
 
 
 def _describe_divisions(

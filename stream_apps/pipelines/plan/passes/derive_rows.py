@@ -27,7 +27,7 @@ def derive_rows(graph: GraphDraft, draft: PipelineDraft) -> None:
     row_schema = result_schema(pipeline, graph.schemas[pipeline.source])
     _check_table(pipeline, row_schema)
     graph.schemas[pipeline.result_topic] = row_schema
-    graph.notices += _describe_apparent_totals(pipeline)
+    graph.add_notices([pipeline.name], _describe_apparent_totals(pipeline))
     if graph.retention_days and is_default(pipeline.table.retention_days):
         draft.pipeline = replace(pipeline, table=replace(pipeline.table, retention_days=graph.retention_days))
 

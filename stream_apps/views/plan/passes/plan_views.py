@@ -14,10 +14,8 @@ from fluvial.errors import PipelineError
 from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.views.declare.definitions import OnExpiry, View
 from fluvial.stream_apps.views.declare.renames import resolve_renames
-from fluvial.stream_apps.views.plan.nodes import Recompute
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
 from fluvial.stream_apps.views.plan.planned import PlannedView, Variant
-from fluvial.stream_apps.views.plan.rereads import describe_rereads, describe_unkeyed_steps
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.views.plan.resolving import ViewResolver
@@ -65,9 +63,11 @@ def _start_checks(graph: GraphDraft, views: Sequence[View]) -> Callable[[View], 
 def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewResolver") -> Callable[[View], None]:
     """Return a function that adds a materialized view to ``views``, with notices about its costs and its table."""
     from fluvial.stream_apps.views.plan.complexity import refusing_oversized
+    from fluvial.stream_apps.views.plan.order_advice import describe_unstored_order
     from fluvial.stream_apps.views.plan.partition_sizes import describe_partition_risks
     from fluvial.stream_apps.views.plan.planner import plan_view
     from fluvial.stream_apps.views.plan.reading_hints import describe_lost_order
+    from fluvial.stream_apps.views.plan.rereads import describe_slow_steps
     from fluvial.stream_apps.views.plan.syntax import PlanTooLargeError
 
     by_name = {view.name: view for view in views}
@@ -114,25 +114,9 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
             from fluvial.stream_apps.views.plan.expiry.choices import choose_plan, describe_unused_option
 
             planned = choose_plan(planned, partial(plan_with_option, view.name), partial(list_readers, view.name))
-            graph.notices += describe_unused_option(planned)
-        graph.notices += [
-            f"{view.location}: view {view.name} recomputes a {node.description}; each change reads all rows of that query, "
-            f"in one partition (see `fluvial explain {view.name}`)"
-            for node in planned.nodes
-            if isinstance(node, Recompute) and node.fallback
-        ]
-        if reread := next(describe_rereads(planned), None):
-            graph.notices.append(
-                f"{view.location}: view {view.name} can become slower as events accumulate: {reread}, however old; "
-                f"unless these are few, add a time bucket or a time limit (see `fluvial explain {view.name}`)"
-            )
-        elif cause := next(describe_unkeyed_steps(planned), None):
-            graph.notices.append(
-                f"{view.location}: view {view.name} keeps all rows of a step in one partition: {cause} "
-                f"(see `fluvial explain {view.name}`)"
-            )
-        risks = [*describe_partition_risks(planned), *describe_lost_order(planned)]
-        graph.notices += [f"{view.location}: view {view.name} {risk}" for risk in risks]
+            graph.add_notices([view.name], describe_unused_option(planned))
+        for describe in (describe_slow_steps, describe_partition_risks, describe_lost_order, describe_unstored_order):
+            graph.add_notices([view.name], (f"{view.location}: view {view.name} {risk}" for risk in describe(planned)))
         graph.views[view.name] = replace(
             planned,
             event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},

@@ -88,3 +88,43 @@ def test_reading_the_history_for_each_event_has_a_notice(select, is_warned):
 )
 def test_step_that_only_seems_to_have_a_key_has_a_notice(select, is_warned):
     assert ["in one partition" in notice for notice in plan(select).notices] == [True] * is_warned
+
+
+@pytest.mark.parametrize(
+    ("condition", "keeps_old_rows"),
+    [
+        ("t > now() - INTERVAL 2 HOUR", False),
+        ("now() - t < INTERVAL 2 HOUR", False),
+        ("t BETWEEN now() - INTERVAL 2 HOUR AND now()", False),
+        ("t::DATE = current_date", False),
+        ("NOT (t < now() - INTERVAL 2 HOUR OR power > 1)", False),
+        ("t < now() - INTERVAL 2 HOUR", True),
+        ("t > now() - INTERVAL 2 HOUR OR power > 1", True),
+    ],
+)
+def test_view_with_a_time_limit_is_not_told_to_add_one(condition, keeps_old_rows):
+    catalog = plan(f"SELECT meter, median(power) FROM r WHERE {condition} GROUP BY ALL")
+    assert ("time limit" in str(catalog.notices)) == keeps_old_rows
+    assert ("however old" in str(describe_view(catalog.views[0], WorkerSettings()))) == keeps_old_rows
+
+
+@pytest.mark.parametrize(
+    ("select", "is_warned"),
+    [
+        ("SELECT meter, (SELECT count(*) FROM totals b WHERE b.n > a.n) FROM totals a", True),
+        ("SELECT a.meter, count(*) FROM totals a JOIN totals b ON b.n >= a.n GROUP BY ALL", True),
+        ("SELECT a.meter, count(*) FROM m a JOIN m b ON a.site = b.site AND b.area >= a.area GROUP BY ALL", False),
+        ("SELECT meter, rank() OVER (ORDER BY n DESC) FROM totals", False),
+        ("FROM totals WHERE n > (SELECT avg(n) FROM totals)", False),
+    ],
+)
+def test_comparing_all_pairs_for_each_change_has_a_notice(select, is_warned):
+    notices = plan(f"WITH totals AS (SELECT meter, count(*) AS n FROM r GROUP BY ALL) {select}").notices
+    assert ["compares all pairs" in notice for notice in notices] == [True] * is_warned
+
+
+@pytest.mark.parametrize(("limit", "is_warned"), [("ORDER BY t DESC LIMIT 1", False), ("", True)])
+def test_lateral_query_only_fills_a_partition_without_a_limit(limit, is_warned):
+    select = f"SELECT site, power FROM m, LATERAL (SELECT power FROM r WHERE r.meter = m.meter {limit})"
+    catalog = Catalog([Declaration.from_sql(f"{TABLES} CREATE MATERIALIZED VIEW v WITH (key = 'site') AS {select}")])
+    assert ("without a bound" in str(catalog.notices)) == is_warned

@@ -5,8 +5,6 @@ import pytest
 from fluvial import Declaration
 from fluvial.cli.explain import _topic_lines, describe_graph
 from fluvial.plan.graph import Catalog
-from fluvial.settings import Settings, WorkerSettings
-from fluvial.stream_apps.loading import load_catalog, load_catalog_quietly
 
 
 @pytest.mark.parametrize(
@@ -27,13 +25,3 @@ def test_table_is_explained_with_its_record_key(ending, expected):
         f"topic scores: fluvial.tables.scores, {expected}",
         "└─ table scores: all columns are stored for ever, read by no view",
     ]
-
-
-def test_only_commands_about_declarations_log_their_warnings(tmp_path, caplog):
-    path = tmp_path / "views.sql"
-    path.write_text("CREATE TABLE names (name VARCHAR(20) PRIMARY KEY);")
-    settings = Settings(worker=WorkerSettings(declarations=str(path), shipped=False))
-    [notice] = load_catalog_quietly(settings).notices
-    assert caplog.messages == []
-    load_catalog(settings)
-    assert caplog.messages == [notice]

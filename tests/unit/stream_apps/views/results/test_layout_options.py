@@ -140,7 +140,14 @@ def test_the_example_statement_names_a_whole_partition(options, select, statemen
         ("order = 'uses DESC'", TOP, []),
         ("order = 't DESC'", LATEST, []),
         ("order = 'day DESC, r'", DAILY_TOP, []),
-        *(("", select, []) for select in (EVENTS, TOTALS, TOP, LATEST, DAYS, "SELECT score FROM posts")),
+        *(("", select, []) for select in (EVENTS, TOTALS, LATEST, DAYS, "SELECT score FROM posts")),
+        ("order = 'began'", "SELECT author, score, min(t) AS began FROM posts GROUP BY ALL", ["has no effect"]),
+        ("key = 'author', order = 'began'", "SELECT author, score, min(t) AS began FROM posts GROUP BY ALL", []),
+        (
+            "key = 'author', order = 'ended'",
+            "SELECT author, score, max(t) AS ended FROM posts GROUP BY ALL",
+            ["is ordered by"],
+        ),
     ],
 )
 def test_partitions_that_fill_up_get_a_warning(options, select, warnings):
@@ -178,3 +185,53 @@ def test_the_comment_of_a_view_without_options_is_that_of_0_3():
         'Rows of a view: {"name": "v", "columns": [["author", "VARCHAR"], ["uses", "BIGINT"]], "key": ["author"], '
         '"time": null, "bucket": null, "shards": 0}'
     )
+
+
+@pytest.mark.parametrize(
+    ("options", "select", "key", "order"),
+    [
+        ("", TOP, "fluvial_shard", "uses desc, author asc"),
+        ("", f"FROM ({TOP}) WHERE uses > 1", "fluvial_shard", "uses desc, author asc"),
+        ("", f"{TOTALS} ORDER BY author", "fluvial_shard", "author asc"),
+        ("", f"{DAYS} ORDER BY author, day", "author", "day asc"),
+        ("", "FROM posts ORDER BY t DESC LIMIT 5", "fluvial_shard", "t desc"),
+        ("", "SELECT author, score, count(*) AS n FROM posts GROUP BY ALL ORDER BY 1, 3, 3 DESC", "author", "n asc"),
+        ("", """SELECT score AS "it's" FROM posts ORDER BY 1 LIMIT 5""", "fluvial_shard", "it's asc"),
+        ("key = 'author', ", "FROM posts ORDER BY score DESC", "author", "score desc, t desc"),
+        (
+            "retention = '1 day', ",
+            "SELECT *, t + INTERVAL 1 DAY AS due FROM posts ORDER BY due",
+            "author",
+            "due asc, t desc",
+        ),
+    ],
+)
+def test_the_advised_options_store_the_order_of_the_query(options, select, key, order):
+    [notice] = plan(options.rstrip(", "), select).notices
+    [advice] = re.findall(r"has an ORDER BY that plain CQL will not return; add WITH \((.*)\)", notice)
+
+    catalog = plan(options + advice, select)
+
+    layout = catalog.views[0].layout
+    assert (layout.partition_key, ", ".join(map(" ".join, layout.order))) == ((key,), order)
+    assert layout.shards <= 1
+    assert "will not return" not in str(catalog.notices)
+
+
+@pytest.mark.parametrize(
+    ("options", "select", "advice"),
+    [
+        ("", f"{DAYS} ORDER BY author, day DESC", []),
+        ("", f"{TOTALS} ORDER BY uses LIMIT 1", []),
+        ("", "SELECT DISTINCT ON (author) * FROM posts ORDER BY author, t DESC", []),
+        ("key = 'author'", f"{TOTALS} ORDER BY uses", []),
+        ("", "FROM posts ORDER BY score NULLS FIRST LIMIT 5", ["Cassandra keeps nulls last"]),
+        (
+            "",
+            "SELECT max(t) - min(t) AS span FROM posts GROUP BY author ORDER BY 1",
+            ["Cassandra cannot sort INTERVAL"],
+        ),
+    ],
+)
+def test_no_option_is_advised_that_would_be_useless_or_refused(options, select, advice):
+    assert re.findall("will not return; (.*?),", str(plan(options, select).notices)) == advice

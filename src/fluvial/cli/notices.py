@@ -1,0 +1,70 @@
+"""Warnings about declarations. A command prints only those about what it changes, or what it was asked about."""
+
+import re
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+import typer
+
+from fluvial.errors import FluvialError
+
+if TYPE_CHECKING:
+    from fluvial.declare.declaration import Declaration
+    from fluvial.operations.provision import ProvisioningReport
+    from fluvial.operations.rebuild.changes import ChangePlan
+    from fluvial.plan.graph import Catalog
+    from fluvial.settings import Settings
+
+_LOCATION = re.compile(r"^.*?:\d+:\d+: ")
+
+
+def print_notices(notices: Iterable[str]) -> None:
+    """Print them on stderr."""
+    for notice in notices:
+        typer.secho("Warning: ", fg="yellow", bold=True, nl=False, err=True)
+        typer.echo(notice, err=True)
+
+
+def warn_of_created(catalog: "Catalog", report: "ProvisioningReport") -> None:
+    """Print the warnings about the tables, views and pipelines whose topics are new."""
+    new_topics = {finding.name for finding in report.findings if (finding.kind, finding.state) == ("topic", "created")}
+    names = [name for name, table in catalog.tables.items() if table.topic in new_topics]
+    names += [name for name, result in catalog.results.items() if result.result_topic in new_topics]
+    print_notices(catalog.select_notices(names))
+
+
+def warn_of_changed(settings: "Settings", catalog: "Catalog", plan: "ChangePlan") -> None:
+    """Print the warnings about what is new, edited or rebuilt. Blocking."""
+    if plan.is_first_step:  # the next plan has these
+        return
+    names = {change.name for change in plan.changes if change.action in ("add", "alter", "copy", "rebuild")}
+    if len(catalog.select_notices(names)) < len(catalog.notices):
+        names |= _find_edited(settings, catalog)
+    print_notices(catalog.select_notices(names))
+
+
+def _find_edited(settings: "Settings", catalog: "Catalog") -> set[str]:
+    """Compare with the applied files: an edit without an effect, such as a new UNIQUE, is in no plan."""
+    from fluvial.declare.declaration import Declaration
+    from fluvial.operations.snapshots.records import read_applied_declarations
+
+    if not settings.storage.url:
+        return set()
+    try:
+        files = read_applied_declarations(settings)
+        applied = [Declaration.from_sql(text, name) for name, text in files.items() if name.lower().endswith(".sql")]
+    except (FluvialError, UnicodeError):  # a warning is no reason to refuse a change
+        return set()
+    former = _summarize_statements(applied)
+    current = _summarize_statements(catalog.declarations)
+    return {name for name in current.keys() & former.keys() if current[name] != former[name]}
+
+
+def _summarize_statements(declarations: "Iterable[Declaration]") -> dict[str, object]:
+    summaries: dict[str, object] = {}
+    for declaration in declarations:
+        for table in declaration.tables:
+            summaries[table.name] = [_LOCATION.sub("", warning) for warning in table.warnings]
+        for view in declaration.views:
+            summaries[view.name] = (view.select.split(), view.on_expiry)
+    return summaries
