@@ -31,9 +31,12 @@ class Client:
     OutboxFullError) or "drop-oldest" (counted in ``dropped``).
 
     A batch is sent after ``batch_events`` events or ``batch_seconds``, and has about ``batch_bytes`` at most. Events
-    without a ``sequence`` get a unique one, unless ``sequence_field`` is None. With ``durability`` "process", events
-    survive `kill -9`; with "power", also a power failure. ``tls`` has the certificate authority and the client's
-    certificate, for gateways that require one.
+    without a ``sequence`` get a unique one if their table has such a column for numbers. ``sequence_field`` names another
+    column, which must exist; None turns that off. With ``durability`` "process", events survive `kill -9`; with "power",
+    also a power failure. ``tls`` has the certificate authority and the client's certificate, for gateways that require one.
+
+    The client learns from a rejection that a table has no ``sequence``, and sends that batch again without it. It checks
+    again every ten minutes. Only the gateway's metrics count these events as rejected.
     """
 
     def __init__(

@@ -20,6 +20,7 @@ from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
 from ..errors import FluvialError
+from .numbering import protect_own_sequence
 
 # The number of newest rejected events that are kept for inspection.
 REFUSED_KEPT = 10_000
@@ -120,8 +121,11 @@ class Outbox:
                 (last,) = self._store.execute("SELECT coalesce(max(seq), 0) FROM sqlite_sequence").fetchone()
                 for i, event in enumerate(events):
                     if self._sequence_field is not None and event.get(self._sequence_field) is None:
-                        numbered = {**event, self._sequence_field: last + 1 + i}
-                        texts[i] = _json(numbered)
+                        # The number comes last, where `Numbering` finds it.
+                        fields = {name: value for name, value in event.items() if name != self._sequence_field}
+                        texts[i] = _json({**fields, self._sequence_field: last + 1 + i})
+                    else:
+                        texts[i] = protect_own_sequence(last + 1 + i, texts[i])
                 self._store.executemany("INSERT INTO events (topic, event) VALUES (?, ?)", [(topic, t) for t in texts])
                 if position is not None:
                     self._store.execute("INSERT OR REPLACE INTO facts VALUES ('position', ?)", (position,))

@@ -10,6 +10,7 @@ import sqlite3
 import threading
 import time
 from base64 import b64encode
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
@@ -18,6 +19,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
+from .numbering import Numbering
 from .outbox import BufferedEvent, Outbox, OutboxError
 
 log = logging.getLogger(__name__)
@@ -146,6 +148,7 @@ class Sender:
         self._held: dict[str, float] = {}
         # A batch that was sent and may have been stored. It is sent again unchanged, so that it is recognised.
         self._unsettled: list[BufferedEvent] = []
+        self._numberings: defaultdict[str, Numbering] = defaultdict(Numbering)
         self.last_problem: str | None = None
         self.acknowledged = 0
 
@@ -188,7 +191,10 @@ class Sender:
     def _send(self, batch: list[BufferedEvent], failures: int) -> float | None:
         """Send a batch. Return None if it is settled, otherwise the delay before the next attempt."""
         gateway = self._gateways[self._at % len(self._gateways)]
-        body = "\n".join(w.event for w in batch).encode()
+        numbering = self._numberings[batch[0].topic]
+        if not self._unsettled:
+            numbering.start_batch()
+        body = "\n".join(numbering.format_event(w.number, w.event) for w in batch).encode()
         # A retried batch has the same name, so that a gateway can repeat its response. Other batches, even with the same
         # content or from another buffer, have other names.
         batch_name = f"{self._outbox.name:x} {batch[0].number} ".encode()
@@ -227,20 +233,25 @@ class Sender:
         accepted = [w for i, w in enumerate(batch) if i not in places]
         if found.get("accepted") != len(accepted):
             return self._failed("the gateway's response does not account for all events", 5)
+        numbering = self._numberings[batch[0].topic]
+        retried = {w.number: w for w, reason in rejected if numbering.is_cause(w.number, w.event, reason)}
+        rejected = [(w, reason) for w, reason in rejected if w.number not in retried]
         self.acknowledged += len(accepted)  # before `settle`, which ends a wait in `flush`
         try:
             self._outbox.settle(accepted, rejected)
         except OutboxError:
             self.acknowledged -= len(accepted)
             raise
-        self._unsettled = []
+        if retried:
+            numbering.switch(max(retried))
+        self._unsettled = list(retried.values())
         self.last_problem = None
         self._fits += 1
         if self._fits >= GROW_AFTER and self._most < self._batch_events:
             self._most, self._fits = min(self._batch_events, 2 * self._most), 0
         for w, reason in rejected[:3]:
             log.warning("event %d was rejected: %s; the buffer keeps it with the rejected events", w.number, reason)
-        return None
+        return 0.0 if retried else None
 
     def _failed(self, why: str, failures: int, retry_after: str | None = None) -> float:
         if why != self.last_problem and not self._closing.is_set():
