@@ -185,7 +185,7 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
     declared = catalog.event_topics.get(topic)
     if declared is None and event is None:
         raise ImportFileError(
-            f"no pipeline reads topic {topic}",
+            f"{topic} is not a declared table or event topic",
             hint=f"use one of {', '.join(catalog.event_topics)}, or specify --event, e.g. fluvial.iot.SensorReading",
         )
     if declared is not None and event not in (None, declared.event):

@@ -62,7 +62,9 @@ REGISTRY_RETRY_SECONDS = 5.0
 # Called after the rows of a partition have been written; raises if there are too many errors. It may only block if there are any.
 MakeDeadLetters = Callable[[RecordColumns, Sequence[RowError]], Sequence[ProducerRecord]]
 
-REPLAY_HINT = "recompute their rows from the events: fluvial replay PIPELINE --from … --to …"
+REPLAY_HINT = (
+    "recompute their rows from the events: fluvial apply --rebuild VIEW, or fluvial replay PIPELINE --from … --to …"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,7 +274,7 @@ class Sink:
         if unknown:
             raise SinkError(
                 f"rows of {topic.name} have {', '.join(unknown)}, which table {plan.keyspace}.{plan.name} lacks",
-                hint="run `fluvial apply` if a pipeline has changed; otherwise add the columns with a migration",
+                hint="run `fluvial apply` if a view or pipeline has changed; otherwise add the columns with a migration",
             )
         row_batches(plan, columns, none, stamps, now_ms=0, rows_per_batch=1, owner=self._owner)
 

@@ -446,7 +446,9 @@ def _texts(spans: Spans) -> list[bytes]:
 def _longs(columns: Mapping[str, Column], name: str) -> I64:
     column = columns[name]
     if not isinstance(column, Longs):
-        raise SinkError(f"column {name} has no integers", hint="correct the result schema")
+        raise SinkError(
+            f"column {name} has no integers", hint="the schema of the rows does not fit their table: run `fluvial plan`"
+        )
     return column.values
 
 
@@ -454,6 +456,6 @@ def _column(columns: Mapping[str, Column], name: str, plan: InsertPlan) -> Colum
     if name not in columns:
         raise SinkError(
             f"table {plan.keyspace}.{plan.name} has a column {name} that its rows lack",
-            hint="the table differs from the pipeline's declaration: `fluvial init` lists the differences",
+            hint="the table differs from its declaration: `fluvial init` lists the differences",
         )
     return columns[name]

@@ -231,7 +231,10 @@ def readings_target(retention_days: int) -> TableTarget:
 def event_ids(sequence: Column, value: Column) -> Spans:
     """Return ids that distinguish readings of one sensor, metric and time: ``s<sequence>``, or without one ``v<value>``."""
     if not isinstance(sequence, Longs) or not isinstance(value, Doubles):
-        raise SinkError("readings need an integer sequence and a number as value", hint="see fluvial.iot.SensorReading")
+        raise SinkError(
+            "readings need an integer sequence and a number as value",
+            hint="use the shipped schema fluvial.iot.SensorReading, or turn sink.raw_readings off",
+        )
     numbers: I64 = sequence.values
     values = np.where(value.values == 0, 0.0, value.values)  # −0.0 equals 0.0
     return spans_from_strings(

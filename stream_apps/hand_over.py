@@ -13,11 +13,12 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
-from fluvial.errors import FluvialError, TransportError
+from fluvial.diagnostics.running_code import format_thread_stacks
+from fluvial.errors import FluvialError
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter, small_groups, worth_a_checkpoint
 from fluvial.stream_apps.worker_context import WorkerContext
-from fluvial.transport.lag import CHECKS_PER_STALL
+from fluvial.transport.lag import CHECKS_PER_STALL, build_stall_error
 from fluvial.transport.stall_clock import StallClock
 
 log = logging.getLogger(__name__)
@@ -119,8 +120,10 @@ class HandOver(AbstractAsyncContextManager["HandOver"]):
             if not batches or finished or self._context.slow_progress != earlier_progress:
                 standing_seconds = 0.0
             if standing_seconds >= self._stall_seconds:
-                error = TransportError(
+                log.error("a hand-over is stalled:\n%s", format_thread_stacks())
+                error = build_stall_error(
                     f"no progress for {self._stall_seconds:.0f} s in a hand-over: {_describe_waits(states, steps)}",
+                    self._stall_seconds,
                     hint="check Kafka with `fluvial status`; raise worker.stall_seconds if one batch can take so long",
                 )
                 await asyncio.shield(self._context.app.fail_stop(error))  # stopping the app cancels this task

@@ -481,7 +481,8 @@ class PartitionStage:
         theirs = (snapshot["topic"], snapshot["partition"], snapshot["generation"])
         if mine != theirs:
             raise CheckpointError(
-                f"the checkpoint is of {theirs}, not of {mine}", hint="use the worker's own checkpoints"
+                f"the checkpoint is of {theirs}, not of {mine}",
+                hint="check worker.group and worker.generation, and run `fluvial plan`",
             )
         self.records, self.ticks, self.dead_lettered = (int(snapshot[f]) for f in ("records", "ticks", "dead_lettered"))
         self.skipped = int(snapshot.get("skipped", 0))

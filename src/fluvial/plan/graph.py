@@ -279,5 +279,8 @@ class Catalog:
         """
         topic = self.kafka.topic(topic)
         if topic not in self._schemas:
-            raise SchemaError(f"no pipeline declares the events of {topic}", hint="declare a pipeline that reads it")
+            raise SchemaError(
+                f"no table or pipeline declares the events of {topic}",
+                hint=f"use one of {', '.join(self.event_topics)}, or declare it with CREATE TABLE",
+            )
         return self._schemas[topic]

@@ -149,7 +149,10 @@ async def run_copier(settings: Settings, catalog: Catalog, from_available: Accep
         FluvialError: there are none, or a copier could not start or has failed.
     """
     if not catalog.external_topics(settings.worker.pipelines):
-        raise PipelineError("no pipeline reads an external topic", hint="declare a Topic with source=External(…)")
+        raise PipelineError(
+            "no table or pipeline reads an external topic",
+            hint="no copier is needed; to declare one, see docs/external-topics.md",
+        )
     reuse_batch_memory()
     with stop_on_signal() as stop:
         async with (

@@ -27,7 +27,7 @@ async def run_notifier(settings: Settings) -> None:
         try:
             writer = DatumWriter(dead, registry.schema_id(f"{topic}-value", dead))
         except SchemaError as e:
-            hint = "declare alert rules (worker.declarations), then run `fluvial init`"
+            hint = "declare a view WITH (alert = true) or an alert rule, then run `fluvial apply`"
             raise SchemaError(e.message, hint=hint) from None
     webhook = Webhook(settings.alerts)
     async with Publisher(settings.kafka) as publisher:

@@ -25,6 +25,7 @@ from faust.types import TP, ConsumerMessage, EventT, Message
 from faust.types.tuples import ack_lock
 from mode.utils.futures import maybe_async, notify
 
+from fluvial.diagnostics.running_code import format_thread_stacks
 from fluvial.errors import FluvialError, TransportError
 from fluvial.transport.fetch import FetchedBatch, FinishedPrefix
 from fluvial.transport.gaps import (
@@ -36,7 +37,7 @@ from fluvial.transport.gaps import (
     start_offsets,
 )
 from fluvial.transport.groups import MAX_METADATA_BYTES, add_revision
-from fluvial.transport.lag import PartitionStatus
+from fluvial.transport.lag import PartitionStatus, build_stall_error
 from fluvial.transport.thread import ConsumerThread, RebalanceListener
 from fluvial.transport.timeouts import running_timeout
 
@@ -399,13 +400,11 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
                     await self._wait_for_ack(timeout=1)
         except TimeoutError:
             stuck = ", ".join(str(m) for m in self._busy())
-            self.log.error("Agents are still processing %s:\n%s", stuck, self.app.agents.human_tracebacks())
-            await self.app.fail_stop(
-                TransportError(
-                    f"agents did not finish {stuck} within {limit:.0f} s of a rebalance or shutdown",
-                    hint="give every await in an agent a timeout; the tracebacks are in the log",
-                )
-            )
+            tracebacks = self.app.agents.human_tracebacks()
+            self.log.error("Agents are still processing %s:\n%s\n%s", stuck, tracebacks, format_thread_stacks())
+            problem = f"the service did not finish {stuck} within {limit:.0f} s of a rebalance or shutdown"
+            hint = "start it again, which repeats the unfinished work. If it recurs, check the servers with `fluvial status`"
+            await self.app.fail_stop(build_stall_error(problem, limit, hint))
             return
         if not self._handed_over:
             self._handed_over = True
@@ -470,7 +469,7 @@ class StrictTopic(faust.Topic):  # type: ignore[misc]
         await self.app.fail_stop(
             TransportError(
                 f"cannot decode the {part} of {message.topic}[{message.partition}]@{message.offset}: {exc}",
-                hint="correct the topic's serializer, or read it as a batch topic and dead-letter bad rows",
+                hint="correct the serializer of that topic in your Faust app, or read it raw and decode it in your agent",
             )
         )
 

@@ -132,17 +132,22 @@ def explain(
     )
     where = ", ".join(f"{tp.topic}[{tp.partition}] at {readings[tp].position} of {readings[tp].end}" for tp in stalled)
     problem = f"no progress for {stall_seconds:.0f} s on {where}"
+    hint = (
+        "start the service again, which repeats the unfinished work. If it recurs, check the servers with `fluvial status`, "
+        "or raise worker.stall_seconds"
+    )
+    return build_stall_error(problem, stall_seconds, hint)
+
+
+def build_stall_error(problem: str, stall_seconds: float, hint: str) -> TransportError:
+    """Return the error for work that does not end. It names the functions that hang; ``hint`` applies if there are none."""
     if calls := describe_long_calls(STALLED_SHARE * stall_seconds):
         return TransportError(
             f"{problem}: {'; '.join(calls)}",
             hint="correct the function and run `fluvial apply`; the log shows the line at which it is. "
             "Raise worker.stall_seconds if it needs so much time",
         )
-    return TransportError(
-        problem,
-        hint="start the service again, which repeats the unfinished work. If it recurs, check `fluvial status`, and look for "
-        "a Python function that does not return; raise worker.stall_seconds if one step needs so much CPU time",
-    )
+    return TransportError(problem, hint=hint)
 
 
 class GroupMetrics:

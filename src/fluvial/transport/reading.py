@@ -34,7 +34,10 @@ class OffsetGoneError(TransportError):
     """The log no longer has the offset to read: ``place``, ``offset``."""
 
     def __init__(self, place: PartitionId, offset: int) -> None:
-        super().__init__(f"{place[0]}[{place[1]}] has no offset {offset} any more", hint="read its bounds again")
+        super().__init__(
+            f"{place[0]}[{place[1]}] has no offset {offset} any more",
+            hint="Kafka has deleted it meanwhile; repeat the command",
+        )
         self.place = place
         self.offset = offset
 

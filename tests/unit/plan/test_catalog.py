@@ -146,7 +146,7 @@ def test_topic_with_two_event_types_is_rejected() -> None:
 
 
 def test_undeclared_topic_is_rejected() -> None:
-    with pytest.raises(SchemaError, match="no pipeline declares the events of elsewhere"):
+    with pytest.raises(SchemaError, match="no table or pipeline declares the events of elsewhere"):
         CATALOG.schema_of("elsewhere")
 
 
