@@ -150,7 +150,7 @@ def test_record_key_is_that_of_the_declared_topic() -> None:
     ("topic", "event", "message"),
     [
         ("nope", None, "use one of iot.readings, social.posts"),
-        ("fluvial.sensor_minute", None, "no pipeline reads"),
+        ("fluvial.sensor_minute", None, "is not a declared table"),
         ("nope", "fluvial.Nope", "no Avro file for fluvial.Nope"),
         ("iot.readings", POST, "holds fluvial.iot.SensorReading"),
     ],
