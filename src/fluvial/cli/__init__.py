@@ -20,6 +20,7 @@ from typer.core import TyperCommand, TyperGroup
 from fluvial import __version__
 from fluvial.cli.console import print_error
 from fluvial.cli.options import is_file_name
+from fluvial.cli.settings import CURRENT_COMMAND
 from fluvial.diagnostics.logs import is_server_unavailable
 from fluvial.errors import ClusterError, FluvialError
 
@@ -205,6 +206,7 @@ def main(arguments: list[str] | None = None) -> None:
     command = typer.main.get_command(app)
     if isinstance(command, TyperGroup):
         check_first(command)
+    command_token = CURRENT_COMMAND.set(name)
     try:
         command(arguments)
     except FluvialError as e:
@@ -227,6 +229,8 @@ def main(arguments: list[str] | None = None) -> None:
             f"{type(e).__name__}: {_detail(e)}", "" if about_a_file else "check the servers with `fluvial status`"
         )
         sys.exit(EXIT_FAILED)
+    finally:
+        CURRENT_COMMAND.reset(command_token)
 
 
 def _drop_other_commands(app: typer.Typer, name: str) -> None:

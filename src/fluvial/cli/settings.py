@@ -3,14 +3,21 @@
 import json
 import os
 from collections.abc import Mapping
+from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
 if TYPE_CHECKING:
+    from fluvial.diagnostics.logs import Level
     from fluvial.plan.graph import Catalog
     from fluvial.settings import Settings
+
+# The name of the command that runs.
+CURRENT_COMMAND: ContextVar[str] = ContextVar("command", default="")
+# These do the work of absent services, and show their own progress. The services' routine messages would bury that.
+_QUIET_COMMANDS = frozenset({"up", "apply", "import", "sql", "erase", "storage"})
 
 
 def register(app: typer.Typer) -> None:
@@ -26,7 +33,7 @@ def settings_for(flags: Mapping[str, Any]) -> "Settings":
 
     settings = merge_settings(flags)
     failpoints.arm(os.environ)
-    set_up_logging(settings.log_level, settings.log_format, secrets_of(settings))
+    set_up_logging(_choose_log_level(settings), settings.log_format, secrets_of(settings))
     return settings
 
 
@@ -44,8 +51,13 @@ def query_settings() -> "Settings":
     from fluvial.settings import merge_settings, secrets_of
 
     settings = merge_settings()
-    defer_logging(settings.log_level, settings.log_format, secrets_of(settings))
+    defer_logging(_choose_log_level(settings), settings.log_format, secrets_of(settings))
     return settings
+
+
+def _choose_log_level(settings: "Settings") -> "Level":
+    is_quiet = CURRENT_COMMAND.get() in _QUIET_COMMANDS and "log_level" not in settings.model_fields_set
+    return "warning" if is_quiet else settings.log_level
 
 
 def check_local_cluster(settings: "Settings") -> None:
