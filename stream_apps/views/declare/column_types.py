@@ -1,4 +1,4 @@
-"""Reads the type of a column, also in the spellings of PostgreSQL that DuckDB lacks."""
+"""Reads the type of a column, also in the spellings of PostgreSQL and MySQL that DuckDB lacks."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from fluvial.errors import SchemaError
 from fluvial.formats.avro.sql_types import MAX_COLLECTION_NESTING, MAX_NESTING, TIMESTAMPS, parse_sql_type
+from fluvial.stream_apps.views.declare import mysql
 from fluvial.stream_apps.views.declare.definitions import Location
 from fluvial.stream_apps.views.declare.grammar import read_type
 from fluvial.stream_apps.views.declare.tokens import Token, tokenize
@@ -24,6 +25,7 @@ _TIME = re.compile(r"(TIMESTAMP|TIMESTAMPTZ|TIME) \( ([0-6]) \)( WITH(?:OUT)? TI
 _DUCKDB_TIMES = {"TIMESTAMP_S": "TIMESTAMP ( 0 )", "TIMESTAMP_MS": "TIMESTAMP ( 3 )"}
 _LIMITED_TEXT = re.compile(r"\b(?:N?VARCHAR|N?CHAR|CHARACTER|VARYING|BPCHAR|TEXT|STRING) \( (\d+) \)")
 _BARE_DECIMAL = re.compile(r"(^|\w )(NUMERIC|DECIMAL|DEC)($| [\[,)])")
+_BARE_FLOAT = re.compile(r"\bFLOAT($| [\[,)]| ARRAY)")
 _MAX_DIGITS = 6
 # Tables with 4 or 5 digits are deployed, and keep all six, as in DuckDB.
 _MAX_ROUNDED_DIGITS = 3
@@ -72,8 +74,11 @@ def read_column_type(tokens: Sequence[Token], text: str, named_types: NamedTypes
         return None
     if re.match(r"INTERVAL [^\[]", words):
         location.refuse(f"a table cannot limit the parts of an interval, as in {text}", "write INTERVAL")
-    time = _TIME.fullmatch(_DUCKDB_TIMES.get(words, words))
-    text = time[1] + (time[3] or "") + time[4] if time else replacement + text[len(tokens[0].text) :]
+    text = replacement + text[len(tokens[0].text) :]
+    if head not in named_types and (translated := mysql.translate_type(words)):
+        text = words = translated
+    if time := _TIME.fullmatch(_DUCKDB_TIMES.get(words, words)):
+        text = time[1] + (time[3] or "") + time[4]
     name = read_type(text, location)
     try:
         sql_type = parse_sql_type(name)
@@ -96,6 +101,12 @@ def read_column_type(tokens: Sequence[Token], text: str, named_types: NamedTypes
     if length := _LIMITED_TEXT.search(words):
         return ColumnType(name, max_length=int(length[1]))
     return ColumnType(name, is_serial=head in _SERIALS, max_length=1 if words in ("CHAR", "CHARACTER") else None)
+
+
+def has_bare_float(tokens: Sequence[Token]) -> bool:
+    """Return whether a type has FLOAT without a precision, which is a DOUBLE in PostgreSQL but not in DuckDB."""
+    words = " ".join(token.word for token in tokens if token.kind != "string_const")
+    return _BARE_FLOAT.search(words) is not None
 
 
 def expand_named_types(text: str, named_types: NamedTypes) -> str:

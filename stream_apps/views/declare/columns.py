@@ -1,5 +1,6 @@
-"""Reads the columns and constraints of ``CREATE TABLE``, in the dialects of DuckDB and PostgreSQL."""
+"""Reads the columns and constraints of ``CREATE TABLE``, in the dialects of DuckDB, PostgreSQL and MySQL."""
 
+from fluvial.stream_apps.views.declare import mysql
 from fluvial.stream_apps.views.declare.definitions import check_name
 from fluvial.stream_apps.views.declare.habits import COLUMN_HABITS, CONSTRAINT_HABITS, refuse_habit
 from fluvial.stream_apps.views.declare.table_drafts import ColumnDraft, TableDraft, UnenforcedConstraint
@@ -8,12 +9,13 @@ from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 _HINT = "write columns as (meter VARCHAR NOT NULL, power DOUBLE)"
 KEY_HINT = "write one PRIMARY KEY (a, b) after the columns"
 _CONSTRAINTS = ("NOT NULL", "PRIMARY", "CONSTRAINT", "CHECK", "UNIQUE", "REFERENCES", "COLLATE", "GENERATED")
-_AFTER_TYPE = (",", ")", "WITH (", "NOT", "NULL", "DEFAULT", *_CONSTRAINTS, *"|".join(CONSTRAINT_HABITS).split("|"))
+_AFTER_DEFAULT = (",", ")", "NULL", "DEFAULT", *_CONSTRAINTS, *mysql.COLUMN_ATTRIBUTES)
+_AFTER_TYPE = (*_AFTER_DEFAULT, "WITH (", "NOT", *"|".join(CONSTRAINT_HABITS).split("|"))
 _TABLE_CONSTRAINTS = ("PRIMARY KEY", "CHECK (", "UNIQUE (", "UNIQUE NULLS", "FOREIGN KEY")
 # These say when or how a database checks a constraint, not what it demands.
 _ATTRIBUTES = (
     *("NOT ENFORCED", "NOT VALID", "NO INHERIT", "DEFERRABLE", "NOT DEFERRABLE"),
-    *("INITIALLY DEFERRED", "INITIALLY IMMEDIATE", "MATCH FULL", "MATCH SIMPLE"),
+    *("INITIALLY DEFERRED", "INITIALLY IMMEDIATE", "MATCH FULL", "MATCH SIMPLE", "USING BTREE", "USING HASH"),
     *(
         f"ON {event} {action}"
         for event in ("DELETE", "UPDATE")
@@ -45,6 +47,8 @@ def read_table_constraint(cursor: Cursor, table: TableDraft) -> bool:
     if cursor.accept("CONSTRAINT"):
         cursor.take_name(KEY_HINT)
     refuse_habit(cursor, COLUMN_HABITS)
+    if mysql.accept_index(cursor, table):
+        return True
     if not cursor.is_at(*_TABLE_CONSTRAINTS):
         return False
     keyword = cursor.peek()
@@ -66,7 +70,7 @@ def read_table_constraint(cursor: Cursor, table: TableDraft) -> bool:
 def read_default(cursor: Cursor) -> list[Token]:
     """Read the expression after ``DEFAULT``."""
     tokens = [cursor.take()] if cursor.is_at("NULL") else []
-    tokens += cursor.take_until(",", ")", "NULL", "DEFAULT", "COMMENT", "ON UPDATE", *_CONSTRAINTS)
+    tokens += cursor.take_until(*_AFTER_DEFAULT)
     if not tokens:
         cursor.refuse_next("a value", "write DEFAULT 0")
     return tokens
@@ -89,6 +93,8 @@ def _read_names(cursor: Cursor) -> list[Token]:
     names = [cursor.take_name(KEY_HINT)]
     while cursor.accept(","):
         names.append(cursor.take_name(KEY_HINT))
+    if cursor.is_at("(", "ASC", "DESC"):
+        cursor.refuse_next('"," or ")"', "remove the length or order: a key consists of whole columns")
     cursor.expect(")", KEY_HINT)
     return names
 
@@ -124,21 +130,21 @@ def _read_column_constraint(cursor: Cursor, table: TableDraft, column: ColumnDra
     elif cursor.accept("REFERENCES"):
         _read_reference(cursor, table, keyword)
     elif cursor.accept("COLLATE"):
-        _read_collation(cursor, keyword)
+        _read_collation(cursor, table, keyword)
     elif cursor.accept("GENERATED ALWAYS AS ("):
         expression = cursor.text_of(cursor.take_until(")") or [keyword])
         keyword.location.refuse(
             f"{column.name.name} is a generated column, but a table only has what is sent",
             f"remove the column, and write {' '.join(expression.split())} AS {column.name.text} in a view",
         )
-    elif not accept_identity(cursor, column):
+    elif not accept_identity(cursor, column) and not mysql.accept_column_attribute(cursor, column):
         refuse_habit(cursor, CONSTRAINT_HABITS)
         return cursor.accept("NULL")
     return True
 
 
 def _accept_unique(cursor: Cursor) -> bool:
-    return any(map(cursor.accept, ("UNIQUE NULLS NOT DISTINCT", "UNIQUE NULLS DISTINCT", "UNIQUE")))
+    return any(map(cursor.accept, ("UNIQUE NULLS NOT DISTINCT", "UNIQUE NULLS DISTINCT", "UNIQUE KEY", "UNIQUE")))
 
 
 def _read_reference(cursor: Cursor, table: TableDraft, keyword: Token) -> None:
@@ -148,10 +154,10 @@ def _read_reference(cursor: Cursor, table: TableDraft, keyword: Token) -> None:
     table.unenforced.append(UnenforcedConstraint(keyword))
 
 
-def _read_collation(cursor: Cursor, keyword: Token) -> None:
+def _read_collation(cursor: Cursor, table: TableDraft, keyword: Token) -> None:
     collation = cursor.take_path("remove COLLATE")[-1]
     with cursor.problems.collect():
-        if collation.name.lower() not in _BINARY_COLLATIONS:
+        if collation.name.lower() not in _BINARY_COLLATIONS and not mysql.accept_collation(collation, table):
             keyword.location.refuse(
                 f"a table cannot have COLLATE {collation.text}",
                 "remove it, and use COLLATE in the views that sort or compare this column",

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from fluvial.stream_apps.views.declare.column_types import ColumnType, NamedTypes, read_column_type
+from fluvial.stream_apps.views.declare.column_types import ColumnType, NamedTypes, has_bare_float, read_column_type
 from fluvial.stream_apps.views.declare.columns import KEY_HINT
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.declare.expressions import evaluate_default, find_outside_state, read_check
@@ -47,8 +47,14 @@ class TableResolver:
     def list_warnings(self, table: SqlTable) -> Iterator[str]:
         """Yield what the statements say, but fluvial does not do. ``table`` has its options."""
         for column in table.columns:
-            if warning := self._types[column.name].warning:
-                yield f"{column.location}: {table.name}.{column.name} {warning}"
+            for difference in self._list_differences(column):
+                yield f"{column.location}: {table.name}.{column.name} {difference}"
+        has_texts = any(column.type == "VARCHAR" for column in table.columns)
+        if has_texts and (collation := self._draft.ignored_collation):
+            yield (
+                f"{collation.location}: COLLATE {collation.name} is not applied, so table {table.name} compares texts "
+                "by their bytes; remove it, and use lower() in the views that should ignore letter case"
+            )
         if table.has_change_data:  # its database has done all of the following
             return
         yield from self._describe_lengths(table)
@@ -106,6 +112,18 @@ class TableResolver:
         refused_types = {name for name, sql_type in self._named_types.items() if sql_type is None}
         return not names.isdisjoint(self._draft.unclear_names | refused_types)
 
+    def _list_differences(self, column: SqlColumn) -> Iterator[str]:
+        """Yield how the values of a column differ from those in PostgreSQL, and what to write."""
+        draft = self._draft.find_column(column.name)
+        assert draft is not None
+        if warning := self._types[column.name].warning:
+            yield warning
+        if has_bare_float(draft.type):
+            yield (
+                "has a FLOAT, which keeps about 7 digits, and not 15 as in PostgreSQL; "
+                "write DOUBLE, or REAL to keep the type"
+            )
+
     def _describe_lengths(self, table: SqlTable) -> Iterator[str]:
         limited = [column for column in table.columns if self._types[column.name].max_length is not None]
         if limited:
@@ -119,8 +137,17 @@ class TableResolver:
         assert draft is not None
         consequence = "gets null" if column.is_nullable and column.name != table.time else "is rejected"
         outcome = f"a record without {table.name}.{column.name} {consequence}"
+        if draft.on_update:
+            yield (
+                f"{draft.on_update.location}: ON UPDATE is not applied to {table.name}.{column.name}, "
+                "because a retry would get another value; remove it, and send the value"
+            )
         if draft.sequence or self._types[column.name].is_serial:
-            edit = "remove GENERATED … AS IDENTITY" if draft.sequence else f"write {column.type} NOT NULL"
+            edit = f"write {column.type} NOT NULL"
+            if draft.sequence:
+                edit = (
+                    "remove GENERATED … AS IDENTITY" if draft.sequence.word == "GENERATED" else "remove AUTO_INCREMENT"
+                )
             location = (draft.sequence or draft.type[0]).location
             yield (
                 f"{location}: rows are not numbered, because a retry would count twice, so {outcome}; "

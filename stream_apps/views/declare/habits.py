@@ -1,4 +1,4 @@
-"""What users of Flink, PostgreSQL, ksqlDB and RisingWave write out of habit, and what to write here.
+"""What users of Flink, PostgreSQL, MySQL, ksqlDB and RisingWave write out of habit, and what to write here.
 
 Each key is a pattern for tokens in upper case, with spaces between them. They only explain errors: valid SQL is never searched.
 """
@@ -25,6 +25,8 @@ STATEMENT_HABITS = {
     r"CREATE (OR REPLACE )?(CONSTRAINT )?(TRIGGER|RULE|PROCEDURE)": "remove it, and derive the rows in a view",
     r"CREATE POLICY": "remove it; API keys decide who reads and writes",
     r"INSERT|COPY|UPDATE|DELETE": "send rows with `fluvial import`, or derive them with CREATE MATERIALIZED VIEW",
+    r"DROP TABLE IF EXISTS|(UN)?LOCK TABLES": "remove it; `mysqldump --no-data --compact` writes only the tables",
+    r"USE|CREATE DATABASE": "remove it: tables and views have no schema",
     r"ALTER|DROP": "edit the CREATE statement, then run `fluvial plan`",
     r"REFRESH": "remove it: workers keep views up to date",
     r"SET": "remove it; times are in UTC unless a view says AT TIME ZONE",
@@ -38,16 +40,16 @@ COLUMN_HABITS = {
 }
 CONSTRAINT_HABITS = {
     r"AS|GENERATED": "compute the column in a view",
-    r"AUTO_INCREMENT|AUTOINCREMENT|ON UPDATE": "remove it, and send the value",
+    r"AUTOINCREMENT": "remove it, and send the value",
     r"KEY": "name the record key in WITH (key = '…')",
     r"METADATA|HEADER|HEADERS": "an external table reads these with fields = {'column': '$timestamp'}",
-    r"COMMENT": "begin a comment with --",
 }
 CLAUSE_HABITS = {
     r"AS": "a query is declared with CREATE MATERIALIZED VIEW name AS …",
     r"INHERITS|PARTITION OF": "list all columns in one table, and remove the others",
     r"APPEND ONLY": "remove it: a table without a PRIMARY KEY is append-only",
-    r"(ROW )?FORMAT|FROM KAFKA|ENGINE": _EXTERNAL,
+    r"(ROW )?FORMAT|FROM KAFKA|ENGINE(?=( =)? KAFKA)": _EXTERNAL,
+    r"ENGINE": "remove it with its options; a PRIMARY KEY makes rows replace each other",
     r"(PARTITION|PARTITIONED|DISTRIBUTED) BY": "name the record key in WITH (key = '…')",
 }
 TYPE_HABITS = {
@@ -57,6 +59,11 @@ TYPE_HABITS = {
     r"INET|CIDR|MACADDR8?|CITEXT|XML|TSVECTOR|LTREE|NAME|\w+RANGE": "write VARCHAR",
     r"HSTORE": "write MAP(VARCHAR, VARCHAR)",
     r"JSONB": "write JSON",
+    r"UNSIGNED|ZEROFILL": "remove UNSIGNED and ZEROFILL; a CHECK can reject negative numbers",
+    r"(FLOAT|DOUBLE|PRECISION|REAL) \( \d+ ,": "write DOUBLE, or DECIMAL with these digits",
+    r"SET \(": "write VARCHAR, and split it with string_split(…, ',') in a view",
+    r"CHARSET": "remove the character set: all texts are UTF-8",
+    r"INVISIBLE": "remove INVISIBLE",
     r"BYTES": "write BLOB",
     r"MONEY|NUMBER": "write DECIMAL(18, 2)",
 }

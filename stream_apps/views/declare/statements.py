@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.declare.macros import NEXT_STATEMENTS, change_tex
 from fluvial.stream_apps.views.declare.options import Option, read_options, suggest_name
 from fluvial.stream_apps.views.declare.renames import RENAMED_FROM, read_renames
 from fluvial.stream_apps.views.declare.table_statements import TableStatements
-from fluvial.stream_apps.views.declare.tokens import Cursor, Token
+from fluvial.stream_apps.views.declare.tokens import Cursor, Token, replace_backticks
 
 _HINT = "write CREATE TABLE name (…) or CREATE MATERIALIZED VIEW name AS SELECT …"
 _ALERT_OPTIONS = ("severity", "value", "bound")
@@ -36,7 +36,8 @@ def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View], l
     Raises:
         PipelineError: a statement is invalid, or there is none. It has all mistakes of the text.
     """
-    cursor = Cursor(re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff")), Location(file))
+    text = re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff"))
+    cursor = Cursor(replace_backticks(text), Location(file))
     table_statements = TableStatements(cursor)
     views = []
     macros = []

@@ -1,5 +1,6 @@
 """A table as its statements have described it so far. Types and expressions are still tokens, because types may follow."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from fluvial.stream_apps.views.declare.options import Option
@@ -8,13 +9,19 @@ from fluvial.stream_apps.views.declare.tokens import Token
 
 @dataclass(slots=True)
 class ColumnDraft:
-    """A column. ``sequence`` is where it is declared to be numbered by the database, as with ``GENERATED AS IDENTITY``."""
+    """A column.
+
+    Attributes:
+        sequence: where it is declared to be numbered by the database, as with ``GENERATED AS IDENTITY``.
+        on_update: where it is declared to be set at each update.
+    """
 
     name: Token
     type: list[Token]
     is_nullable: bool = True
     default: list[Token] = field(default_factory=list)
     sequence: Token | None = None
+    on_update: Token | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +40,7 @@ class TableDraft:
         primary_keys: the names in each ``PRIMARY KEY``. Only one is valid.
         unclear_names: the words of its parts that were refused, in lower case. Mentioning one is no further mistake.
         is_partial: its primary key or an option was refused, so what the others lack is no mistake.
+        ignored_collation: the first of its collations by which MySQL would compare texts differently.
     """
 
     name: Token
@@ -43,6 +51,13 @@ class TableDraft:
     options: dict[str, Option] = field(default_factory=dict)
     unclear_names: set[str] = field(default_factory=set)
     is_partial: bool = False
+    ignored_collation: Token | None = None
+
+    def add_unique_index(self, keyword: Token, parts: Sequence[Token]) -> None:
+        """Add the constraint of an index with these tokens in its parentheses."""
+        names = [token.name.lower() for token in parts]
+        has_expression = "(" in names
+        self.unenforced.append(UnenforcedConstraint(keyword, frozenset([" ".join(names)] if has_expression else names)))
 
     def find_column(self, name: str) -> ColumnDraft | None:
         """Return a column by its name in any case."""

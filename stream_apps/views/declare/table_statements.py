@@ -7,7 +7,7 @@ from fluvial.stream_apps.views.declare.columns import accept_identity, read_defa
 from fluvial.stream_apps.views.declare.definitions import SqlTable, check_name, check_topic_name
 from fluvial.stream_apps.views.declare.habits import STATEMENT_HABITS, refuse_habit
 from fluvial.stream_apps.views.declare.options import find_column
-from fluvial.stream_apps.views.declare.table_drafts import TableDraft, UnenforcedConstraint
+from fluvial.stream_apps.views.declare.table_drafts import TableDraft
 from fluvial.stream_apps.views.declare.tables import finish_table, read_table
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
@@ -131,15 +131,14 @@ class TableStatements:
         parts = cursor.take_parenthesized("remove the index")
         cursor.take_until("CREATE")
         if unique:
-            has_expression = any(token.text == "(" for token in parts)
-            names = [cursor.text_of(parts)] if has_expression else [token.name.lower() for token in parts]
-            draft.unenforced.append(UnenforcedConstraint(unique, frozenset(names)))
+            draft.add_unique_index(unique, parts)
 
     def _read_alteration(self) -> None:
         cursor = self._cursor
         start = cursor.peek()
         if not re.search(
-            r" ADD (CONSTRAINT|PRIMARY|CHECK|UNIQUE|FOREIGN|GENERATED) | SET DEFAULT | ATTACH ", self._preview()
+            r" ADD (CONSTRAINT|PRIMARY|CHECK|UNIQUE|FOREIGN|GENERATED|KEY|INDEX) | SET DEFAULT | ATTACH ",
+            self._preview(),
         ):
             refuse_habit(cursor, STATEMENT_HABITS)
         for phrase in ("ALTER TABLE", "IF EXISTS", "ONLY"):

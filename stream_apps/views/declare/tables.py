@@ -9,6 +9,7 @@ from typing import Any
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
 from fluvial.formats.avro.sql_types import TIMESTAMPS
+from fluvial.stream_apps.views.declare import mysql
 from fluvial.stream_apps.views.declare.column_types import NamedTypes
 from fluvial.stream_apps.views.declare.columns import read_columns
 from fluvial.stream_apps.views.declare.constraints import TableResolver
@@ -44,6 +45,7 @@ def read_table(cursor: Cursor, draft: TableDraft) -> None:
     """Read what follows the name of a table."""
     refuse_habit(cursor, CLAUSE_HABITS)
     read_columns(cursor, draft)
+    mysql.skip_table_options(cursor, draft)
     if any(cursor.accept(f"PARTITION BY {method}") for method in ("RANGE", "LIST", "HASH")):
         cursor.take_parenthesized("remove PARTITION BY")  # how PostgreSQL stores the rows
     earlier_problems = len(cursor.problems)
@@ -51,6 +53,7 @@ def read_table(cursor: Cursor, draft: TableDraft) -> None:
         cursor, (*_COLUMN_OPTIONS, "retention", "unknown_fields", RENAMED_FROM, "external", *_SOURCE_OPTIONS)
     )
     draft.is_partial |= len(cursor.problems) > earlier_problems
+    mysql.skip_table_options(cursor, draft)
     refuse_habit(cursor, CLAUSE_HABITS)
     cursor.expect(";", "options follow as WITH (…), and a semicolon ends the statement")
 

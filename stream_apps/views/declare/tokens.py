@@ -23,6 +23,7 @@ _CLOSING = {"(": ")", "[": "]", "{": "}"}
 # DuckDB's parser takes these for spaces, but its tokenizer takes them for letters.
 _UNICODE_SPACE = re.compile("[\u00a0\u2000-\u200f\u202f\u205f\u2060\u3000\ufeff]")
 _TYPOGRAPHIC_QUOTE = re.compile("[\u2018-\u201f]")
+_NAME_IN_BACKTICKS = re.compile(rb'`[^`"\n]+`')
 _QUOTE_HINT = "quote a text as 'text', and a name as \"name\""
 
 
@@ -80,6 +81,17 @@ def tokenize(text: str, location: Location) -> list[Token]:
     if tokens[-1].text != ";":
         _refuse_unclosed(tokens)
     return [token for token in tokens if token.kind != "comment"]
+
+
+def replace_backticks(text: str) -> str:
+    """Return SQL with "name" for MySQL's `name`, except in texts and comments. All positions stay."""
+    if "`" not in text or len(text) > MAX_TEXT_CHARACTERS:
+        return text
+    encoded = bytearray(text.encode())
+    for offset, _ in duckdb.tokenize(text):
+        if name := _NAME_IN_BACKTICKS.match(encoded, offset):
+            encoded[offset] = encoded[name.end() - 1] = ord('"')
+    return encoded.decode()
 
 
 def _check_size(token: Token, statement_tokens: int, open_brackets: int) -> None:
