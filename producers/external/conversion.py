@@ -30,6 +30,7 @@ from fluvial.producers.external.epoch_units import EpochUnits
 from fluvial.producers.external.erased_ids import NO_ERASED_IDS, ErasedIdFilter, EventOrigins, list_ids
 from fluvial.producers.external.fields import VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat
+from fluvial.producers.external.key_forms import KeyForms
 from fluvial.producers.external.tombstones import find_tombstones
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
 from fluvial.settings import Settings
@@ -118,6 +119,9 @@ class Converter:
         self._units = EpochUnits(self.source, self.mapping, self._reader.columns.encodings)
         self._absent_fields = AbsentFields(self.source, self.mapping)
         self.is_changing = self.mapping.is_changing
+        self._key_forms = None
+        if len(self.mapping.find_key_paths()) == 1 and self.source.format != "debezium":
+            self._key_forms = KeyForms(self.mapping, record_format, self._reader.columns.encodings)
 
     @property
     def encodings(self) -> dict[str, str]:
@@ -143,6 +147,9 @@ class Converter:
         is_usable[[error.row for error in errors]] = False
         is_selected = is_usable[documents.row] & self.mapping.select(documents)
         columns, field_errors = self.mapping.convert(documents, is_selected)
+        if self._key_forms is not None:
+            stray_tombstones = self._key_forms.find_stray_tombstones(documents, is_selected)
+            field_errors = list({error.row: error for error in (*field_errors, *stray_tombstones)}.values())
         columns = self._privacy.apply(with_normal_hashtags(columns), self.mapping.fields)
         all_keys = self._record_keys(columns, len(documents.row))
         is_usable[[error.row for error in field_errors]] = False

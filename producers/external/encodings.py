@@ -42,7 +42,7 @@ class ColumnDecoder:
 
     Attributes:
         encodings: the logical type that was decided for a column, by its path and SQL type. Entries that begin with
-            $unit and $columns belong to `EpochUnits` and `find_renames`.
+            $unit, $columns and $record_key belong to `EpochUnits`, `find_renames` and `KeyForms`.
     """
 
     def __init__(self, source: External, mapping: FieldMapping) -> None:

@@ -239,3 +239,28 @@ def test_avro_keys_are_decoded_for_the_primary_key():
 
 def test_no_primary_key_is_guessed_for_keys_that_cannot_be_decoded():
     assert infer_compacted([ExternalRecord({"shop_id": 1}, b"\0\xff")]).primary_key == ()
+
+
+@pytest.mark.parametrize("sql_type", ["TEXT", "BIGINT"])
+@pytest.mark.parametrize("key", [b"user:7", b'"user:7"', b"7/profile", b"u7", b"8"])
+def test_a_tombstone_with_another_key_than_the_primary_one_names_the_edit(sql_type, key):
+    records = [ExternalRecord({"id": 7}, key), ExternalRecord(None, key)]
+    options = "fields = {'record_key': '$key.value'}"
+    [error] = follow(declare_external(f"id {sql_type} PRIMARY KEY", ""), records).errors
+    assert error.endswith(options)
+    assert follow(declare_external(f"record_key VARCHAR PRIMARY KEY, id {sql_type}", options), records) == ([], [], {})
+
+
+@pytest.mark.parametrize(("row_key", "key"), [(b"007", b"007"), (None, b"7"), (b"shop:1", b"7"), (b"1", {"id": 7})])
+def test_a_tombstone_with_the_primary_key_deletes_its_row(row_key, key):
+    records = [ExternalRecord({"id": 7, "x": "a"}, row_key), ExternalRecord(None, key)]
+    assert follow(declare_external(COLUMNS, ""), records) == ([], [], {})
+
+
+def test_the_form_of_record_keys_outlasts_a_restart_and_spares_earlier_offsets():
+    table = declare_external("id TEXT PRIMARY KEY", "")
+    first, successor = (Converter(table_topic(table), table_schema(table), JsonFormat(), 1) for _ in range(2))
+    first.convert(as_records([{"id": 6}, ExternalRecord({"id": 7}, b"user:7")]))
+    assert "user" not in str(first.encodings)
+    successor.adopt_encodings(first.encodings)
+    assert [error.row for error in successor.convert(as_records([ExternalRecord(None, b"user:7")] * 3)).errors] == [2]
