@@ -16,6 +16,19 @@ _CP1252_TO_LATIN1 = {ord(char): byte for byte in range(0x80, 0xA0) for char in b
 _ENCODED_CHARACTER = re.compile(r"[Â-ÅÈÌÎ-Ñ×-Û][\x80-\xbf]|[à-ô][\x80-\xbf]{2}")
 # The beginning of such a character, encoded again. It is searched in whole buffers, so correct texts cost little.
 _SUSPECT_BYTES = re.compile(rb"\xc3[\x82-\x9b\xa0-\xb4][\xc2\xc5\xc6\xcb\xe2]")
+_PUNCTUATION = "…”“’‘»«›‹—–®™\xa0"
+# Correct spellings that are valid UTF-8 by chance. The letters â and ï, and "á»", are left out: they begin encoded symbols
+# and Vietnamese letters.
+_CORRECT_SPELLING = re.compile(
+    rf"""
+    (?!á») [àáã-î] [{_PUNCTUATION}]{{2}}                   # vì…”
+    | (?<=[A-Za-z]) (?!á») [áéí] [šž{_PUNCTUATION}]{{2}}   # váš…
+    | [ñ-ô] [{_PUNCTUATION}]{{3}}                          # llegó…”»
+    | (?<=[A-Z]) [ÅÈÌÎÑÙÚ] [”“»…] (?!\w)                   # PÅ”
+    | (?<=[A-Z]{{2}}) [ÃÄ] [”»…] (?!\w)                    # IRMÃ”
+    """,
+    re.VERBOSE,
+)
 MAX_SUSPECTS = 100
 
 
@@ -28,7 +41,7 @@ def repair_text(text: str) -> str:
 def _repair_word(word: str) -> str:
     # The second byte of "à" looks like a no-break space, which is trimmed from the ends of cells.
     latin1 = re.sub(r"(?<=[a-z])Ã$", "Ã\xa0", normalize("NFC", word)).translate(_CP1252_TO_LATIN1)
-    if not _ENCODED_CHARACTER.search(latin1):
+    if not _ENCODED_CHARACTER.search(latin1) or _CORRECT_SPELLING.sub("", normalize("NFC", word), count=1).isascii():
         return word
     try:
         return _repair_word(latin1.encode("latin-1").decode())
