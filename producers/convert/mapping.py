@@ -18,6 +18,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from pydantic import BaseModel, ConfigDict, ValidationError, field_validator
 
 from fluvial.errors import SettingsError
+from fluvial.producers.convert.written_values import WrittenNumber, parse_float
 from fluvial.producers.files.record_paths import resolve_path, value_at
 from fluvial.producers.gateway.device_times import EPOCH_NUMBER, time_of_receipt
 from fluvial.producers.gateway.validation import EpochMs, UnparsedEvent
@@ -31,6 +32,10 @@ _MISSING = object()
 
 class PayloadError(ValueError):
     """A payload cannot be mapped."""
+
+
+def _as_written(value: Any) -> str:
+    return value.text if isinstance(value, WrittenNumber) else str(value)
 
 
 class PayloadMapping(BaseModel):
@@ -137,7 +142,7 @@ class PayloadMapping(BaseModel):
 
     def _parsed(self, payload: bytes) -> Any:
         try:
-            return json.loads(payload)
+            return json.loads(payload, parse_float=parse_float)
         except RecursionError:
             raise PayloadError("nested too deep") from None
         except ValueError:
@@ -162,16 +167,18 @@ class PayloadMapping(BaseModel):
                 if key not in self.ignore and below not in self._used:
                     yield from self._measures(inner, below, f"{name}.{key}" if name else str(key), depth + 1)
 
-    def _text(self, text: str, levels: Mapping[str, str], content: Any) -> str | None:
+    def _text(
+        self, text: str, levels: Mapping[str, str], content: Any, write: Callable[[Any], str] = _as_written
+    ) -> str | None:
         """Return a text with its names replaced, or None if one of them is missing."""
         found = {p: levels[p] if p in levels else _at(content, p) for p in _PATH.findall(text)}
         if any(v is _MISSING or v is None or isinstance(v, dict | list) for v in found.values()):
             return None
-        return _PATH.sub(lambda m: str(found[m[1]]), text)
+        return _PATH.sub(lambda m: write(found[m[1]]), text)
 
     def _time(self, levels: Mapping[str, str], content: Any, received_ms: int) -> Any:
         """Return the time of a message as `EventValidator` accepts it, or None for the time of receipt."""
-        text = self._text(self.fields.get("event_time", "{}"), levels, content)
+        text = self._text(self.fields.get("event_time", "{}"), levels, content, str)  # 1.7E9 is a time, too
         if not text or text == "{}":
             return None
         if EPOCH_NUMBER.fullmatch(text):

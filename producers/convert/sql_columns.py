@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC
 from decimal import Decimal
 from itertools import pairwise
+from math import isfinite
 from typing import Any
 
 import numpy as np
@@ -38,7 +39,7 @@ from fluvial.producers.convert.values import (
     to_doubles,
     to_utf8,
 )
-from fluvial.producers.convert.written_values import parse_float
+from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenNumber, parse_float
 from fluvial.producers.event_topics import EventField, sql_field
 from fluvial.producers.files.rejections import InvalidRows
 
@@ -140,7 +141,7 @@ class _Conversion:
 
     def _as_array(self, cells: pa.Array | list[Any]) -> pa.Array:
         if isinstance(cells, list):
-            return pa.array(self._apply(lambda value, _: as_text(value).encode(), cells), pa.large_binary())
+            return pa.array(self._apply(_write_cell, cells), pa.large_binary())
         # These would be rounded to doubles on their way to an integer.
         is_wide = pa.types.is_decimal(cells.type) or cells.type == pa.uint64()
         return (
@@ -232,6 +233,12 @@ class _Conversion:
         return numbers
 
 
+def _write_cell(value: Any, sql_type: SqlType) -> bytes:
+    """Only texts need the spelling of a number. An integer would take the text 12E4 for a hexadecimal id."""
+    is_exact_double = isinstance(value, WrittenNumber) and len(value.text) <= EXACT_DIGITS and isfinite(value)
+    return as_text(float(value) if is_exact_double and sql_type.name != "VARCHAR" else value).encode()
+
+
 def _as_comparable(value: Any) -> str | bytes | None:
     """Return the text with which the texts for null are compared; None for lists and objects."""
     if isinstance(value, (str, bytes)):
@@ -250,7 +257,7 @@ def _is_code(value: Any, codes: Sequence[Decimal]) -> bool:
 def _rewrite_dates(values: Sequence[Any], time_format: str) -> list[Any]:
     """Return values in which the dates in a format are in ISO 8601. All others stay, also those with a time of day."""
     if time_format != AUTO:  # day numbers, and dates without separators
-        values = [str(value) if type(value) in (int, float) else value for value in values]
+        values = [str(value) if type(value) in (int, float, WrittenNumber) else value for value in values]
     written = list({value for value in values if isinstance(value, str | bytes)})
     texts = [value.decode(errors="replace") if isinstance(value, bytes) else value for value in written]
     if time_format == AUTO and all(map(_ISO_DATE.fullmatch, texts)):  # the usual case needs no search for a pattern

@@ -22,6 +22,8 @@ _EXACT = Context(prec=38, Emax=38, traps=[Inexact, InvalidOperation])
 # Spreadsheets and data frames store a date as its midnight.
 _MIDNIGHT = re.compile(r"[T ]00:00(:00(\.0+)?)?(Z|\+00(:?00)?)?$")
 _TWELVE_HOURS = re.compile(r"(?P<hour>0?[1-9]|1[0-2])(?P<rest>:[\d:.]+)\s?(?P<half>[AaPp])\.?[Mm]\.?")
+# The text format of COPY doubles the backslash.
+_BYTEA = re.compile(r"\\{1,2}x([0-9a-fA-F]*)")
 _EXAMPLES = {
     "DATE": " such as 2026-03-01",
     "TIME": " such as 13:30:00",
@@ -43,8 +45,7 @@ def store_scalar(value: Any, sql_type: SqlType) -> Any:
     if sql_type.is_decimal:
         return _store_decimal(value, sql_type.scale)
     if sql_type.name == "BLOB":
-        data = value.data if isinstance(value, WrittenBytes) else value
-        return bytes(data) if isinstance(data, bytes | bytearray) else base64.b64decode(data, validate=True)
+        return _store_blob(value.data if isinstance(value, WrittenBytes) else value)
     if sql_type.name == "JSON":
         return (as_text(value) if isinstance(value, str | bytes) else write_json(value)).encode()
     if sql_type.labels:
@@ -103,6 +104,19 @@ def parse_decimal(value: Any) -> Decimal:
     if "_" in text:  # Python would read the code 12_34 as a number
         raise ValueError(text)
     return Decimal(text)
+
+
+def parse_bytea(text: str) -> bytes | None:
+    r"""Return the bytes that PostgreSQL writes as ``\x01ff``; None for any other text."""
+    match = _BYTEA.fullmatch(text)
+    return bytes.fromhex(match[1]) if match and len(match[1]) % 2 == 0 else None
+
+
+def _store_blob(value: Any) -> bytes:
+    if isinstance(value, bytes | bytearray):
+        return bytes(value)
+    data = parse_bytea(value) if isinstance(value, str) else None
+    return base64.b64decode(value, validate=True) if data is None else data
 
 
 def _parse_clock(text: str) -> time:

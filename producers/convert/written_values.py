@@ -31,5 +31,8 @@ class WrittenBytes(str):
 
 
 def parse_float(text: str) -> float:
-    """Parse a number of JSON, and keep the digits that a double may lose."""
-    return float(text) if len(text) <= EXACT_DIGITS else WrittenNumber(text)
+    """Parse a number of JSON, and keep its text if a double may lose digits or be written differently."""
+    may_have_exponent = "e" in text or "E" in text or "0.0000" in text
+    if len(text) > EXACT_DIGITS or text.endswith("0") or may_have_exponent:
+        return WrittenNumber(text)
+    return float(text)

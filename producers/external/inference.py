@@ -10,6 +10,7 @@ from decimal import Decimal
 from typing import Any, Literal
 
 import numpy as np
+import pyarrow as pa
 
 from fluvial.declare.external import KEY, TIMESTAMP, External, Format, TimeUnit
 from fluvial.declare.topics import Topic
@@ -29,8 +30,9 @@ from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.sampling import InferenceError
 from fluvial.producers.external.tombstones import read_keys
 from fluvial.producers.external.topic_kinds import COMPACTED, EVENTS, WITH_TOMBSTONES, TopicKind, find_change_format
-from fluvial.producers.files.column_names import new_field_name, split_words
+from fluvial.producers.files.column_names import may_be_measure, new_field_name, split_words
 from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.files.value_changes import find_merged_versions
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 
 Kind = Literal["string", "long", "double", "boolean", "time", "strings", "doubles"]
@@ -168,7 +170,9 @@ def suggest(
     notes.append(try_on_sample(Converter(topic, schema, record_format, 0), batches))
     groups = [f for f in fields if f.kind == "string" and f.is_required and 1 < len(set(f.texts)) <= MAX_GROUPS]
     group = _find_field(fields, kind.operation, "string") or min(groups, key=lambda f: len(set(f.texts)), default=None)
-    total = None if kind.has_changes else next((f.name for f in fields if f.kind == "double"), None)
+    measures = [f.name for f in fields if f.kind == "double"]
+    measures += [f.name for f in fields if f.kind == "long" and f != key and may_be_measure(f.name)]
+    total = measures[0] if measures and not kind.has_changes else None
     primary_key = tuple(f.name for f in key_fields) if has_versions else ()
     return Suggestion(topic, schema, group.name if group else None, total, notes, kind, fields, primary_key)
 
@@ -273,6 +277,11 @@ def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> Kind | No
     may_be_time = bool(words & TIME_WORDS) or not (is_numeric or _most(_has_only_digits(text) for text in texts))
     if may_be_time and _is_time(path, values, texts, notes):
         return "time"
+    is_written = all(isinstance(value, str | int | float) for value in values)
+    if is_written and (is_version := find_merged_versions(path, pa.array(texts))).any():
+        version = texts[is_version.argmax()].decode(errors="replace")
+        notes.append(f"{path!r} is a string, because {version!r} would lose its last zero as a number")
+        return "string"
     if is_numeric:
         return _infer_number_kind(path, [value for value in values if _is_number(value)], notes)
     strings = [text.decode(errors="replace") for text in texts]

@@ -78,6 +78,8 @@ OTHER_TIME = _pattern(
     r"|last change|end|stop|until|bis|expires)( .*)?"
 )
 
+_LABELS = (CODE, PLACE, ADDRESS, ATTRIBUTE, HOUR, ZONE, OTHER_TIME, _pattern("time|day|week|weekday|minute|quarter"))
+
 # These are compared with each of `split_words`.
 VERSION_WORDS = frozenset({"version", "ver", "firmware", "fw", "release", "revision", "build"})
 MONEY_WORDS = frozenset({"amount", "price", "total", "cost", "fee", "balance", "revenue", "betrag", "preis", "umsatz"})
@@ -85,6 +87,10 @@ MONEY_WORDS = frozenset({"amount", "price", "total", "cost", "fee", "balance", "
 AMOUNT_WORDS = MONEY_WORDS - {"price", "preis", "balance"} | {"quantity", "qty", "cents", "menge"}
 DURATION_WORDS = frozenset({"duration", "elapsed", "lap", "pace", "length", "runtime", "dauer"})
 _CODE_WORDS = VERSION_WORDS | {"id", "uuid", "key", "code", "sku", "zip", "ip", "phone", "eui", "imei", "ean", "isbn"}
+_POSITION_WORDS = frozenset(
+    {"lat", "latitude", "lon", "long", "lng", "longitude", "easting", "northing"}
+    | {"timestamp", "ts", "date", "seq", "sequence"}
+)
 _TIME_WORDS = frozenset({"time", "timestamp", "ts", "at", "date", "datetime", "created", "updated", "ms"})
 
 
@@ -111,6 +117,20 @@ def is_code_name(name: str) -> bool:
 def is_measure_name(name: str) -> bool:
     """Whether a name says that its values are measured or counted."""
     return has_word(name, MONEY_WORDS | AMOUNT_WORDS) or has_name(name, VALUE) or QUANTITY_NAME.search(name) is not None
+
+
+def is_id_name(path: str) -> bool:
+    """Whether a name says that its values identify something."""
+    if has_word(path, VERSION_WORDS):
+        return False
+    ends_with_id = path.lower().endswith("id") and not path.lower().endswith(("aid", "valid", "humid", "grid", "bid"))
+    return ends_with_id or is_code_name(path) or has_name(path, LINE_NUMBER) or has_name(path, NUMBERED_SENSOR)
+
+
+def may_be_measure(name: str) -> bool:
+    """Whether a name leaves open that its numbers are measured or counted: it names no id, place, state or time."""
+    is_label = is_id_name(name) or is_code_name(name) or any(has_name(name, kind) for kind in _LABELS)
+    return not is_label and not has_word(name, _POSITION_WORDS)
 
 
 def has_name(name: str, pattern: re.Pattern[str]) -> bool:

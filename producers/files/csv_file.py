@@ -17,6 +17,7 @@ from fluvial.producers.files.csv_layout import DELIMITERS, SAMPLE_ROWS, CsvLayou
 from fluvial.producers.files.csv_rows import UNCLOSED, split_rows, without_padding
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import RejectedLine
+from fluvial.producers.files.row_names import ROW_NAMES_HINT, has_spaced_names
 from fluvial.producers.files.source_files import (
     Chunk,
     ImportFileError,
@@ -66,9 +67,13 @@ class CsvFile:
         self._path = file.path
         self._blocks = blocks or partial(BlockReader, file, encoding=encoding)
         self._notes = notes
-        if delimiter in (None, " ") and _is_aligned(next(iter(self._blocks(SAMPLE_BYTES)), b"")):
+        beginning = next(iter(self._blocks(SAMPLE_BYTES)), b"") if delimiter in (None, " ") else b""
+        if _is_aligned(beginning):
             delimiter, self._blocks = " ", partial(_SingleSpaces, self._blocks)
             self._notes = (*notes, "columns are aligned with spaces")
+        elif has_spaced_names(beginning):
+            delimiter = " "
+            self._notes = (*notes, "cells are separated by spaces")
         self._layout = self._read_layout(default_delimiter, delimiter, header_line)
         self._delimiter = self._layout.delimiter
         self._header = list(self._layout.header)
@@ -246,6 +251,7 @@ class CsvFile:
             lambda i: _text(data[start[i] : end[i]]),
             len(line) + len(rejected),
             position,
+            is_csv=True,
         )
 
     def _parse(self, clean: bytes, names: Sequence[str], rows: int) -> dict[str, pa.Array]:
@@ -275,7 +281,9 @@ class CsvFile:
     def _wrong_field_count(self, fields: int) -> str:
         if fields == UNCLOSED:
             return "a quote is not closed"
-        return f"{fields} fields where the header has {len(self._header)}"
+        reason = f"{fields} fields where the header has {len(self._header)}"
+        may_have_row_name = self._layout.lacks_heading and fields == len(self._header) + 1
+        return f"{reason} ({ROW_NAMES_HINT})" if may_have_row_name else reason
 
     def _read_layout(self, default: str, delimiter: str | None, header_line: int | None) -> CsvLayout:
         head, wanted = b"", SAMPLE_BYTES

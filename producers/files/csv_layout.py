@@ -20,6 +20,7 @@ from fluvial.producers.files.column_names import TIME_NAME
 from fluvial.producers.files.csv_rows import split_rows
 from fluvial.producers.files.derived_columns import times_of_day
 from fluvial.producers.files.input_files import InputFile
+from fluvial.producers.files.row_names import ROW_NAMES_NOTE, has_row_names
 from fluvial.producers.files.source_files import NOT_UTF8, ImportFileError, comparable_name
 from fluvial.producers.files.stacked_names import find_name_rows
 from fluvial.producers.files.text_files import encoding_hint
@@ -56,7 +57,8 @@ class CsvLayout:
     file that consists of several exports has it several times. In an ``annotated`` file, lines with # precede each one.
     ``units`` are those in the lines below the header, or "", for each column; ``unit_rows`` is the number of these lines.
     ``heading`` is the text of the skipped rows without the header. If names are in several rows, ``name_rows`` has their
-    parts row by row, and ``short_names`` what each column is called by the header alone.
+    parts row by row, and ``short_names`` what each column is called by the header alone. ``lacks_heading``: most rows
+    have one cell more than the header.
     """
 
     delimiter: str
@@ -71,6 +73,7 @@ class CsvLayout:
     heading: str = ""
     name_rows: tuple[Sequence[str], ...] = ()
     short_names: tuple[str, ...] = ()
+    lacks_heading: bool = False
 
     def without_units(self) -> "CsvLayout":
         """Return the layout in which all lines below the header are data."""
@@ -89,6 +92,7 @@ class _Reading:
     width: int
     share: float
     header: int
+    has_row_names: bool = False
 
     def cells(self, row: int) -> list[str]:
         return split_cells(self.rows[row].decode(errors="replace"), self.delimiter)
@@ -143,6 +147,7 @@ def infer_layout(
         _units_of_columns(below_header),
         units,
         b"\n".join(heading_rows).decode(errors="replace"),
+        lacks_heading=best.width == len(names) + 1,
     )
     if annotated:
         return layout
@@ -238,12 +243,40 @@ def _read(sample: bytes, delimiter: str, final: bool, header_line: int | None, s
     most = max(seen.values())
     width = max(n for n, times in seen.items() if times == most)
     found = _Reading(delimiter, rows, counts, lines, width, seen[width] / (len(rows) - skip), skip)
+    if (completed := _with_row_names(found)) and header_line in (None, lines[completed.header]):
+        return completed
     if header_line is not None:
         header = lines.index(header_line) if header_line in lines else -1
     else:
         header = next((i for i in range(skip, min(len(rows), MAX_TITLE_ROWS)) if _is_header(found, i, skip)), skip)
         header = _header_below_metadata(replace(found, header=header))
     return replace(found, header=header)
+
+
+def _with_row_names(reading: _Reading) -> _Reading | None:
+    """Return the reading with an empty heading above the row names; None if the table has no such names."""
+    first = reading.fields.index(reading.width, reading.header)
+    header = first - 1
+    if header < reading.header or reading.fields[header] != reading.width - 1:
+        return None
+    if _rows_end_with_empty_cell(reading, first) or not any(map(_is_value, reading.cells(first))):
+        return None
+    full_rows = [row for row, fields in zip(reading.rows, reading.fields, strict=True) if fields == reading.width]
+    names = reading.cells(header)
+    is_quoted_as_in_r = has_row_names(reading.rows[header], full_rows, reading.delimiter)
+    if _is_value(names[0]) or not (is_quoted_as_in_r or _has_shifted_times(names, reading.cells(first))):
+        return None
+    rows, fields = list(reading.rows), list(reading.fields)
+    rows[header] = b'""' + reading.delimiter.encode() + rows[header]
+    fields[header] += 1
+    return replace(reading, rows=rows, fields=fields, header=header, has_row_names=True)
+
+
+def _has_shifted_times(names: Sequence[str], cells: Sequence[str]) -> bool:
+    """Whether a row begins with a number, and the time that the header names first comes after that."""
+    is_numbered = cells[0].isdecimal() and not _DATE.fullmatch(cells[0])
+    has_time = bool(TIME_NAME.fullmatch(names[0]) and _DATE.fullmatch(cells[1]))
+    return len(names) > 1 and is_numbered and has_time
 
 
 def _header_below_metadata(reading: _Reading) -> int:
@@ -367,7 +400,8 @@ def _best(readings: Sequence[_Reading], path: Path) -> _Reading:
     """Return the reading in which most rows have the same number of cells, and the header has names."""
     tables = [r for r in readings if r.width > 1 and r.header >= 0 and _fits(r, r.header)]
     if not tables:
-        return next((r for r in readings if r.fields and max(r.fields) > 1), readings[0])
+        split = [r for r in readings if r.fields and max(r.fields) > 1]
+        return max(split, key=lambda r: r.fields[0] > 1, default=readings[0])
     if tables[0].delimiter == "\t":  # a TSV file
         return tables[0]
     # With a wrong delimiter, the real header looks like a title.
@@ -425,6 +459,8 @@ def _findings(found: _Reading, expected: str, units: int) -> tuple[str, ...]:
         notes.append(f"cells are separated by {_NAMES.get(found.delimiter, found.delimiter)}s")
     if found.header:
         notes.append(f"column names are in line {found.line[found.header]}")
+    if found.has_row_names:
+        notes.append(ROW_NAMES_NOTE)
     if units:
         first, last = found.line[found.header + 1], found.line[found.header + units]
         where = f"line {first} has" if first == last else f"lines {first} to {last} have"

@@ -51,6 +51,7 @@ from fluvial.producers.files.import_plan import METRIC, UNIT, VALUE, ImportPlan,
 from fluvial.producers.files.rejections import InvalidRows, RejectedLine
 from fluvial.producers.files.source_files import Chunk, MeasureColumn
 from fluvial.producers.files.table_columns import remove_symbol
+from fluvial.producers.files.written_cells import read_cells
 
 # Below Kafka's default limit (1 MiB per record batch), with space for key and headers.
 MAX_EVENT_BYTES = 900_000
@@ -152,7 +153,7 @@ def _convert_cells_with_default(
 
 def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRules, invalid: InvalidRows) -> Column:
     """Return the cells of the columns that are mapped to a field."""
-    parts = [chunk.columns[name] for name in plan.columns_of(f.name)]
+    parts = [read_cells(chunk, name, f, plan, invalid) for name in plan.columns_of(f.name)]
     if plan.repair_text and f.kind in ("text", "texts"):
         parts = [repair_cells(part) for part in parts]
     source = ",".join(plan.columns_of(f.name))

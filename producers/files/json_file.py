@@ -25,7 +25,8 @@ _BEGINNING_BYTES = 1 << 18
 SCRIPT_PREFIX = re.compile(
     rb"""\s*(?:(?:export\s+)?(?:(?:var|let|const)\s+)?[A-Za-z_$][\w$.\[\]"']*\s*[=(]|export\s+default)\s*(?=\[\s*[{\]]|\{\s*")"""
 )
-_LONG_NUMBER = re.compile(rb"[\d.]{%d}" % (EXACT_DIGITS + 1))
+# The numbers whose text `parse_float` keeps: long ones, tiny ones, and those that end with a zero or an exponent.
+_WRITTEN_NUMBER = re.compile(rb"\d(?:[\d.]{%d}|\.0000|(?:\.\d*0|[eE][+-]?\d+)\s*[,}\]])" % EXACT_DIGITS)
 _SCRIPT_END = re.compile(rb"[);\s]+")
 
 
@@ -96,7 +97,7 @@ class JsonRecords:
         )
 
     def _restore_digits(self, record: Record, raw: bytes) -> Any:
-        if not _LONG_NUMBER.search(raw):
+        if not _WRITTEN_NUMBER.search(raw):
             return record
         return json.loads(raw, parse_float=parse_float, object_hook=plain_value if self._typed else None)
 

@@ -60,7 +60,7 @@ class RecordBatch:
     parse_exactly: Callable[[], Sequence[Record]] | None = None
 
     def exact_records(self) -> Sequence[Record]:
-        """Return the records with all digits. That is slower, and only the columns of SQL tables need it."""
+        """Return the records with all digits. That is slower, and only texts and some SQL types need it."""
         return self.records if self.parse_exactly is None else self.parse_exactly()
 
 

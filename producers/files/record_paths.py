@@ -5,6 +5,8 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import zip_longest
 from typing import Any
 
+from fluvial.producers.convert.written_values import WrittenNumber
+
 MAX_DEPTH = 64
 _FEW_KEYS = 100
 Record = dict[str, Any]
@@ -62,7 +64,7 @@ def leaves_of(value: Any, depth: int = 0) -> dict[str, float | str]:
     leaves: dict[str, float | str] = {}
     if isinstance(value, dict) and depth < MAX_DEPTH:
         for key, inner in value.items():
-            if type(inner) in (int, float):
+            if type(inner) in (int, float, WrittenNumber):
                 leaves[key] = _double(inner)
             elif isinstance(inner, str):
                 leaves[key] = inner

@@ -14,8 +14,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.formats.avro.sql_types import DAY_US
-from fluvial.formats.columnar.arrow_columns import mask_of
-from fluvial.formats.columnar.records import Column, Doubles, Longs, Mask, is_null
+from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
+from fluvial.formats.columnar.records import Column, Doubles, Longs, Mask, Spans, is_null
 from fluvial.producers.convert.values import bytes_of, cell_texts, decoded_array, is_text
 from fluvial.producers.convert.written_values import EXACT_DIGITS
 from fluvial.producers.event_topics import EventField
@@ -26,6 +26,9 @@ from fluvial.producers.files.column_names import is_code_name, is_measure_name
 NULL_MARKERS = ("\\N", "NULL")
 # Leading zeros, or the plus of a telephone number.
 PADDED = r"^(0\d+|\+\d{9,})$"
+_TRAILING_ZEROS = r"^\d+\.\d*[1-9]0+$"
+# Bytes as MySQL and SQL Server write them, or with the escapes of DuckDB, Python and old PostgreSQL.
+_ESCAPED_BYTES = r"^0x[0-9a-fA-F]+$|^[ -~]*\\(x[0-9a-fA-F]{2}|[0-3][0-7]{2})[ -~]*$"
 _FLOAT_DIGITS = 6
 _COMPARED_NUMBERS = 50
 # From then on, a year of two digits is more likely one of the last century.
@@ -62,6 +65,9 @@ def _list_changes(field: EventField, cells: pa.Array, column: Column) -> Iterato
         for marker in NULL_MARKERS:
             is_marker = mask_of(pc.equal(cells, pa.scalar(marker, cells.type)).fill_null(False))
             yield is_marker, "is stored as a text", f"If it is a missing value, add --null {shlex.quote(marker)}"
+    elif field.sql_type.name == "BLOB" and isinstance(column, Spans):
+        is_escaped = find_matches(spans_to_arrow(column, pa.large_binary()), _ESCAPED_BYTES)
+        yield is_escaped, "is stored as these characters", "In CSV, write bytes as \\x01ff7a"
     elif isinstance(column, Longs) and field.sql_type.logical:
         yield from _list_time_changes(field.sql_type.name, decoded_array(cells), column)
 
@@ -104,12 +110,27 @@ def find_merged_versions(name: str, texts: pa.Array) -> Mask:
     if not (bytes_of(texts) == ord(".")).any():
         return is_merged
     if is_code_name(name):
-        return find_matches(texts, r"^\d+\.\d*[1-9]0+$")
-    if is_measure_name(name) or not pc.any(pc.ends_with(texts, ".1")).as_py():
+        return find_matches(texts, _TRAILING_ZEROS)
+    if is_measure_name(name):
         return is_merged
-    is_tenth = mask_of(pc.ends_with(texts, ".10").fill_null(False))
+    is_suspect = find_respelled_numbers(texts)
+    if pc.any(pc.ends_with(texts, ".1")).as_py():
+        is_suspect = is_suspect | mask_of(pc.ends_with(texts, ".10").fill_null(False))
     # No version has a sign, or a zero before its second number.
-    return is_tenth if is_tenth.any() and not find_matches(texts, r"^-\d|\.0\d").any() else is_merged
+    return is_suspect if is_suspect.any() and not find_matches(texts, r"^-\d|\.0\d").any() else is_merged
+
+
+def find_respelled_numbers(texts: pa.Array) -> Mask:
+    """Return which texts are like 3.20, where another one is the same number with fewer zeros."""
+    padded = pc.unique(texts.filter(pc.ends_with(texts, "0")))
+    padded = padded.filter(find_matches(padded, _TRAILING_ZEROS))
+    if not len(padded):
+        return np.zeros(len(texts), np.bool_)
+    has_twin = np.zeros(len(padded), np.bool_)
+    for zeros in ("0$", "0+$"):
+        shortened = pc.replace_substring_regex(padded, zeros, "", max_replacements=1)
+        has_twin |= mask_of(pc.is_in(shortened, texts.filter(pc.is_in(texts, shortened))))
+    return mask_of(pc.is_in(texts, padded.filter(has_twin)))
 
 
 def find_rounded(cells: pa.Array, numbers: Doubles, exact_digits: int) -> Mask:

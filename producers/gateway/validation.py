@@ -416,6 +416,9 @@ def _to_column(cells: list[Any], field: EventField, rules: TimeRules, invalid: I
     mixed = field.kind == "numbers" or (field.kind in ("number", "integer", "time") and bool in set(map(type, cells)))
     if array is None or mixed or not _fits(array.type, field):
         array, wrong = _converted(cells, field)
+        if field.kind == "text" and field.sql_type is not None:
+            is_fraction = np.array([isinstance(cell, float) for cell in cells], np.bool_)
+            invalid.mark(is_fraction, f"{field.name}: not a text (put the number in quotes)")
         invalid.mark(wrong, f"{field.name}: not {TYPE_NAMES[field.kind]}")
     return convert_field(array, field, rules, (), invalid, field.name)
 

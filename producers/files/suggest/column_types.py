@@ -33,12 +33,13 @@ from fluvial.producers.files.column_names import (
     VERSION_WORDS,
     has_word,
     is_code_name,
+    is_measure_name,
     is_time_name,
 )
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.rejections import InvalidRows, quoted
 from fluvial.producers.files.suggest.file_columns import FileColumn
-from fluvial.producers.files.value_changes import PADDED, find_merged_versions, find_rounded
+from fluvial.producers.files.value_changes import PADDED, find_merged_versions, find_respelled_numbers, find_rounded
 
 # Most types that do not fit fail on these, so the other values need not be converted.
 FIRST_VALUES = 100
@@ -61,6 +62,8 @@ def choose_type(column: FileColumn, texts: pa.Array, request: ImportRequest) -> 
         return next((name for name in _list_text_types(column.path, texts) if fits(texts, name, in_utc)), "VARCHAR")
     if is_time_name(column.path) and len(find_epoch_units(numbers)) < 2 and fits(texts, TIMESTAMPTZ, in_utc):
         return TIMESTAMPTZ
+    if find_merged_versions(column.path, texts).any():
+        return "VARCHAR"
     return _choose_number_type(column, numbers)
 
 
@@ -94,13 +97,16 @@ def explain_type(path: str, texts: pa.Array, sql_type: str, used_nulls: Sequence
         return ""
     if sql_type != "VARCHAR":
         codes = texts.filter(find_matches(texts, r"^-999+([.,][09]+)?$")).to_pylist()
-        return f"{path} has the number {codes[0]}. {_suggest_nulls([*used_nulls, codes[0]])}" if codes else ""
+        if codes:
+            return f"{path} has the number {codes[0]}. {_suggest_nulls([*used_nulls, codes[0]])}"
+        return _explain_zeros(path, texts, "These become one number: if they are codes, declare it as VARCHAR.")
     is_date = find_matches(texts, AMBIGUOUS_DATE)
     if is_date.all():
         return f"{path} stays a text, because {UNCLEAR_DATE} in {quoted(texts[0].as_py())}: {DATE_HINT}."
     is_value = is_date | find_matches(texts, rf"{SEPARATED}|^[12]\d{{3}}-\d\d-\d\d|{_ANY_NUMBER}")
     if is_value.all():
-        return f"{path} stays a text, because no other type keeps all its values."
+        note = _explain_zeros(path, texts, "So it stays a text: if these are one number, declare it as DOUBLE.")
+        return note or f"{path} stays a text, because no other type keeps all its values."
     if (~is_value).sum() > min(_MAX_STRAY_TEXTS, is_value.sum()):
         return ""
     strays = texts.filter(~is_value).to_pylist()
@@ -108,6 +114,11 @@ def explain_type(path: str, texts: pa.Array, sql_type: str, used_nulls: Sequence
     if not all(map(suggest_null_option, strays)):
         return reason
     return f"{reason} {_suggest_nulls([*used_nulls, *strays])}"
+
+
+def _explain_zeros(path: str, texts: pa.Array, consequence: str) -> str:
+    respelled = [] if is_measure_name(path) else texts.filter(find_respelled_numbers(texts))
+    return f"{path} has {respelled[0]}, and the same with fewer zeros. {consequence}" if len(respelled) else ""
 
 
 def _suggest_nulls(texts: Sequence[str]) -> str:
@@ -150,7 +161,7 @@ def _choose_number_type(column: FileColumn, numbers: pa.Array) -> str:
 
 def _are_codes(path: str, numbers: pa.Array) -> bool:
     """Whether the way in which numbers are written is part of their meaning."""
-    if find_matches(numbers, PADDED).any() or find_merged_versions(path, numbers).any():
+    if find_matches(numbers, PADDED).any():
         return True
     if is_code_name(path):
         whole = r"^-?\d+$" if has_word(path, VERSION_WORDS) else r"^-?\d+(\.0)?$"

@@ -17,6 +17,7 @@ from fluvial.producers.files.formats import detect_format
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import Chunk, ImportFileError, SourceFile
 from fluvial.producers.files.suggest.sample import SAMPLE_ROWS, Sample
+from fluvial.producers.files.written_cells import restore_numbers
 
 # The size of the cells in memory, at which reading stops.
 MAX_BYTES = 512 << 20
@@ -162,6 +163,9 @@ def _read_texts(source: SourceFile, chunk: Chunk, path: str) -> tuple[pa.Array, 
         return no_texts, cells.type
     if pa.types.is_floating(cells.type) and path in chunk.originals:
         return pa.array(map(_write_number, chunk.originals[path]()), pa.large_string()), cells.type
+    if cells.type == MIXED and path in chunk.originals:
+        fractions = [None if _is_whole(value) else value for value in chunk.originals[path]()]
+        return restore_numbers(decoded_array(cells), fractions), pa.string()
     cells = decoded_array(cells)
     invalid = InvalidRows(len(cells))
     texts = to_utf8(cells, invalid, path)
@@ -170,7 +174,13 @@ def _read_texts(source: SourceFile, chunk: Chunk, path: str) -> tuple[pa.Array, 
     return texts, pa.string() if is_text(cells.type) else cells.type
 
 
+def _is_whole(value: Any) -> bool:
+    return isinstance(value, float) and value.is_integer()
+
+
 def _write_number(number: Any) -> str | None:
     if number is None:
         return None
-    return number.text if isinstance(number, WrittenNumber) else repr(number).removesuffix(".0")
+    text = number.text if isinstance(number, WrittenNumber) else repr(number)
+    has_exponent = "e" in text.lower()
+    return (repr(number) if has_exponent else text).removesuffix(".0")

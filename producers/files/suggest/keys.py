@@ -17,15 +17,14 @@ from fluvial.producers.convert.values import DEFAULT_NULLS
 from fluvial.producers.files.column_formats import find_epoch_units
 from fluvial.producers.files.column_names import (
     CODE,
-    LINE_NUMBER,
     NUMBERED_SENSOR,
     SENSOR_NAMES,
-    VERSION_WORDS,
     has_name,
-    has_word,
     is_code_name,
+    is_id_name,
     is_measure_name,
     is_time_name,
+    names_sensor,
 )
 from fluvial.producers.files.events import join_times
 from fluvial.producers.files.import_plan import ImportRequest
@@ -40,6 +39,7 @@ MAX_UNTIMED_SHARE = 0.001
 # Longer texts are content, even if they are unique.
 MAX_KEY_BYTES = 100
 _MAX_COMBINED_LABELS = 4
+_MAX_GROUPS_PER_ROW = 0.7
 _DAY_MS = 86_400_000
 
 
@@ -100,7 +100,7 @@ def _ends_with_totals(columns: Mapping[str, FileColumn]) -> bool:
 def list_labels(columns: Sequence[FileColumn], types: Mapping[str, str], nulls: Sequence[str]) -> list[FileColumn]:
     """Return the columns that name something in every row, ids first."""
     labels = [column for column in columns if _is_label(column, types[column.path], nulls)]
-    return sorted(labels, key=lambda column: not _is_id_name(column.path))
+    return sorted(labels, key=lambda column: not is_id_name(column.path))
 
 
 def choose_record_key(labels: Sequence[FileColumn]) -> FileColumn | None:
@@ -109,9 +109,18 @@ def choose_record_key(labels: Sequence[FileColumn]) -> FileColumn | None:
     def rank(column: FileColumn) -> tuple[bool, ...]:
         path = column.path
         names_device = has_name(path, NUMBERED_SENSOR) and any(name.search(path) for name in SENSOR_NAMES[:3])
-        return not column.is_unique, names_device, _is_id_name(path), len(column.distinct) > 1
+        return not column.is_unique, names_device, is_id_name(path), len(column.distinct) > 1
 
     return max(labels, key=rank, default=None)
+
+
+def choose_group(labels: Sequence[FileColumn]) -> FileColumn | None:
+    """Return the label by which a first view groups. The id of a post is none, even if a few rows are repeated."""
+
+    def has_groups(column: FileColumn) -> bool:
+        return len(column.distinct) <= _MAX_GROUPS_PER_ROW * len(column.positions) or names_sensor(column.path)
+
+    return choose_record_key(list(filter(has_groups, labels)))
 
 
 def choose_primary_key(labels: Sequence[FileColumn]) -> Sequence[FileColumn]:
@@ -129,15 +138,8 @@ def choose_primary_key(labels: Sequence[FileColumn]) -> Sequence[FileColumn]:
 def _is_label(column: FileColumn, sql_type: str, nulls: Sequence[str]) -> bool:
     if sql_type == "VARCHAR":
         is_short = pc.max(pc.binary_length(column.distinct)).as_py() <= MAX_KEY_BYTES
-        is_measure = is_measure_name(column.path) and not _is_id_name(column.path)
+        is_measure = is_measure_name(column.path) and not is_id_name(column.path)
         null_texts = NULL_MARKERS if nulls == DEFAULT_NULLS else nulls
         return is_short and not is_measure and not column.find_texts(["", *null_texts])
-    is_numbered = sql_type == "BIGINT" and (_is_id_name(column.path) or has_name(column.path, CODE))
+    is_numbered = sql_type == "BIGINT" and (is_id_name(column.path) or has_name(column.path, CODE))
     return (is_numbered or sql_type == "UUID") and not column.find_texts(["", *nulls])
-
-
-def _is_id_name(path: str) -> bool:
-    if has_word(path, VERSION_WORDS):
-        return False
-    ends_with_id = path.lower().endswith("id") and not path.lower().endswith(("aid", "valid", "humid", "grid", "bid"))
-    return ends_with_id or is_code_name(path) or has_name(path, LINE_NUMBER) or has_name(path, NUMBERED_SENSOR)

@@ -17,6 +17,7 @@ from fluvial.producers.files.column_names import (
     has_word,
     is_code_name,
     is_measure_name,
+    may_be_measure,
     new_field_name,
 )
 from fluvial.producers.files.derived_columns import FILE, FOLDER, ROW
@@ -25,6 +26,7 @@ from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.files.suggest.column_types import choose_type, explain_type
 from fluvial.producers.files.suggest.file_columns import FileColumn, read_columns
 from fluvial.producers.files.suggest.keys import (
+    choose_group,
     choose_primary_key,
     choose_record_key,
     choose_time,
@@ -45,11 +47,13 @@ class FileTable:
     Attributes:
         options: what their import needs besides the user's options, quoted for a shell.
         notes: sentences about what the files do not prove.
+        group: the column by which a first view groups its events.
     """
 
     table: SqlTable
     options: tuple[str, ...]
     notes: tuple[str, ...]
+    group: str | None = None
 
 
 def suggest_table(name: str, sources: Sequence[SourceFile], request: ImportRequest) -> str:
@@ -77,12 +81,19 @@ def infer_table(name: str, sources: Sequence[SourceFile], request: ImportRequest
 
 def choose_aggregate(table: SqlTable) -> tuple[str | None, str]:
     """Return a column for a first view, if there is one, and its function: amounts are summed, and measures averaged."""
-    measures = [
-        column.name
+    types = {
+        column.name: column.type
         for column in table.columns
-        if column.type == "DOUBLE" or (column.type.startswith(("DECIMAL", "BIGINT")) and is_measure_name(column.name))
-        if not (column.type.endswith("[]") or is_code_name(column.name) or has_name(column.name, COORDINATE))
+        if column.type.startswith(("DOUBLE", "DECIMAL", "BIGINT", "UBIGINT")) and not column.type.endswith("[]")
+    }
+    measures = [
+        name
+        for name in types
+        if types[name] == "DOUBLE" or is_measure_name(name)
+        if not (is_code_name(name) or has_name(name, COORDINATE))
     ]
+    if not measures:
+        measures = [name for name in types if may_be_measure(name) and name not in (table.key, *table.primary_key)]
     if amounts := [name for name in measures if has_word(name, AMOUNT_WORDS)]:
         return max(amounts, key=lambda name: has_word(name, MONEY_WORDS)), "sum"
     return max(measures, key=is_measure_name, default=None), "avg"
@@ -105,10 +116,14 @@ class _Inference:
         types = self._choose_types(time)
         for path, sql_type in types.items():
             self._add_column(path, path, sql_type)
-        table = self._choose_keys(SqlTable(name, name, ()), types, time)
+        others = [column for path, column in self._file_columns.items() if time is None or path not in time.columns]
+        labels = list_labels(others, types, self._request.nulls)
+        table = self._choose_keys(SqlTable(name, name, ()), labels, types, time)
+        group = choose_group(labels) if table.time else None
+        group_name = self._table_columns[group.path].name if group else None
         options = tuple(self._list_options(types, time if table.time else None))
         notes = tuple("".join(c if c.isprintable() else " " for c in note) for note in self._notes)
-        return FileTable(replace(table, columns=tuple(self._table_columns.values())), options, notes)
+        return FileTable(replace(table, columns=tuple(self._table_columns.values())), options, notes, group_name)
 
     def _choose_time(self) -> TimeChoice | None:
         request, columns = self._request, self._file_columns
@@ -142,9 +157,9 @@ class _Inference:
                 self._notes.append(note)
         return types
 
-    def _choose_keys(self, table: SqlTable, types: Mapping[str, str], time: TimeChoice | None) -> SqlTable:
-        others = [column for path, column in self._file_columns.items() if time is None or path not in time.columns]
-        labels = list_labels(others, types, self._request.nulls)
+    def _choose_keys(
+        self, table: SqlTable, labels: Sequence[FileColumn], types: Mapping[str, str], time: TimeChoice | None
+    ) -> SqlTable:
         # Next to a unique id, a mere date is often an attribute, such as a birthday.
         has_unique_id = bool(labels) and labels[0].is_unique
         if time is None or (has_unique_id and [types[path] for path in time.columns] == ["DATE"]):

@@ -140,7 +140,7 @@ def _infer_file(
     print_findings(sources)
     inferred = infer_table(name, sources, request)
     table = inferred.table
-    typer.echo(_format_statements(table, name, table.key, *choose_aggregate(table)), nl=False)
+    typer.echo(_format_statements(table, name, inferred.group, *choose_aggregate(table)), nl=False)
     for note in inferred.notes:
         typer.echo(f"Note: {note}", err=True)
     import_command = shlex.join(["fluvial", "import", name, str(path), *given_options])

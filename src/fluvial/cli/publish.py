@@ -263,9 +263,9 @@ def _parse_event(line: bytes) -> dict[str, object]:
 
 
 def _parse_number(text: str) -> float | Decimal:
-    """Keep the digits that a double would lose, because the column may be a decimal."""
+    """Keep the digits that a double would lose, because the column may be a decimal or have texts."""
     number = float(text)
-    if repr(number) == text or not 0 < abs(number) < math.inf or Decimal(text) == Decimal(repr(number)):
+    if repr(number) == text or math.isinf(number) or (number == 0 and "e" in text.lower()):
         return number
     from fluvial.client.outbox import LongNumber
 

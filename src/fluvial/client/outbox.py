@@ -260,7 +260,13 @@ class Outbox:
 
 
 class LongNumber(Decimal):
-    """A number of JSON that a double would round. Unlike other decimals, it is sent without quotes."""
+    """A number of JSON that a double would change. Unlike other decimals, it is sent as written, without quotes."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __str__(self) -> str:
+        return self._text
 
 
 class _LongNumberError(Exception):

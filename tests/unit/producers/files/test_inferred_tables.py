@@ -58,6 +58,7 @@ def test_numbers_with_separators_keep_their_types(tmp_path: Path, cells: str, de
         (["01/03/2026", "02/03/2026"], "--time-format day-first"),
         (["1,200", "3,400"], "--decimal , if 1,200"),
         (["1.200", "950"], "--decimal , if 1.200"),
+        (["3.2", "3.20", "3.19"], "has 3.20, and the same with fewer zeros"),
         (["1.5", "2", "ERR"], "--null ERR"),
     ],
 )
@@ -101,6 +102,10 @@ def test_declared_types_count_where_the_values_would_mislead(tmp_path: Path) -> 
     [
         ("firmware_version", ["2.1", "2.20"], "VARCHAR", None),
         ("app", ["2.1", "2.10", "2.9"], "VARCHAR", None),
+        ("app", ["3.20", "3.200"], "VARCHAR", None),
+        ("depth", ["3.20", "3.25", "4.5"], "DOUBLE", [3.2, 3.25, 4.5]),
+        ("depth", ["3,2", "3,20"], "DOUBLE", [3.2, 3.2]),
+        ("temperature", ["3.2", "3.20"], "DOUBLE", [3.2, 3.2]),
         ("stock", ["41001", "41003", "41002B"], "VARCHAR", None),
         ("colour", ["1234", "12E4"], "VARCHAR", None),
         ("week", ["2026-W10"], "VARCHAR", None),
@@ -222,3 +227,43 @@ def test_first_row_with_a_word_among_numbers_is_no_row_of_units(tmp_path) -> Non
 def test_ip_addresses_are_no_numbers_with_thousands(tmp_path) -> None:
     addresses = ["10.100.200.100", "192.168.100.200"]
     assert infer_and_import(write_column(tmp_path, "host", addresses))[1].values("host") == addresses
+
+
+def test_spellings_that_become_one_number_are_noted(tmp_path) -> None:
+    assert "declare it as VARCHAR" in infer_file(write_column(tmp_path, "item", ["3.2", "3.20", "3.05"])).notes[0]
+
+
+@pytest.mark.parametrize("delimiter", ",;\t ")
+@pytest.mark.parametrize(("names", "kept"), [(["1", "5"], [None, None]), (["Fiat 128", "Valiant"], None)])
+def test_row_names_of_r_shift_no_column(tmp_path, delimiter, names, kept) -> None:
+    rows = [['"state"', '"celsius"'], *([f'"{name}"', '"in use"', "20.5"] for name in names)]
+    _, imported = infer_and_import(write_lines(tmp_path, *map(delimiter.join, rows)))
+    assert (imported.values("state"), imported.values("celsius")) == (["in use"] * 2, [20.5] * 2)
+    assert [row.get("column_1") for row in imported.rows] == (kept or names)
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["room,celsius", "1,20,5", "2,21,5"],
+        ["low;high", "1;18,5;20,5", "2;19,5;21,5"],
+        ['"id","celsius"', '"1","20","5"', '"2","21","5"'],
+        ['"room","celsius"', '"a",20,5', '"a",21,5'],
+        ['"date","celsius"', '"2026-03-01",20,5', '"2026-03-02",21,5'],
+    ],
+)
+def test_row_names_are_not_guessed_if_another_cell_may_lack_its_heading(tmp_path, lines) -> None:
+    with pytest.raises(ImportFileError, match="row name, as from R, add a name"):
+        infer_lines(tmp_path, *lines)
+
+
+@pytest.mark.parametrize(("authors", "group"), [(3, "author"), (20, None)])
+def test_first_view_has_groups_of_several_rows_and_the_only_measure(tmp_path, authors, group) -> None:
+    rows = [f"{row % 19},u{row % authors},2026-03-01T10:00:00Z,45.1,200,{row}" for row in range(20)]
+    inferred = infer_lines(tmp_path, "tweet_id,author,created_at,lat,status,likes", *rows)
+    assert (inferred.group, choose_aggregate(inferred.table)) == (group, ("likes", "avg"))
+
+
+def test_time_shows_row_names_without_quotes(tmp_path) -> None:
+    path = write_lines(tmp_path, "date;celsius", "1;2026-03-01 10:00;20,5", "2;2026-03-01 11:00;21,5")
+    assert infer_and_import(path)[1].values("celsius") == [20.5, 21.5]

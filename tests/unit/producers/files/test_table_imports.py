@@ -4,6 +4,8 @@ import json
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from fluvial.formats.avro.sql_types import TIMESTAMPTZ
@@ -119,6 +121,8 @@ def test_decimal_comma_applies_to_the_texts_among_json_numbers(tmp_path, sql_typ
         ("DOUBLE", ["2.1", "2.10"], "loses its last zero"),
         ("DOUBLE", ["1", "9007199254740993"], "is rounded"),
         ("FLOAT", ["1", "1234567.89"], "is rounded"),
+        ("DOUBLE", ["3.2", "3.20"], "loses its last zero"),
+        ("BLOB", ["a", "0x01FF"], "is stored as these characters"),
         ("DOUBLE", ["1", "NaN"], "makes every sum NaN"),
         ("VARCHAR", ["a", "NULL"], "is stored as a text"),
         ("TIMESTAMP", ["2026-03-01 10:00", "2026-03-01 10:00+02:00"], "is converted to UTC"),
@@ -180,3 +184,13 @@ def test_decimal_comma_applies_to_nested_numbers(tmp_path):
     path = write_records(tmp_path, [{"id": 1, "v": {"prices": ["1.250", "2,5", 1.125], "code": "1.250"}}])
     imported = import_table(table_with("STRUCT(prices DOUBLE[], code VARCHAR)"), path, "--decimal ,")
     assert imported.values("v") == [{"prices": [1250, 2.5, 1.125], "code": "1.250"}]
+
+
+def test_bytea_of_postgresql_is_decoded_in_formats_without_bytes(tmp_path):
+    imported = import_cells(tmp_path, "BLOB", [r"\x01ff7a", r"\\x00", r"\x", "plain", ""])
+    assert (imported.values("v"), imported.notes) == ([b"\x01\xffz", b"\0", b"", b"plain", None], "")
+    assert import_cells(tmp_path, "BLOB[]", [r'{"\\x01ff"}']).values("v") == [[b"\x01\xff"]]
+    table = table_with("BLOB")
+    assert import_table(table, write_records(tmp_path, [{"id": 1, "v": r"\x01"}])).values("v") == [b"\x01"]
+    pq.write_table(pa.table({"id": [1], "v": [rb"\x01"]}), tmp_path / "bytes.parquet")
+    assert import_table(table, tmp_path / "bytes.parquet").values("v") == [rb"\x01"]

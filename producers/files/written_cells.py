@@ -1,0 +1,60 @@
+"""Cells whose value depends on how the file has written them: numbers of JSON as texts, and bytes in CSV."""
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from fluvial.producers.convert.sql_columns import select_nulls
+from fluvial.producers.convert.sql_scalars import parse_bytea
+from fluvial.producers.convert.values import MIXED, to_texts
+from fluvial.producers.convert.written_values import WrittenNumber
+from fluvial.producers.event_topics import EventField
+from fluvial.producers.files.column_names import VERSION_WORDS, has_word, is_code_name
+from fluvial.producers.files.import_plan import ImportPlan
+from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.files.source_files import Chunk
+
+_WHOLE_DOUBLE = re.compile(r"-?\d+\.0|.*[eE].*")
+
+
+def read_cells(chunk: Chunk, column: str, field: EventField, plan: ImportPlan, invalid: InvalidRows) -> pa.Array:
+    """Return the cells of a column for a field: a text gets 1.10 and not 1.1, and a BLOB the bytes of a ``bytea``."""
+    cells = chunk.columns[column]
+    if chunk.is_csv and field.sql_type is not None and field.sql_type.name == "BLOB" and cells.type == pa.binary():
+        return pa.array(map(_decode_bytea, cells.to_pylist()), cells.type)
+    may_have_fractions = pa.types.is_floating(cells.type) or cells.type == MIXED
+    if field.kind != "text" or not may_have_fractions or column not in chunk.originals:
+        return cells
+    originals = chunk.originals[column]()
+    if _holds_ids(field, plan):  # pandas writes the id 41 as 41.0
+        originals = [None if _is_whole_double(value) else value for value in originals]
+    if not any(isinstance(value, WrittenNumber) for value in originals):
+        return cells
+    where = field.name if column == field.name else f"{field.name} (column {column})"
+    nulls = select_nulls(plan.nulls, field, plan.table)
+    return restore_numbers(to_texts(cells, nulls, invalid, where, f"{field.name}={column}"), originals)
+
+
+def restore_numbers(texts: pa.Array, originals: Sequence[Any]) -> pa.Array:
+    """Return the texts of some values of JSON, with the numbers as they were written. Nulls stay."""
+    pairs = zip(texts.to_pylist(), originals, strict=True)
+    restored = [value.text if text and isinstance(value, WrittenNumber) else text for text, value in pairs]
+    return pa.array(restored, texts.type)
+
+
+def _decode_bytea(cell: bytes | None) -> bytes | None:
+    data = None if cell is None else parse_bytea(cell.decode("latin-1"))
+    return cell if data is None else data
+
+
+def _holds_ids(field: EventField, plan: ImportPlan) -> bool:
+    if plan.table is None:
+        return True
+    is_key = field.name in (*plan.table.record_key, *plan.table.primary_key)
+    return (is_key or is_code_name(field.name)) and not has_word(field.name, VERSION_WORDS)
+
+
+def _is_whole_double(value: Any) -> bool:
+    return isinstance(value, WrittenNumber) and value.is_integer() and _WHOLE_DOUBLE.fullmatch(value.text) is not None
