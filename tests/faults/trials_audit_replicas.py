@@ -11,8 +11,9 @@ from cassandra.query import SimpleStatement
 
 from fluvial.diagnostics.progress import no_report
 from fluvial.errors import AuditError
-from fluvial.operations.audit.auditor import Audit, Auditor, views
+from fluvial.operations.audit.auditor import Audit, Auditor
 from fluvial.operations.audit.options import RowAuditOptions
+from fluvial.operations.audit.pipeline_tables import views
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.storage.cassandra import connected

@@ -18,8 +18,9 @@ from fluvial.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, pa
 from fluvial.storage.log.versions import generation_of, offset_of
 
 if TYPE_CHECKING:
-    from fluvial.operations.audit.auditor import Audit, AuditedRows
+    from fluvial.operations.audit.auditor import Audit
     from fluvial.operations.audit.ledger import LedgerLine
+    from fluvial.operations.audit.pipeline_tables import AuditedRows
     from fluvial.stream_apps.pipelines.oracle.comparison import RowDifference
 
 WRONG, UNKNOWN = 1, 2
