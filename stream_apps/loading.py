@@ -5,7 +5,7 @@ import importlib
 import importlib.util
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
@@ -43,6 +43,22 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
     return _build_catalog(settings, given, DeployedSubjects(settings.registry).has_subject, _load_declaration)
 
 
+def load_declarations(settings: Settings) -> dict[str, Declaration]:
+    """Return the declarations by the name of their file or module, without planning them. Raises like `load_catalog`."""
+    declarations = {}
+    problems = Problems()
+    for name in _list_names(settings):
+        with problems.collect():
+            declarations[name] = _load_declaration(name)
+    problems.raise_all()
+    return declarations
+
+
+def plan_declarations(settings: Settings, declarations: Mapping[str, Declaration]) -> Catalog:
+    """Do the rest of `load_catalog` for a result of `load_declarations`."""
+    return _build_catalog(settings, (), DeployedSubjects(settings.registry).has_subject, declarations.__getitem__)
+
+
 def load_undeployed_catalog(settings: Settings) -> Catalog:
     """Like `load_catalog` for servers that have nothing yet, so without contacting any."""
     return _build_catalog(settings, (), lambda _: False, _load_declaration)
@@ -57,7 +73,7 @@ def reload_sql_files(settings: Settings, catalog: Catalog) -> Catalog:
     current = loaded | {name: _load_declaration(name) for name in loaded if _is_sql_file(name)}
     if current == loaded:
         return catalog
-    return _build_catalog(settings, (), DeployedSubjects(settings.registry).has_subject, current.__getitem__)
+    return plan_declarations(settings, current)
 
 
 def declares_sql_in_python(settings: Settings, catalog: Catalog) -> bool:

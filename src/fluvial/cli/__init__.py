@@ -5,8 +5,6 @@ name to `COMMAND_FILES`, and its commands to `SECTIONS` and `NEEDS`. At the top,
 modules without dependencies; commands import everything else when they run, so that ``fluvial --help`` starts quickly.
 """
 
-import atexit
-import gc
 import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -19,6 +17,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from fluvial import __version__
 from fluvial.cli.console import print_error
+from fluvial.cli.garbage import postpone_collections
 from fluvial.cli.options import is_file_name
 from fluvial.cli.settings import CURRENT_COMMAND
 from fluvial.diagnostics.logs import is_server_unavailable
@@ -34,7 +33,12 @@ log = logging.getLogger(__name__)
 
 # These spend most of their time on imports or on compiling, whose objects stay in use. So collections would find little.
 # For workers and sinks, that ends when they have started (`fluvial.run.lifecycle.run_apps`).
-COMMANDS_WITH_LITTLE_GARBAGE = frozenset({"query", "plot", "sql", "ledger", "init", "compile", "run", "worker", "sink"})
+# For changes and imports, it ends at `resume_collections`.
+COMMANDS_WITH_LITTLE_GARBAGE = frozenset(
+    {"query", "plot", "sql", "ledger", "init", "compile", "run", "worker", "sink", "up", "plan", "apply", "import"}
+)
+# Each has the file of its name, and rarely logs.
+QUERY_COMMANDS = ("query", "sql")
 
 COMMAND_FILES = (
     "demo",
@@ -194,14 +198,13 @@ def main(arguments: list[str] | None = None) -> None:
     """Run one command and exit: 0 on success, 1 on failure, 2 for invalid arguments, 130 on Ctrl-C."""
     own_command = sys.argv[1] if arguments is None and sys.argv[1:] else ""
     if own_command in COMMANDS_WITH_LITTLE_GARBAGE:
-        gc.set_threshold(200_000)
-        atexit.register(gc.freeze)
+        postpone_collections()
     name = arguments[0] if arguments else own_command
     if name in ("worker", "run", "copier", "sink", "apply", "erase"):
         from fluvial.run.memory import reuse_batch_memory
 
         reuse_batch_memory()  # before the check of the servers starts threads
-    app = build_app(["query"] if own_command == "query" else COMMAND_FILES)
+    app = build_app([own_command] if own_command in QUERY_COMMANDS else COMMAND_FILES)
     _drop_other_commands(app, name)
     command = typer.main.get_command(app)
     if isinstance(command, TyperGroup):
@@ -302,7 +305,7 @@ def _check(servers: "Servers", name: str) -> None:
     from fluvial.cli.settings import check_local_cluster, query_settings, settings_for
     from fluvial.operations.monitoring.servers import UnreachableError, require
 
-    settings = query_settings() if name == "query" else settings_for({})
+    settings = query_settings() if name in QUERY_COMMANDS else settings_for({})
     try:
         check_local_cluster(settings)
         require(settings, servers, SLOW_SECONDS if name in SERVICES else 0.0)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fluvial.cli.console import confirm, print_error, progress
+from fluvial.cli.garbage import resume_collections
 from fluvial.cli.notices import warn_of_changed
 from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive, names
 from fluvial.cli.settings import settings_for
@@ -149,8 +150,11 @@ def apply_changes(
     options: "PlanOptions",
     ask: "Callable[[ChangePlan], None] | None",
     review: "Callable[[ChangePlan], None] | None" = None,
-) -> None:
-    """Print the plan, and carry it out unless ``ask`` ends the command. ``review`` also sees a plan that is refused."""
+) -> "Catalog":
+    """Print the plan, carry it out unless ``ask`` ends the command, and return the applied declarations.
+
+    ``review`` also sees a plan that is refused.
+    """
     from fluvial.operations.provision.divisions import settle_division
     from fluvial.operations.rebuild import UnfinishedError
     from fluvial.operations.rebuild.protection import protect_change, protect_resized_views
@@ -176,7 +180,7 @@ def apply_changes(
             application.start()
             if catalog.tables and not changes.is_first_step:
                 record_declarations(settings, declarations)
-                record_schemas(settings, catalog)
+                record_schemas(settings, catalog, () if options.restored else changes.unchanged)
                 record_pending_restore(settings, "")
             applied = application.finish() if options.waits else None
     except UnfinishedError as e:
@@ -196,6 +200,7 @@ def apply_changes(
         _print_result(changes, applied)
     elif changes.changes:
         typer.echo("Workers with these declarations now compute the changes. Run `fluvial apply` again to finish them.")
+    return catalog
 
 
 def _plan(
@@ -210,6 +215,7 @@ def _plan(
         workers = KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members
         options = replace(options, workers_lack_archive=bool(workers) or not options.waits)
     catalog = load_catalog(settings)
+    resume_collections()
     if settings.storage.url and catalog.tables:
         from fluvial.operations.rebuild.restoring import add_pending_restore
         from fluvial.operations.snapshots.schema_ids import require_recorded_schemas

@@ -21,6 +21,7 @@ from fluvial.cli.file_options import (
     TimeFormatOption,
     list_given_options,
 )
+from fluvial.cli.garbage import resume_collections
 from fluvial.cli.options import ConstantsOption, directory, input_path, warn_without_effect
 from fluvial.cli.sql import sql
 from fluvial.diagnostics.counts import count_of
@@ -184,6 +185,7 @@ def import_(
     warn_without_effect({"--no-backfill": not backfill}, "because workers repair the windows of late events")
     settings = merge_settings()
     catalog = load_catalog(settings)
+    resume_collections()
     result_names = {result.name.lower() for result in catalog.select_results()}
     if show is not None and show.lower() not in result_names:
         raise typer.BadParameter(f"choose from: {', '.join(sorted(result_names))}", param_hint="--show")

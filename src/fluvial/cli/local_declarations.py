@@ -11,7 +11,7 @@ import typer
 from fluvial.cli import ALL, SLOW_SECONDS
 from fluvial.cli.change import apply_changes, confirm_losses
 from fluvial.cli.console import confirm, progress
-from fluvial.cli.settings import settings_and_catalog, settings_for
+from fluvial.cli.settings import settings_for
 from fluvial.errors import SettingsError
 from fluvial.operations.cluster import LocalCluster
 from fluvial.operations.monitoring.servers import require
@@ -74,9 +74,9 @@ def _trying_declarations(cluster: LocalCluster, declarations: str) -> Iterator[N
 def deploy(cluster: LocalCluster, declarations: str, ask: Callable[[ChangePlan], None] | None) -> str:
     """Apply declarations, copy their external topics, and return the command that the user most likely needs next."""
     with _trying_declarations(cluster, declarations):
-        require(settings_for({}), ALL, SLOW_SECONDS)  # some of them may not be local
-        apply_changes(None, PlanOptions(), ask)
-    settings, catalog = settings_and_catalog()
+        settings = settings_for({})
+        require(settings, ALL, SLOW_SECONDS)  # some of them may not be local
+        catalog = apply_changes(None, PlanOptions(), ask)
     if not catalog.external_topics(settings.worker.pipelines):
         return "fluvial import TABLE FILE --wait"
     from fluvial.run.catching_up import catch_up

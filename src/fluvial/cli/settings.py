@@ -45,12 +45,12 @@ def settings_and_catalog(flags: Mapping[str, Any] | None = None) -> "tuple[Setti
     return settings, load_catalog(settings)
 
 
-def query_settings() -> "Settings":
-    """Load the settings of ``fluvial query``, which rarely logs and should start quickly."""
+def query_settings(flags: Mapping[str, Any] | None = None) -> "Settings":
+    """Load the settings of a query, which rarely logs and should start quickly."""
     from fluvial.diagnostics.logs import defer_logging
     from fluvial.settings import merge_settings, secrets_of
 
-    settings = merge_settings()
+    settings = merge_settings(flags)
     defer_logging(_choose_log_level(settings), settings.log_format, secrets_of(settings))
     return settings
 

@@ -12,7 +12,7 @@ import typer
 from fluvial.cli.console import print_error
 from fluvial.cli.options import ZoneOption
 from fluvial.cli.query import FormatOption, OutputOption, WaitOption, check_output, format_of
-from fluvial.cli.settings import settings_for
+from fluvial.cli.settings import query_settings, settings_for
 from fluvial.errors import FluvialError
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from fluvial.cli.sql_session import SqlSession
 
 PROMPT, CONTINUATION = "sql> ", "...> "
-# Any other text is one query at most, and so can do without loading DuckDB into this process.
+# Any other text is one query at most.
 _MAY_BE_SCRIPT = re.compile(
     r";\s*\S|\b(insert|delete|update|merge|truncate|copy|create|alter|drop|begin|commit|rollback)\b", re.IGNORECASE
 )
@@ -58,32 +58,38 @@ def sql(
 
     Example: fluvial sql "INSERT INTO readings VALUES ('m1', now(), 2.5)"
     """
+    from fluvial.serving.sandbox_start import starting_sandbox_early
 
-    from fluvial.cli.sql_session import SqlSession
-    from fluvial.serving.output.tabular import BINARY
-    from fluvial.serving.sql import Options, StatementError, connect
-    from fluvial.stream_apps.loading import load_catalog
-
-    settings = settings_for({"sql.timeout_seconds": timeout})
     form = fmt or format_of(output)
-    check_output(form, output, sys.stdout.isatty())
     if statement is None and not sys.stdin.isatty():
         statement = sys.stdin.read()
-    if statement is None and output is not None:
-        raise StatementError("--output needs a statement", hint=f'fluvial sql "SELECT …" --output {output}')
-    options = Options(
-        zone,
-        max_read,
-        "--max-read {}",
-        types="exact" if form in BINARY else "plain",
-        zone_option="--zone {}",
-        warn=lambda text: typer.echo(f"Warning: {text}", err=True),
-        wait_seconds=settings.sql.timeout_seconds if wait else None,
-    )
-    catalog = load_catalog(settings)
-    with connect(settings, catalog) as database, ExitStack() as connections:
+    is_one_query = statement is not None and not _MAY_BE_SCRIPT.search(statement)
+    load_settings = query_settings if is_one_query else settings_for
+    settings = load_settings({"sql.timeout_seconds": timeout})
+    with starting_sandbox_early(settings.sql.memory_mb), ExitStack() as connections:
+        from fluvial.cli.sql_catalog import SqlCatalogs
+        from fluvial.cli.sql_session import SqlSession
+        from fluvial.serving.output.tabular import BINARY
+        from fluvial.serving.sql import Options, StatementError, connect
+
+        check_output(form, output, sys.stdout.isatty())
+        if statement is None and output is not None:
+            raise StatementError("--output needs a statement", hint=f'fluvial sql "SELECT …" --output {output}')
+        options = Options(
+            zone,
+            max_read,
+            "--max-read {}",
+            types="exact" if form in BINARY else "plain",
+            zone_option="--zone {}",
+            warn=lambda text: typer.echo(f"Warning: {text}", err=True),
+            wait_seconds=settings.sql.timeout_seconds if wait else None,
+        )
+        catalogs = SqlCatalogs(settings, options.wait_seconds)
+        catalog = catalogs.complete if statement is None else catalogs.choose(statement)
+        database = connections.enter_context(connect(settings, catalog))
         may_ask = not yes and sys.stdin.isatty()
-        run = _build_runner(SqlSession(settings, catalog, database, options, form, output, may_ask), connections)
+        session = SqlSession(settings, catalog, catalogs, database, options, form, output, may_ask)
+        run = _build_runner(session, connections)
         if statement is None:
             prompt(run)
         else:

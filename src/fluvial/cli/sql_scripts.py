@@ -92,6 +92,7 @@ class ScriptRunner:
         from fluvial.serving.freshness import wait_for_views  # loads the clients of Kafka
 
         tables = {statement.table.name for statement in statements if not isinstance(statement, ScriptQuery)}
-        views = session.catalog.select_views(session.settings.worker.pipelines)
+        catalog = session.catalogs.complete  # planned only now, while the workers process the rows
+        views = catalog.select_views(session.settings.worker.pipelines)
         if names := [view.name for view in views if tables & view.tables.keys()]:
-            wait_for_views(session.settings, session.catalog, names, session.options.wait_seconds)
+            wait_for_views(session.settings, catalog, names, session.options.wait_seconds)

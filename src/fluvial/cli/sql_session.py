@@ -7,6 +7,7 @@ from pathlib import Path
 
 from fluvial.cli.console import progress
 from fluvial.cli.query import Format, write_stream
+from fluvial.cli.sql_catalog import SqlCatalogs
 from fluvial.plan.graph import Catalog
 from fluvial.serving.output.tabular import atomic_file, write
 from fluvial.serving.sql import Database, LimitError, Options
@@ -21,7 +22,9 @@ class SqlSession:
     """A deployment, and the options of the command line."""
 
     settings: Settings
+    #: It may lack the views.
     catalog: Catalog
+    catalogs: SqlCatalogs
     database: Database
     options: Options
     format: Format

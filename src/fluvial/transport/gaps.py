@@ -9,13 +9,15 @@ import logging
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-
-from faust.types import TP
+from typing import TYPE_CHECKING
 
 from fluvial.errors import SettingsError, TransportError
 from fluvial.formats.parsing.timestamps import readable_utc
 from fluvial.settings import KafkaSettings
 from fluvial.transport.reading import LogReader
+
+if TYPE_CHECKING:
+    from faust.types import TP  # slow to import, and readers of tables do without
 
 ALL = "all"
 _CHOICE = re.compile(r"(?P<topic>[a-zA-Z0-9._-]+):(?P<partition>\d+)(?:@(?P<offset>\d+))?")
@@ -147,11 +149,11 @@ class MissingOffsetsError(TransportError):
 
 
 async def start_offsets(
-    requested: Mapping[TP, int | StartPosition | None],
-    bounds: Mapping[TP, tuple[int, int]],
+    requested: "Mapping[TP, int | StartPosition | None]",
+    bounds: "Mapping[TP, tuple[int, int]]",
     policy: GapPolicy,
     kafka: KafkaSettings,
-) -> dict[TP, int]:
+) -> "dict[TP, int]":
     """Return the offset to start at for each partition (None: its first record). ``bounds``: first offset and end.
 
     Raises:
@@ -186,7 +188,7 @@ async def start_offsets(
     return positions
 
 
-def report_new_group(group: str, begins: Mapping[TP, int], policy: GapPolicy) -> None:
+def report_new_group(group: str, begins: "Mapping[TP, int]", policy: GapPolicy) -> None:
     """Warn about partitions that a group reads for the first time and whose first records were deleted.
 
     ``begins`` has their first remaining offsets. A new group misses nothing. But committed offsets may also have been lost: by

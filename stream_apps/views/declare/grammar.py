@@ -76,7 +76,7 @@ def _print_type(text: str) -> str:
 
 
 @lru_cache(256)
-def _serialize_syntax(query: str) -> str:
+def serialize_syntax(query: str) -> str:
     """Return the syntax tree of a query as JSON, or its error."""
     with _database().cursor() as cursor:
         return str(cursor.execute(f"SELECT json_serialize_sql({quote_text(query)})").fetchall()[0][0])
@@ -84,7 +84,7 @@ def _serialize_syntax(query: str) -> str:
 
 def check_syntax(select: str, location: Location, subject: str) -> None:
     """Raise a `PipelineError` unless a text is one query. Its message begins with ``subject``."""
-    serialized = _serialize_syntax(select)
+    serialized = serialize_syntax(select)
     try:
         parsed = json.loads(serialized)
     except RecursionError:

@@ -34,6 +34,11 @@ def find_references(view: View) -> list[Reference]:
     return [Reference(path, locate(view, part)) for path, part in _search(parse_query(view.select), frozenset())]
 
 
+def list_read_names(tree: Tree) -> set[str]:
+    """Like `find_references`, for any syntax tree. The names are in lower case."""
+    return {".".join(path).lower() for path, _ in _search(tree, frozenset())}
+
+
 def list_plain_tables(select: str) -> set[str]:
     """Return the names that follow ``FROM`` or ``JOIN``. Unlike the argument of a function, they never mean a parameter."""
     parts = walk(parse_query(select))

@@ -10,7 +10,9 @@ from fluvial.run.applying import Applied
 from fluvial.settings import DECLARATIONS_FILE, Settings
 from support.commands import Commands, environment
 
-CATALOG = mock.Mock(pipelines=(), tables={})
+CATALOG = mock.Mock(
+    pipelines=(), tables={}, notices=(), select_notices=lambda names: (), external_topics=lambda names: ()
+)
 REMOVAL = Change("totals", "remove", 0)
 LOSS = Change("t", "alter", 0, losses=("some values",))
 
@@ -39,11 +41,9 @@ def test_up_asks_when_it_must(tmp_path, change, answer, options, is_applied):
         mock.patch("fluvial.operations.cluster.LocalCluster.start"),
         mock.patch("fluvial.cli.cluster._print_addresses"),
         mock.patch("fluvial.cli.local_declarations.require"),
-        mock.patch("fluvial.cli.local_declarations.settings_and_catalog") as settings_and_catalog,
         mock.patch("fluvial.cli.change._plan", return_value=(Settings(), CATALOG, ChangePlan((change,)))),
         mock.patch("fluvial.run.applying.Application") as application,
     ):
-        settings_and_catalog.return_value = Settings(), mock.Mock(external_topics=lambda names: ())
         application.return_value.finish.return_value = Applied()
         output = Commands(environment(Settings()), tmp_path).run("up", "new.sql", *options, code=None)
     assert application.called == is_applied, output

@@ -31,7 +31,7 @@ LAYERS = (
     {"storage.archive", "plan"},
     {"declare"},
     {"stream_apps.pipelines.aggregates", "formats.avro", "schemas"},
-    {"serving.query", "transport"},
+    {"serving.query", "serving.sandbox_start", "transport"},
     {"storage.cassandra", "client", "operations.cluster", "serving.output", "serving.page", "serving.web"},
     {
         "formats",

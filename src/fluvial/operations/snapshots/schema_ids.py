@@ -8,11 +8,12 @@ import logging
 import time
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from fluvial.declare.durations import DAY_MS
+from fluvial.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.diagnostics.housekeeping import Housekeeping
 from fluvial.errors import SchemaError
 from fluvial.formats.avro.registry import Registry
@@ -63,7 +64,7 @@ def read_recorded_schemas(settings: Settings) -> dict[str, TopicSchemas]:
     return {topic: TopicSchemas(**topics[topic]) for topic in logs if logs[topic].topic_id == topics[topic]["topic_id"]}
 
 
-def record_schemas(settings: Settings, catalog: Catalog | None = None) -> None:
+def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged_views: Collection[str] = ()) -> None:
     """Add the present versions of the recorded topics, and of those of a catalog. A failure is only logged."""
     if not settings.storage.url:
         return
@@ -72,10 +73,22 @@ def record_schemas(settings: Settings, catalog: Catalog | None = None) -> None:
         if list_unreadable_topics(settings, recorded):  # the record of a lost registry must outlive its successor
             return
         topics = [topic.name for topic in read_deployed_catalog(settings, catalog).topics] if catalog else []
-        present = dict(_read_present_schemas(settings, sorted({*topics, *recorded}), recorded))
+        settled_topics = _list_settled_topics(catalog, unchanged_views, recorded) if catalog else set()
+        present = dict(_read_present_schemas(settings, sorted({*topics, *recorded} - settled_topics), recorded))
         if any(topic not in recorded or recorded[topic].is_outdated_by(one) for topic, one in present.items()):
             text = json.dumps({topic: asdict(one) for topic, one in (recorded | present).items()})
             open_worker_records(settings).write({_KEY: {"topics": b64encode(zlib.compress(text.encode())).decode()}})
+
+
+def _list_settled_topics(catalog: Catalog, views: Collection[str], recorded: Mapping[str, TopicSchemas]) -> set[str]:
+    """Return the topics of some views whose declared schemas were recorded within a day. Nobody writes others there."""
+    result_topics = {view.result_topic for view in catalog.views if view.name in views}
+    day_ago_ms = time.time_ns() // 1_000_000 - DAY_MS
+    newest_schemas = {
+        topic: one.schemas[max(one.version_ids)] for topic, one in recorded.items() if one.recorded_ms > day_ago_ms
+    }
+    own_topics = (topic for topic in catalog.topics if topic.name.removesuffix(DEAD_LETTER_SUFFIX) in result_topics)
+    return {topic.name for topic in own_topics if newest_schemas.get(topic.name) == topic.schema}
 
 
 def _read_present_schemas(

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Sequence
-from contextlib import closing
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -10,8 +9,8 @@ from fluvial.formats.quoting import quote_name
 from fluvial.plan.graph import Catalog
 from fluvial.serving.sql import StatementError
 from fluvial.serving.sql.statements import located_error
-from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.declare.definitions import Location, SqlTable
+from fluvial.stream_apps.views.declare.grammar import serialize_syntax
 from fluvial.stream_apps.views.declare.options import suggest_name
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
@@ -91,8 +90,7 @@ def read_script(text: str, catalog: Catalog) -> list[Statement]:
 
 
 def _check_syntax(text: str) -> None:
-    with closing(connect_duckdb()) as database:
-        [(serialized,)] = database.execute("SELECT json_serialize_sql(?)", [text]).fetchall()
+    serialized = serialize_syntax(text)
     # Only errors are parsed, because the tree of a query may be too deep for Python.
     if serialized.startswith('{"error":true') and (error := json.loads(serialized))["error_type"] == "parser":
         raise located_error(text, error)

@@ -5,22 +5,17 @@ limited and killed. It also has no credentials, and its crash does not end a ser
 """
 
 import itertools
-import os
-import socket
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any, Literal
 
 import pyarrow as pa
 import pyarrow.ipc
 
 from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
+from fluvial.serving.sandbox_start import start_sandbox
 from fluvial.serving.sql.errors import LimitError, StatementError
 from fluvial.serving.sql.functions import answer_call
 from fluvial.stream_apps.views.declare.functions import Function
@@ -30,11 +25,8 @@ from fluvial.stream_apps.views.declare.functions import Function
 Types = Literal["exact", "plain", "decimals"]
 ReadTable = Callable[[str], Iterator[pa.RecordBatch]]
 
-MAX_THREADS = 4
 POLL_SECONDS = 0.05
 MAX_MESSAGE_LENGTH = 1_000
-_PROGRAM = Path(__file__).with_name("sandbox_process.py")
-_INHERITED = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "PYTHONHOME", "PYTHONDONTWRITEBYTECODE")
 _FUNCTION_FAILURE = "while executing the UDF: RemoteFunctionError: "
 _OUT_OF_MEMORY = ("OutOfMemory", "MemoryError", "Out of Memory", "bad_alloc", "bad allocation")
 
@@ -76,25 +68,7 @@ class Sandbox:
         """Start the process, without waiting for it."""
         self._memory_mb = memory_mb
         self._is_answering = False
-        ours, theirs = socket.socketpair()
-        environment = {name: os.environ[name] for name in _INHERITED if name in os.environ} | {
-            "PYTHONPATH": os.pathsep.join(filter(os.path.isabs, sys.path)),
-            # Arrow's and OpenBLAS's defaults reserve memory that would count against the limit.
-            "ARROW_DEFAULT_MEMORY_POOL": "system",
-            "OPENBLAS_NUM_THREADS": "1",
-        }
-        threads = min(os.cpu_count() or 1, MAX_THREADS)
-        arguments = (theirs.fileno(), os.getpid(), memory_mb << 20, threads)
-        with theirs:
-            self._process = subprocess.Popen(  # noqa: S603 (our own program)
-                [sys.executable, "-P", str(_PROGRAM), *map(str, arguments)],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                env=environment,
-                pass_fds=(theirs.fileno(),),
-                start_new_session=True,  # Ctrl-C is for the parent
-            )
-        self._connection = Connection(ours.detach())
+        self._process, self._connection = start_sandbox(memory_mb)
         self._functions = {function.name: function for function in functions}
         for name, function in self._functions.items():
             parameters = [parameter.sql for parameter in function.signature.parameters]

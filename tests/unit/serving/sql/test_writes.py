@@ -118,7 +118,7 @@ def kafka(catalog, monkeypatch):
 @pytest.fixture
 def commands(kafka, database, settings, catalog, tmp_path, monkeypatch):
     monkeypatch.setattr("fluvial.serving.sql.connect", lambda *_: nullcontext(database))
-    monkeypatch.setattr("fluvial.stream_apps.loading.load_catalog", lambda _: catalog)
+    monkeypatch.setattr("fluvial.cli.sql_catalog.plan_declarations", lambda *_: catalog)
     return Commands(environment(settings), tmp_path)
 
 

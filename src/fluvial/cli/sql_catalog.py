@@ -1,0 +1,84 @@
+"""Plans no more of the declarations than the statements of ``fluvial sql`` need.
+
+Planning the views would take most of the command's time. But their tables in Cassandra describe themselves, and a stored table
+does not depend on its views.
+"""
+
+import json
+from collections.abc import Set
+from dataclasses import replace
+from functools import cached_property
+
+from fluvial.declare.topics import POSTS, SHIPPED_TOPICS
+from fluvial.errors import FluvialError
+from fluvial.plan.graph import Catalog
+from fluvial.run.writing.scripts import Insert, ScriptQuery, read_script
+from fluvial.serving.sql.statements import FILL_GAPS, check_text
+from fluvial.settings import Settings
+from fluvial.stream_apps.loading import load_declarations, plan_declarations
+from fluvial.stream_apps.views.declare.grammar import serialize_syntax
+from fluvial.stream_apps.views.plan.references import list_read_names
+from fluvial.stream_apps.views.plan.syntax import walk
+
+
+class SqlCatalogs:
+    """The declarations of one command. It raises like `load_catalog`."""
+
+    def __init__(self, settings: Settings, wait_seconds: float | None = None) -> None:
+        self._settings = settings
+        self._declarations = load_declarations(settings)
+        self._waits_for_views = wait_seconds is not None
+
+    @cached_property
+    def complete(self) -> Catalog:
+        """The catalog that all other commands have."""
+        return plan_declarations(self._settings, self._declarations)
+
+    def choose(self, text: str) -> Catalog:
+        """Return a catalog of only the tables if that is certain to suffice for a text, and otherwise the complete one."""
+        try:
+            catalog = self._plan_tables()
+            if catalog is not None and self._is_sufficient(catalog, text):
+                return catalog
+        except (FluvialError, RecursionError):
+            return self.complete  # with which the error recurs, and can name views
+        return self.complete
+
+    def _plan_tables(self) -> Catalog | None:
+        """Return None if pipelines or settings may refer to other topics, or have rules for the rows of a table."""
+        settings = self._settings
+        declarations = self._declarations.values()
+        topics = {settings.kafka.topic(table.topic) for one in declarations for table in one.tables}
+        has_shipped_topic = any(settings.kafka.topic(topic.name) in topics for topic in SHIPPED_TOPICS)
+        has_pipelines = has_shipped_topic or any(one.pipelines for one in declarations)
+        private_fields = f"{settings.gateway.pseudonyms},{settings.gateway.dropped_fields}".split(",")
+        private_topics = {field.strip().rpartition(":")[0] for field in private_fields} - {""}
+        has_other_private_topics = private_topics - topics - {settings.kafka.topic(POSTS.name)}
+        if not topics or has_pipelines or has_other_private_topics or settings.worker.pipelines:
+            return None
+        return Catalog([replace(one, views=(), macros=()) for one in declarations], settings.kafka)
+
+    def _is_sufficient(self, catalog: Catalog, text: str) -> bool:
+        check_text(text)
+        readable_names = {name.lower() for name in catalog.tables}
+        if not self._waits_for_views:  # a wait follows the topics of the view's plan
+            views = (view for one in self._declarations.values() for view in one.views)
+            readable_names |= {view.name.lower() for view in views if view.is_materialized}
+        for statement in read_script(text, catalog):
+            if not isinstance(statement, ScriptQuery | Insert):
+                return False
+            query = statement.source if isinstance(statement, Insert) else statement.text
+            if not self._reads_only(query, readable_names):
+                return False
+        return True
+
+    def _reads_only(self, query: str, names: Set[str]) -> bool:
+        tree = json.loads(serialize_syntax(query))
+        if tree["error"]:
+            return False
+        parts = list(walk(tree))
+        macros = {macro.name.lower() for one in self._declarations.values() for macro in one.macros}
+        # These can read tables that the query does not name after FROM.
+        calls_macro = any(part.get("function_name", "").lower() in {FILL_GAPS, *macros} for part in parts)
+        lists_tables = any(part.get("type") == "SHOW_REF" and not part.get("query") for part in parts)
+        return not calls_macro and not lists_tables and list_read_names(tree) <= names
