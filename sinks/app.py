@@ -47,8 +47,6 @@ from fluvial.transport.triggers import Trigger
 
 log = logging.getLogger(__name__)
 
-# A sink that has nothing left to write commits at once, but not more often than this.
-EARLY_COMMIT_SECONDS = 1.0
 _T = TypeVar("_T")
 
 # Per topic: one lane decodes while the other one writes.
@@ -213,9 +211,6 @@ class Sink:
         self.app.timer(1.0, name="fluvial.sink.lanes")(self._start_all_lanes)
         self._burst_check = Trigger(self._start_all_lanes, BURST_CHECK_SECONDS)
         self.app.task(self._burst_check.serve)
-        # Replays, rebuilds and corrections of alerts wait for the committed offsets.
-        self._early_commit = Trigger(lambda: self.app.consumer.commit(), EARLY_COMMIT_SECONDS)
-        self.app.task(self._early_commit.serve)
 
     @property
     def topics(self) -> Mapping[str, SinkTopic]:
@@ -338,7 +333,7 @@ class Sink:
         if not lane.cancelled():
             self._start_lanes(topic)
             if not self._lanes:
-                self._early_commit.fire()
+                self.app.early_commit.fire()
 
     async def _handle(self, batches: Sequence[FetchedBatch]) -> None:
         """Write the batches of one `WaitingBatches.take`, and acknowledge them."""

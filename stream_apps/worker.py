@@ -34,6 +34,7 @@ from fluvial.stream_apps.publishing import Publishers
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
+from fluvial.stream_apps.tasks.early_checkpoints import EarlyCheckpoints
 from fluvial.stream_apps.tasks.flusher import Flusher
 from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard
 from fluvial.stream_apps.worker_context import WorkerContext
@@ -108,6 +109,7 @@ class Worker:
         store = _open_store(context, services.grace_seconds)
         self.checkpoints = CheckpointWriter(context, store, self.publishers.ensure_side)
         self.checkpoints.start_timers()
+        self._early_checkpoints = EarlyCheckpoints(context, self.checkpoints)
         self.assignment = Assignment(context, self.checkpoints, services.check_stores)
         self.path = BatchPath(context, self.publishers, writers, services.erased, traces)
         self.flusher = Flusher(context, self.path)
@@ -171,6 +173,7 @@ class Worker:
         """
         await self._check_topics()
         former_plans = self.context.factory.plans
+        former_deployment = self.context.factory.deployment
         async with self._changing_stages:
             await self.assignment.wait_for_restores()
             self.context.switch_revision(factory, guard)
@@ -185,6 +188,8 @@ class Worker:
             await self.app.resubscribe(topics, self._scheduler.consume, self.assignment.drop_outdated)
         await self.publishers.end_revision(_list_outputs(former_plans) - _list_outputs(factory.plans))
         self.app.revision = factory.deployment.revision
+        self.app.early_commit.fire()
+        self._early_checkpoints.follow_revision(former_deployment)
 
     async def _reload_stages(self) -> None:
         await self._catch_up.stop()

@@ -199,7 +199,8 @@ class Application:
         self._repeat_replays(later, replays)
         if later:
             self._wait_for_sinks()
-        self._delete_old_rows(pipelines)
+        if pipelines:
+            self._delete_old_rows(pipelines)
         for view in views:
             if view.name not in self._views_without_old_rows:
                 self._delete_old_view_rows(view)

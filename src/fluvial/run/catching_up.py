@@ -3,16 +3,19 @@
 import asyncio
 
 from fluvial.diagnostics.progress import ReportProgress
-from fluvial.errors import FluvialError
+from fluvial.errors import FluvialError, StaleViewError
 from fluvial.operations.rebuild import UnfinishedError
 from fluvial.operations.rebuild.progress import RebuildProgress, list_awaited_steps
 from fluvial.plan.graph import Catalog
-from fluvial.run.together import run_until_caught_up
-from fluvial.run.waiting import Services
+from fluvial.serving.freshness import wait_for_views
 from fluvial.settings import Settings
 from fluvial.storage.log.replays import check_generation
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import read_deployment
+
+# After this time, the command follows the checkpoints, which show the progress and any obstacle.
+QUICK_WAIT_SECONDS = 5.0
 
 
 def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress) -> None:
@@ -25,6 +28,11 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress) -> No
     names = settings.worker.pipelines
     try:
         check_generation(settings, catalog)
+        if _wait_for_running_views(settings, catalog):
+            return
+        from fluvial.run.together import run_until_caught_up  # these load the worker and the sink
+        from fluvial.run.waiting import Services
+
         services = Services(settings, catalog, report)
         # Checkpoints say nothing about records that no copier has read yet.
         needs_copier = catalog.external_topics(names) and not services.members()
@@ -39,3 +47,20 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress) -> No
         hint = "see `fluvial status` and `fluvial plan`" if isinstance(error, UnfinishedError) else error.hint
         message = f"the events are in Kafka, but not yet in the tables: {error.message}"
         raise UnfinishedError(message, hint=hint) from error
+
+
+def _wait_for_running_views(settings: Settings, catalog: Catalog) -> bool:
+    """Return whether running services soon commit all that there is to await. Their checkpoints would come much later."""
+    names = settings.worker.pipelines
+    views = catalog.select_views(names)
+    unread_tables = {table.name for table in catalog.select_tables(names)}.difference(*(view.tables for view in views))
+    if catalog.select(names) or unread_tables:  # commits only have the positions of views
+        return False
+    admin = KafkaAdmin.connect(settings.kafka)
+    if not all(admin.describe_group(group).members for group in (settings.worker.group, settings.sink.group)):
+        return False
+    try:
+        wait_for_views(settings, catalog, [view.name for view in views], QUICK_WAIT_SECONDS)
+    except StaleViewError:
+        return False
+    return True

@@ -33,7 +33,7 @@ from fluvial.sinks.app import FETCH_BYTES, MakeDeadLetters, Sink, SinkTopic
 from fluvial.sinks.tables import READINGS_TOPIC, declared_target, readings_target, result_target
 from fluvial.storage.cassandra import DRIVER_ERRORS, CassandraError, close, connect
 from fluvial.storage.log.versions import last_version, version_of
-from fluvial.transport.app import BatchApp, FetchOptions
+from fluvial.transport.app import VIEW_COMMIT_BURST, BatchApp, FetchOptions
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
 from fluvial.transport.erased import read_erased_rows, read_outdated
@@ -106,6 +106,7 @@ class WatchedSink(Sink):
         check = await asyncio.to_thread(StoreCheck, settings, catalog, deployment, self._session, registry)
         await asyncio.to_thread(self.stores.replace_check, check)
         self.app.revision = deployment.revision
+        self.app.early_commit.fire()
 
     def watch(self, stores: StoreWatch) -> None:
         """Check the stores now, and regularly while the app runs. Blocking.
@@ -197,6 +198,7 @@ def build_sink(
         )
         sink.view_generations = _list_view_generations(catalog, deployment)
         if catalog.tables:
+            sink.app.early_commit.burst = VIEW_COMMIT_BURST
             sink.app.fetch_options = FetchOptions.for_bursts(FETCH_BYTES, VIEW_WAIT_MS)
             sink.app.standby_hint = (
                 "add partitions to the result topics of views (docs/deployment.md#use-several-cores)"

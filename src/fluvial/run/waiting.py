@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence, Set
-from functools import partial
+from functools import cached_property, partial
 
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.formats.avro.registry import Registry
@@ -19,6 +19,7 @@ from fluvial.stream_apps.tasks.checkpoint_writer import PROGRESS_SECONDS
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.gaps import MissingOffsetsError
 from fluvial.transport.groups import GroupProgress, Patience
+from fluvial.transport.polling import growing_pauses
 
 POLL_SECONDS = 0.5
 # How long services may take to stop, and then to be back in their groups.
@@ -62,6 +63,10 @@ class Services:
         # Checkpoints from before this run may be those of outdated workers whose successors have not written any yet.
         self._outdated_patience_seconds = START_SECONDS + settings.worker.checkpoint_seconds
 
+    @cached_property
+    def _progress(self) -> GroupProgress:
+        return GroupProgress(self._settings.kafka)
+
     def members(self) -> dict[str, str]:
         """Return a description of each running service, by its id in its group. A restart changes the id."""
         return {
@@ -76,7 +81,7 @@ class Services:
 
     def wait_until_reloaded(self, members: Mapping[str, str], revision: int) -> None:
         """Return when these services follow a revision, or have stopped."""
-        progress = GroupProgress(self._settings.kafka)
+        progress = self._progress
         groups = (self._settings.worker.group, self._settings.sink.group)
         self._wait_for_members(
             members, lambda: {member for group in groups for member in progress.list_members_without(group, revision)}
@@ -84,6 +89,7 @@ class Services:
 
     def _wait_for_members(self, members: Mapping[str, str], list_outdated: Callable[[], Set[str]]) -> None:
         deadline = time.monotonic() + STOP_SECONDS
+        pauses = growing_pauses(POLL_SECONDS)
         while running := sorted(members[member] for member in members.keys() & list_outdated()):
             if time.monotonic() > deadline:
                 raise UnfinishedError(
@@ -91,7 +97,7 @@ class Services:
                     hint=f"stop those of an earlier version, and those started with `faust`; {_AGAIN}",
                 )
             self._report(ProgressStep("services", "waiting until they follow the change"))
-            time.sleep(POLL_SECONDS)
+            time.sleep(next(pauses))
         self._outdated_patience_seconds = 0.0  # only checkpoints of the new revision count
         if members:
             self._report(ProgressStep("services", "ready: they follow the change"))
@@ -100,6 +106,7 @@ class Services:
         """Return when a rebuild has caught up."""
         stall, absent_until = _Stall(), time.monotonic() + (START_SECONDS if self._had_workers else 0.0)
         outdated, patience_seconds = _Stall(), self._outdated_patience_seconds
+        pauses = growing_pauses(POLL_SECONDS)
         while (backlog := self._poll(progress, stall)) is not None:
             if self._has_workers():
                 absent_until = time.monotonic() + START_SECONDS
@@ -118,7 +125,7 @@ class Services:
             elif backlog.pause:
                 activity = f"paused: {backlog.pause}"
             self._report(ProgressStep(title, f"{backlog.name}: {activity}", backlog.done, backlog.total))
-            time.sleep(POLL_SECONDS)
+            time.sleep(next(pauses))
         self._report(ProgressStep(title, "ready: the workers have caught up"))
 
     def correct_alerts(self) -> None:
@@ -128,15 +135,14 @@ class Services:
 
     def wait_for_sinks(self, topics: Sequence[str]) -> None:
         """Return when the current records of some topics are in Cassandra."""
-        progress = GroupProgress(self._settings.kafka)
 
         async def wait(stalled_seconds: float) -> bool:
             patience = Patience(stalled_seconds=stalled_seconds)
-            return not await progress.wait_for_sink(self._settings.sink.group, topics, patience, self._report)
+            return not await self._progress.wait_for_sink(self._settings.sink.group, topics, patience, self._report)
 
         async def run_sink() -> bool:
             with Registry(self._settings.registry) as registry:
-                sink = build_sink(self._settings, self._catalog, registry)
+                sink = build_sink(self._select_writers(topics), self._catalog, registry)
                 waiting = asyncio.create_task(wait(STUCK_SECONDS))
                 try:
                     await run_apps([sink.app], waiting)
@@ -150,6 +156,14 @@ class Services:
             self._had_sinks = False  # or they have other declarations
             if not asyncio.run(run_sink()):
                 raise UnfinishedError("the sinks make no progress", hint=f"check `fluvial status`; {_AGAIN}")
+
+    def _select_writers(self, topics: Sequence[str]) -> Settings:
+        """Return the settings of a sink for some topics. It prepares and checks each of its tables before the first row."""
+        names = {view.result_topic: view.name for view in self._catalog.views}
+        if not names.keys() >= set(topics):
+            return self._settings
+        worker = self._settings.worker.model_copy(update={"pipelines": ",".join(names[topic] for topic in topics)})
+        return self._settings.model_copy(update={"worker": worker})
 
     def _has_workers(self) -> bool:
         return bool(self._admin.describe_group(self._settings.worker.group).members)

@@ -15,6 +15,7 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.routing.positions import router_group
 from fluvial.transport.deployment import DeploymentRecord, deployment_topic, read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress
+from fluvial.transport.polling import growing_pauses
 
 POLL_SECONDS = 0.2
 TIMEOUT_SECONDS = 4.0
@@ -164,8 +165,9 @@ def wait_for_views(settings: Settings, catalog: Catalog, names: Collection[str],
     deadline = time.monotonic() + seconds
     observer = FreshnessObserver(settings, catalog, find_awaited_views(catalog, names))
     observer.observe()
+    pauses = growing_pauses(POLL_SECONDS)
     while view := observer.find_stale(names, 0):
         if time.monotonic() >= deadline:
             raise observer.explain_timeout(view, seconds)
-        time.sleep(POLL_SECONDS)
+        time.sleep(next(pauses))
         observer.observe()

@@ -13,11 +13,12 @@ from faust.types import TP
 from fluvial.settings import KafkaSettings
 from fluvial.testing.kafka import HEARTBEAT_SECONDS, FencedError, Group, NotAMemberError, SimulatedKafka
 from fluvial.testing.loop import Process
-from fluvial.transport.app import BatchAgent, BatchTopic, Positions, Revoked
+from fluvial.transport.app import EARLY_COMMIT_SECONDS, BatchAgent, BatchTopic, Positions, Revoked
 from fluvial.transport.fetch import FetchedBatch, FinishedPrefix
 from fluvial.transport.gaps import Gap, GapPolicy, start_offsets
 from fluvial.transport.messages import columns_of
 from fluvial.transport.timeouts import running_timeout
+from fluvial.transport.triggers import Trigger
 
 COMMIT_SECONDS = 2.8
 DRAIN_SECONDS = 30.0
@@ -117,7 +118,8 @@ class SimulatedApp:
         self._buffered = buffered_batches
         self._agents: list[tuple[str, Callable[[Any], Awaitable[None]]]] = []
         self._timers: list[tuple[float, Callable[[], Awaitable[None]]]] = []
-        self._tasks: list[Callable[[], Awaitable[None]]] = []
+        self.early_commit = Trigger(self.commit, EARLY_COMMIT_SECONDS)
+        self._tasks: list[Callable[[], Awaitable[None]]] = [self.early_commit.serve]
         self._streams: dict[str, AgentStream] = {}
         self._exits = contextlib.AsyncExitStack()
         self._wake = asyncio.Event()

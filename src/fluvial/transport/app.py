@@ -72,6 +72,7 @@ from fluvial.transport.fetch import compile_kernels
 from fluvial.transport.fetch_pace import IDLE_AFTER_SECONDS
 from fluvial.transport.gaps import GapPolicy, StartPosition
 from fluvial.transport.lag import Watchdog
+from fluvial.transport.triggers import Trigger
 
 MAX_PARTITIONS = 1024
 
@@ -87,6 +88,9 @@ BatchAgent = Callable[[Any], Awaitable[None]]
 AUTO = "auto"
 # How long a stop waits for services that are starting.
 FINISH_START_SECONDS = 10.0
+EARLY_COMMIT_SECONDS = 1.0
+# One change reaches the views of a service in several steps, and a reader waits for the commit of the last.
+VIEW_COMMIT_BURST = 8
 _UNLIMITED_SECONDS = 7 * 86_400.0
 _TOKEN = re.compile(r"[0-9a-f]{8}")
 
@@ -201,6 +205,8 @@ class BatchApp(faust.App):  # type: ignore[misc]
     describe_commit: Callable[[TP, int], str] | None = None
     #: That of the deployment which the service follows. It is committed too, and `fluvial apply` waits for it.
     revision: int = 0
+    #: Commits before the next timer. Commands, readers and corrections of alerts wait for commits.
+    early_commit: Trigger
     gaps: GapPolicy = GapPolicy()
     kafka: KafkaSettings = KafkaSettings()
     drain_seconds: float = 30.0
@@ -489,6 +495,8 @@ def batch_app(
     app.fetch_options = FetchOptions(fetch_bytes)
     app.buffered_batches = buffered_batches
     app.admin_config = librdkafka_config(kafka)
+    app.early_commit = Trigger(lambda: app.consumer.commit(), EARLY_COMMIT_SECONDS)
+    app.task(app.early_commit.serve)
     return app
 
 

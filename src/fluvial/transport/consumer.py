@@ -145,6 +145,8 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
             self._committed_offset[tp] = None  # the position itself must be committed, whatever is committed now
             self.prefixes[tp] = FinishedPrefix(offset)
         self._handed_over = self._drained = False
+        if self.app.revision:  # `fluvial apply` waits until all partitions have committed it
+            self.app.early_commit.fire()
 
     async def _verify_topics(self) -> None:
         """Verify the topics again: since the start, they may have been recreated or got more partitions."""

@@ -19,6 +19,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, KafkaRequestError, kafka_errors, partitions_of
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.offsets import PartitionId
+from fluvial.transport.polling import growing_pauses
 
 POLL_SECONDS = 0.5
 RETRY_SECONDS = 0.2
@@ -141,6 +142,7 @@ class GroupProgress:
         ends = {(at.topic, at.partition): at.end for at in positions}
         total = least_lag = sum(at.lag for at in positions)
         started_at = advanced_at = time.monotonic()
+        pauses = growing_pauses(POLL_SECONDS)
         while behind := [at for at in positions if at.lag]:
             lag = sum(at.lag for at in behind)
             if lag < least_lag:
@@ -152,7 +154,7 @@ class GroupProgress:
             if stalled_seconds >= patience.memberless_seconds and not await self._has_members(group):
                 break
             report(ProgressStep("sink", f"{lag:,} records to go", total - least_lag, total))
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(next(pauses))
             positions = await asyncio.to_thread(self.positions, group, topics)
             positions = [replace(at, end=ends.get((at.topic, at.partition), 0)) for at in positions]
         return behind

@@ -24,7 +24,7 @@ from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
 from fluvial.stream_apps.views.scheduling.rounds import Round
 from fluvial.stream_apps.worker import Worker
-from fluvial.transport.app import FetchOptions
+from fluvial.transport.app import VIEW_COMMIT_BURST, FetchOptions
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS
 from fluvial.transport.triggers import Trigger
@@ -75,6 +75,7 @@ class ViewTasks(WorkerExtension):
                 worker.app.timer(POLL_SECONDS, name="fluvial.copiers")(self._poll_copiers)
             self._cache_tasks = CacheTasks(worker)
             worker.app.standby_hint = "raise worker.parallelism and run `fluvial apply`"
+            worker.app.early_commit.burst = VIEW_COMMIT_BURST
             worker.app.describe_commit = self._describe_commit
 
     async def on_assigned(self) -> None:
@@ -117,6 +118,10 @@ class ViewTasks(WorkerExtension):
             self._cache_tasks.on_batch()
         if _has_live_dirty_views(state.stage):
             self._early_flush.fire()
+        elif state.stage.plan.views and not state.stage.is_backlog and self._context.is_live:
+            # Readers wait for the positions, which count when Kafka has the output.
+            for delivery in state.unfinished:
+                delivery.add_done_callback(lambda _: self._context.app.early_commit.fire())
 
     def on_skipped(self, state: PartitionState) -> None:
         if state.stage.plan.views:  # no further batch may come

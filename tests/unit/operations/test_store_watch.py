@@ -3,8 +3,10 @@
 from unittest import mock
 
 from fluvial.diagnostics import metrics
-from fluvial.operations.stores.losses import Loss
+from fluvial.operations.stores.losses import Loss, StoreCheck
 from fluvial.operations.stores.watch import TABLES_PER_CHECK, StoreWatch
+from fluvial.settings import Settings
+from fluvial.transport.deployment import DeploymentRecord, Rebuild
 
 NAMES = [f"view_{number}" for number in range(TABLES_PER_CHECK + 1)]
 
@@ -24,3 +26,20 @@ def test_loss_is_reported_until_the_next_turn_of_its_table():
     for count in (1, 1, 0):
         watch.check_next_tables()
         assert list(watch.collect()) == [metrics.MetricFamily(metrics.SINK_LOSSES, {(): count})]
+
+
+def test_a_revision_checks_only_new_rebuilt_and_lost_tables():
+    def create_check(names, rebuilds, losses):
+        check = StoreCheck(Settings(), mock.Mock(), DeploymentRecord(rebuilds=rebuilds), mock.Mock(), mock.Mock())
+        check.list_names = lambda: names
+        check.find_losses = mock.Mock(return_value=losses)
+        return check
+
+    loss = Loss("lost", "table lost", "it was emptied", 0, stops_services=False)
+    watch = StoreWatch(create_check(["same", "edited", "lost"], {}, [loss]))
+    check = create_check(["same", "edited", "lost", "new"], {"edited": Rebuild("", 1)}, [])
+    with mock.patch.object(StoreCheck, "is_provisioned", True):
+        watch.check()
+        watch.replace_check(check)
+    check.find_losses.assert_called_once_with(["edited", "new", "lost"])
+    assert list(watch.collect()) == [metrics.MetricFamily(metrics.SINK_LOSSES, {(): 0})]

@@ -496,7 +496,10 @@ def assemble(state: ClusterState, names: Collection[str], directory: Path, repor
     groups = {name.partition("-")[0] for name in names}
     kafka = lock["kafka"] if "kafka" in groups else ()
     cassandra = lock[CASSANDRA_JARS[state.spec.cassandra]] if "cassandra" in groups else ()
-    found = resolve([*kafka, *cassandra], report)
+    processes = [state.servers[name].process for name in names]
+    starts_any = not all(process and is_alive(process) for process in processes)
+    # Verifying the jars reads all of them, and `fluvial up` is repeated after each edit.
+    found = resolve([*kafka, *cassandra], report) if starts_any else []
     ports = {name: server.ports for name, server in state.servers.items()}
     security = None
     if state.spec.secure:

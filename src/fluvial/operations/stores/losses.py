@@ -169,6 +169,17 @@ class StoreCheck:
         """Return the names of the pipelines and views."""
         return [pipeline.name for pipeline in self._pipelines]
 
+    def take_over(self, former: "StoreCheck") -> list[str]:
+        """Continue the check of an earlier revision. Return the names that are new since then, or have another rebuild."""
+        former_names = set(former.list_names())
+        unchanged_names = {
+            name
+            for name in former_names.intersection(self.list_names())
+            if former._deployment.rebuilds.get(name) == self._deployment.rebuilds.get(name)
+        }
+        self._last_written = {name: mark for name, mark in former._last_written.items() if name in unchanged_names}
+        return [name for name in self.list_names() if name not in unchanged_names]
+
     def find_losses(self, names: Collection[str] | None = None) -> list[Loss]:
         """Return the losses of some pipelines (None: of all), and prepare the marks that `store_marks` writes."""
         self._marks = {}

@@ -66,19 +66,24 @@ class RowSampler:
     def _sample(self, partition: int, begin: int, end: int) -> float | None:
         topic = self.result.result_topic
         records = self._read(partition, begin, end)
-        share = self._look_up(self._expected_rows(records, self.decoder.decode(records)))
+        rows = self._expected_rows(records, self.decoder.decode(records))
+        share = self._look_up(rows)
         if not share:
             return share
-        # Rare, and slower: they may have been deleted on purpose.
+        # They may have been deleted on purpose.
+        later = self._read(partition, begin, end + SEARCHED_RECORDS)
+        if not self.result.has_final_rows and len(later) >= SEARCHED_RECORDS:
+            return None  # the deletion may be at any later offset
+        deleted = self._deleted_keys(later)
+        share = self._look_up([row for row in rows if repr(row.primary_key) not in deleted])
+        if not share and not self.result.has_final_rows:  # views delete rows all the time
+            return share
+        # Rare, and slower.
         erased_offsets, erased_windows = read_erased_rows(self.settings.kafka, [topic])
         records = without_erased(records, erased_offsets)
         events = self.decoder.decode(records)
         is_present = events.ok & ~erased_rows(events, erased_windows.get(topic, ()))
         is_present &= ~read_outdated(self.settings.kafka, [topic]).contains(records)
-        later = self._read(partition, begin, end + SEARCHED_RECORDS)
-        if not self.result.has_final_rows and len(later) >= SEARCHED_RECORDS:
-            return None  # the deletion may be at any later offset
-        deleted = self._deleted_keys(later)
         rows = self._expected_rows(records, EventColumns(events.columns, is_present, ()))
         return self._look_up([row for row in rows if repr(row.primary_key) not in deleted])
 

@@ -66,11 +66,15 @@ class StoreWatch:
             self._losses = losses + other_losses
 
     def replace_check(self, check: StoreCheck) -> None:
-        """Continue with the check of other declarations, and run it. Blocking; raises like `check`."""
+        """Continue with the check of other declarations. Blocking; raises like `check`.
+
+        `fluvial apply` has just checked all tables, and waits for this. So unchanged tables without a loss await their turn.
+        """
         with self._checking:
-            self._check.close()
+            former = self._check
+            former.close()
             self._check = check
-        self.check()
+        self._check_tables(lambda: [*check.take_over(former), *(loss.pipeline for loss in self._losses)])
 
     def repeat_in(self, app: BatchApp) -> None:
         """Check regularly while an app runs."""

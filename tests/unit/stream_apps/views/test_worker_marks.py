@@ -11,12 +11,13 @@ from fluvial import Declaration
 from fluvial.settings import KafkaSettings, WorkerSettings
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.partition_state import PartitionState
+from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.tasks.early_checkpoints import EarlyCheckpoints
 from fluvial.stream_apps.views.scheduling.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.clients import DEFAULT_CLIENTS
-from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.transport.fetch import batch_of
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.publisher import LINGER_MS, MAX_IN_FLIGHT_RECORDS
@@ -126,3 +127,44 @@ async def test_the_events_of_a_dirty_view_wait_for_its_mark(ending, monkeypatch)
 
     sizes = [call.args[1].records for call in worker.metrics.batch.call_args_list]
     assert sizes == ([1, 3] if ending == "mark" else [1])
+
+
+def start_dirty_worker():
+    """Return a worker with an unpublished row, its partition, and a function that reads the mark for that row."""
+    stages = Stages(Declaration.from_sql(SQL))
+    stage = stages.new("sales")
+    worker = new_worker(stages.deployment, stage)
+    event = stages.deployment.writer("sales").write({"shop": "a", "event_time": 0})
+    stage.process(columns_of("sales", 0, [PlainRecord(0, 0, b"a", event)], 1))
+    [mark] = stage.flush(Flush(FlushReason.TIMER, 1.0)).marks
+    records = columns_of("sales", 0, [PlainRecord(1, 0, mark.key, None, mark.headers)], 2)
+    return worker, worker.context.list_states()[0], lambda: stage.process(records)
+
+
+async def test_a_worker_commits_as_soon_as_kafka_has_all_rows():
+    worker, state, read_mark = start_dirty_worker()
+    for commits, process in enumerate([lambda: None, read_mark]):
+        process()
+        delivery = start_task(asyncio.sleep(0), state.unfinished)
+        worker.extension(ViewTasks).on_batch(state)
+        assert not worker.app.early_commit.fire.called
+        await delivery
+        assert worker.app.early_commit.fire.call_count == commits
+
+
+@pytest.mark.parametrize(("former_status", "checkpoints"), [("paused", 1), ("log", 0)])
+async def test_a_new_rebuild_gets_a_checkpoint_as_soon_as_it_has_caught_up(former_status, checkpoints):
+    worker, _, read_mark = start_dirty_worker()
+    former, present = (
+        DeploymentRecord(rebuilds={"shops": Rebuild("", 1, status=status)}) for status in (former_status, "log")
+    )
+    worker.context.factory = replace(worker.context.factory, deployment=present)
+    writer = mock.AsyncMock()
+    early = EarlyCheckpoints(worker.context, writer)
+    early.follow_revision(former)
+
+    await early._write_if_idle()
+    assert not writer.write_if_due.called
+    read_mark()
+    await early._write_if_idle()
+    assert writer.write_if_due.call_count == checkpoints
