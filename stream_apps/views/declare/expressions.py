@@ -13,6 +13,7 @@ import duckdb
 
 from fluvial.formats.avro.intervals import format_interval, parse_interval
 from fluvial.formats.avro.sql_types import SqlType, TableCheck, parse_sql_type
+from fluvial.formats.duckdb_extensions import explain_missing_extension
 from fluvial.formats.quoting import quote_name
 from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.declare.column_types import NamedTypes, expand_named_types
@@ -168,7 +169,10 @@ def _has_outside_state(function: str) -> bool:
 def _refuse_expression(subject: str, error: Exception, location: Location, columns: Sequence[str]) -> NoReturn:
     problem = re.split(r"[.!]?\n|\. (?=You might)", str(error).partition(": ")[2])[0]
     hint = "write it in DuckDB's dialect, or remove it"
-    if missing := re.search(r'Referenced column "([^"]+)"', problem):
+    if extension := explain_missing_extension(str(error)):
+        problem = extension.problem
+        hint = "write it with built-in functions, or remove it"
+    elif missing := re.search(r'Referenced column "([^"]+)"', problem):
         problem = f"there is no column {missing[1]}" if columns else f"it cannot read the column {missing[1]}"
         hint = (
             suggest_name(missing[1], columns) if columns else "put a text in single quotes, or use coalesce() in a view"

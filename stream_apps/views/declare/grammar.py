@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import duckdb
 
+from fluvial.formats.duckdb_extensions import explain_missing_extension
 from fluvial.formats.quoting import quote_text
 from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.declare.definitions import Location
@@ -59,6 +60,8 @@ def read_type(text: str, location: Location) -> str:
     try:
         return _print_type(text)
     except duckdb.Error as error:
+        if extension := explain_missing_extension(str(error)):
+            location.refuse(extension.problem, extension.hint)
         hint = str(error).partition(": ")[2].split("\n\n")[0].splitlines()[-1]
         if habit := find_habit(tokenize(text, location), TYPE_HABITS):
             hint = habit.hint

@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from fluvial.formats.duckdb_extensions import GEOGRAPHY_HINT
 from fluvial.stream_apps.views.declare.definitions import Location
 from fluvial.stream_apps.views.declare.tokens import Cursor, Token
 
@@ -57,6 +58,7 @@ TYPE_HABITS = {
     r"ARRAY|MULTISET|LIST": "write a list as VARCHAR[]",
     r"(MAP|ROW|STRUCT) <": "use parentheses: MAP(VARCHAR, DOUBLE) or STRUCT(x DOUBLE, y DOUBLE)",
     r"INET|CIDR|MACADDR8?|CITEXT|XML|TSVECTOR|LTREE|NAME|\w+RANGE": "write VARCHAR",
+    r"GEOMETRY|GEOGRAPHY|POINT|POLYGON": GEOGRAPHY_HINT,
     r"HSTORE": "write MAP(VARCHAR, VARCHAR)",
     r"JSONB": "write JSON",
     r"UNSIGNED|ZEROFILL": "remove UNSIGNED and ZEROFILL; a CHECK can reject negative numbers",

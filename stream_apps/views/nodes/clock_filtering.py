@@ -9,7 +9,7 @@ from typing import NamedTuple, Self
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64, Mask
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
@@ -37,6 +37,10 @@ from fluvial.stream_apps.views.storage.workspace import Workspace, select_list
 LOOK_AHEAD_MS = (0, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000)
 # Before the first epoch. No row passes, so a backlog does not pass on its history only to remove it again.
 _NO_TIME = 0
+# The *outcome* of a row: the value of its condition as a number, or that the row is not passed on.
+_TRUE = 1
+_NULL = 2
+_ABSENT = -1
 _ALL_ROWS = Regions.of_scopes(np.zeros(1, np.int64))
 
 
@@ -50,7 +54,7 @@ class _Clock(NamedTuple):
 
 
 class ClockFilterRunner(NodeRunner):
-    """Passes on the rows that meet a condition on ``now()``. It stores its input in the order of the compared value."""
+    """Filters or flags rows by a condition on ``now()``. It stores its input in the order of the compared value."""
 
     _node: ClockFilter
 
@@ -88,7 +92,7 @@ class ClockFilterRunner(NodeRunner):
     def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
         del context  # its statements cannot fail, and no work is worth postponing
         self._waiting.append(inputs[0])
-        outputs = [self._store.empty]
+        outputs = [self._compute_output(self._store.empty, _NO_TIME)]
         if self._clock.sweep_ms == self._clock.time_ms:
             self._clock = self._clock._replace(sweep_ms=self._clock.target_ms)
             if self._waiting:
@@ -98,17 +102,17 @@ class ClockFilterRunner(NodeRunner):
         self._waiting.spill()
         if self._clock.time_ms != _NO_TIME and not self.status.is_dirty:
             self._due_ms = self._find_due_time()
-        return drop_unchanged(chain_changes([rows.select(self._output_columns) for rows in outputs]))
+        return drop_unchanged(chain_changes(outputs))
 
     def read_output(self, inputs: Sequence[Rows]) -> Rows:
         del inputs
         for rows in self._store.scan():
-            yield take_rows(rows.select(self._output_columns), self._find_passing(rows, self._clock.time_ms))
+            yield self._compute_output(rows, self._clock.time_ms)
 
     def _apply(self, changes: pa.Table) -> pa.Table:
         keys = {SCOPE: np.zeros(len(changes), np.int64), POSITION: positions_of(changes, self._node.accesses[0])}
         self._store.write(with_columns(changes, keys))
-        return take_rows(changes, self._find_passing(changes, self._clock.time_ms))
+        return self._compute_output(changes, self._clock.time_ms)
 
     def _sweep(self) -> pa.Table:
         regions = _ALL_ROWS
@@ -123,23 +127,43 @@ class ClockFilterRunner(NodeRunner):
             )
             if not self._next_key:
                 self._clock = self._clock._replace(next_region=self._clock.next_region + 1)
-        has_passed = self._find_passing(rows, self._clock.time_ms)
-        passes = self._find_passing(rows, self._clock.sweep_ms)
+        changes = self._find_changes(rows, self._clock.time_ms, self._clock.sweep_ms)
         if self._clock.next_region == len(regions):
             self._bounds.pop(self._clock.time_ms, None)
             self._clock = self._clock._replace(time_ms=self._clock.sweep_ms, next_region=0)
-        signs = np.where(passes, ADDED, REMOVED).astype(np.int8)
-        return take_rows(with_columns(rows, {SIGN: signs}), passes != has_passed)
+        return changes
 
-    def _find_passing(self, rows: pa.Table, time_ms: int) -> Mask:
-        passes = np.zeros(len(rows), np.bool_)
+    def _compute_output(self, rows: pa.Table, time_ms: int) -> pa.Table:
+        outcomes = self._evaluate(rows, time_ms)
+        return take_rows(self._add_flag(rows, outcomes), outcomes != _ABSENT)
+
+    def _find_changes(self, rows: pa.Table, old_ms: int, new_ms: int) -> pa.Table:
+        """Return how the output of some stored rows changes between two times. A row's removal precedes its addition."""
+        outcomes = np.column_stack([self._evaluate(rows, old_ms), self._evaluate(rows, new_ms)])
+        has_changed = outcomes[:, :1] != outcomes[:, 1:]
+        numbers, is_new = np.nonzero(has_changed & (outcomes != _ABSENT))
+        signs = np.where(is_new, ADDED, REMOVED).astype(np.int8)
+        changes = with_columns(take_rows(rows, np.ascontiguousarray(numbers)), {SIGN: signs})
+        return self._add_flag(changes, outcomes[numbers, is_new])
+
+    def _add_flag(self, rows: pa.Table, outcomes: I64) -> pa.Table:
+        if self._node.flag:
+            rows = with_columns(rows, {self._node.flag: pa.array(outcomes == _TRUE, mask=outcomes == _NULL)})
+        return rows.select(self._output_columns)
+
+    def _evaluate(self, rows: pa.Table, time_ms: int) -> I64:
+        """Return the outcome of each row at a time."""
+        node = self._node
+        outcomes = np.full(len(rows), _ABSENT, np.int64)
         if len(rows) and time_ms != _NO_TIME:
             bounds = self._compute_bounds(time_ms).take(np.zeros(len(rows), np.int64))
-            columns = {ID: np.arange(len(rows)), **{name: bounds[name] for name in self._node.bounds}}
+            columns = {ID: np.arange(len(rows)), **{name: bounds[name] for name in node.bounds}}
             numbered = with_columns(rows.select(self._compared), columns)
-            passing = self._workspace.run(f"SELECT {ID} {self._node.clauses}", [numbered], self._types)
-            passes[numbers_of(passing, ID)] = True
-        return passes
+            outcome = f"coalesce(try{node.condition}::BIGINT, {_NULL})" if node.flag else f"{_TRUE}::BIGINT"
+            clauses = "FROM __input0" if node.flag else node.clauses
+            present = self._workspace.run(f"SELECT {ID}, {outcome} AS outcome {clauses}", [numbered], self._types)
+            outcomes[numbers_of(present, ID)] = numbers_of(present, "outcome")
+        return outcomes
 
     def _compute_bounds(self, time_ms: int) -> pa.Table:
         """Return the bounds at each time of `LOOK_AHEAD_MS` after one."""

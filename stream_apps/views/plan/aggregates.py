@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, columns_of, is_gathered
-from fluvial.stream_apps.views.plan.compact.aggregates import compact_aggregation
+from fluvial.stream_apps.views.plan.compact.aggregates import aggregate_before_flags, compact_aggregation
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.groups import compute_arguments, print_group_by, recompute_groups
 from fluvial.stream_apps.views.plan.nodes import Map, Node
@@ -69,7 +69,8 @@ def plan_aggregation(
     results = builder.new_columns([node], texts, f"FROM __input0 {print_group_by(sets, ())}")
     # A total cannot be pruned. An aggregate can, and `keep_partial_results` then makes a total of the rest.
     needs_pruning = builder.is_correcting and Fault.UNUSED_COLUMN in builder.faults
-    if builder.is_compacting and (compact := compact_aggregation(builder, node, key, plain_calls)):
+    aggregate_early = compact_aggregation if builder.is_compacting else aggregate_before_flags
+    if compact := aggregate_early(builder, node, key, plain_calls):
         rows, formulas = compact
         node = _plan_formulas(builder, rows, group_columns, dict(zip(results, formulas, strict=True)), grouping_sets)
     elif len(sets) == 1 and not needs_pruning and all(is_total(builder, call) for call in plain_calls):

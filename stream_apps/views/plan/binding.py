@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import duckdb
 
+from fluvial.formats.duckdb_extensions import explain_missing_extension
 from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
 from fluvial.formats.quoting import quote_name, quote_text
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
@@ -17,7 +18,6 @@ from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nes
 from fluvial.stream_apps.views.declare.options import find_column
 from fluvial.stream_apps.views.declare.tokens import tokenize
 from fluvial.stream_apps.views.plan.clock import CLOCK_WORDS
-from fluvial.stream_apps.views.plan.clock_checks import check_clock_places
 from fluvial.stream_apps.views.plan.constants import check_constant_sizes, check_constants
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.function_calls import UNKNOWN_FUNCTION_HINT, define_functions
@@ -102,7 +102,6 @@ def bind_query(view: View, cursor: Any, missing_hints: dict[str, str]) -> _Bound
             refuse_nesting(view.select, view.location, f"view {view.name}")
         if (select := _spell_out_clock(view, str(error))) != view.select:
             view = replace(view, select=select)
-            check_clock_places(view)
             return bind_query(view, cursor, missing_hints)
         # Only this function tells the position of the error.
         _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), missing_hints)
@@ -142,6 +141,9 @@ def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) ->
         word = token.name.lower()
         if word in _FUNCTIONS_BY_WORD and f"(__{word})" in message and (cause := explain_outside_state(word)):
             token.location.refuse(f"view {view.name}: {word} is no column, and depends on {cause[0]}", cause[1])
+    if extension := explain_missing_extension(message):
+        location = next((token.location for token in tokens if token.name.lower() == extension.name.lower()), location)
+        location.refuse(f"view {view.name}: {extension.problem}", extension.hint)
     problem, *advice = re.split(r"[.!]?\n\s*|\. (?=You might|In order to)", message.strip())
     hint = advice[0] if advice else "correct the query, whose dialect is DuckDB's"
     rest = next((tokens[index:] for index, token in enumerate(tokens) if token.location == location), tokens)

@@ -17,7 +17,7 @@ CLOCK_FUNCTIONS = {
 # What these words mean unless they are columns. No call is longer than its word, so errors keep their positions.
 CLOCK_WORDS = {"current_date": "today()", "current_timestamp": "now()"}
 CLOCK_HINT = (
-    "compare one time of the row with it in WHERE or HAVING, as in seen + timeout < now() - INTERVAL 1 MINUTE; "
+    "compare one time of the row with it, as in seen + timeout < now() - INTERVAL 1 MINUTE; "
     "or keep the time as a column, and use now() when you read the view"
 )
 
@@ -27,6 +27,6 @@ def is_clock(expression: Tree) -> bool:
     return function_of(expression) in CLOCK_FUNCTIONS
 
 
-def reads_clock(tree: Tree) -> bool:
+def reads_clock(tree: object) -> bool:
     """Return whether a tree has such a call, also in a subquery."""
     return any(map(is_clock, walk(tree)))

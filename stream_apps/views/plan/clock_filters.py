@@ -4,6 +4,7 @@ seen IS NULL OR seen < now() - INTERVAL 1 HOUR      becomes      compute a = see
 """
 
 from dataclasses import replace
+from typing import Any
 
 from fluvial.stream_apps.views.plan.builder import Builder, calls_function, columns_of, measure_interval
 from fluvial.stream_apps.views.plan.clock import CLOCK_FUNCTIONS, is_clock, reads_clock
@@ -13,33 +14,72 @@ from fluvial.stream_apps.views.plan.syntax import (
     arguments_of,
     find,
     function_of,
+    integer_of,
+    is_aggregate,
     is_subquery,
     parse_expression,
     print_expression,
     rewrite,
+    rewrite_children,
     signature,
     substitute,
 )
 
 _INSTANT = "TIMESTAMP WITH TIME ZONE"
 _LOGICAL = ("CONJUNCTION_AND", "CONJUNCTION_OR", "OPERATOR_NOT")
+_OF_ROWS = ("COLUMN_REF", "STAR", "SUBQUERY", "WINDOW")
 _OPERANDS = {"COMPARISON": ("left", "right"), "BETWEEN": ("input", "lower", "upper")}
 
 
-def plan_clock_filter(builder: Builder, node: Node, condition: Tree) -> Node:
-    """Return the rows that meet a condition. If it has another form, the node keeps the call, and the view is refused."""
-    parts = [rewrite(part, _solve_for_time) for part in _split_between(condition)]
-    for part in parts:
-        node = _plan_comparisons(builder, node, part) or builder.filter(node, [part])
-    return node
+def list_clock_conditions(condition: Tree) -> list[Tree]:
+    """Return conditions for `plan_comparisons` that together equal one. ``now() BETWEEN a AND b`` needs two."""
+    has_two_values = condition["class"] == "BETWEEN" and any(map(columns_of, (condition["lower"], condition["upper"])))
+    parts = _split_between(condition)["children"] if has_two_values else [condition]
+    return [rewrite(part, _solve_for_time) for part in parts]
 
 
-def _split_between(condition: Tree) -> list[Tree]:
-    """Return ``now() >= a`` and ``now() <= b`` for ``now() BETWEEN a AND b``."""
-    if condition["class"] != "BETWEEN" or not any(map(columns_of, (condition["lower"], condition["upper"]))):
-        return [condition]
-    value, lower, upper = (print_expression(condition[operand]) for operand in _OPERANDS["BETWEEN"])
-    return [parse_expression(f"{value} >= {lower}"), parse_expression(f"{value} <= {upper}")]
+def normalize_comparisons(tree: Any) -> Any:
+    """Return an equal tree in which comparisons with the clock have two sides, and if possible no column beside the clock."""
+
+    def normalize(part: Tree) -> Tree | None:
+        if not reads_clock(part):
+            return part
+        if part["class"] == "BETWEEN":
+            return rewrite_children(_split_between(part), normalize)
+        return _solve_for_time(part)
+
+    return rewrite(tree, normalize)
+
+
+def find_value_side(expression: Tree) -> str:
+    """Return "left" or "right" if an expression compares that side with only the clock; otherwise an empty text."""
+    for side, other_side in (("left", "right"), ("right", "left")) if expression["class"] == "COMPARISON" else ():
+        bound = expression[other_side]
+        if reads_clock(bound) and not reads_rows(bound) and not reads_clock(expression[side]):
+            return side
+    return ""
+
+
+def find_continuous_calls(tree: Any) -> list[Tree]:
+    """Return the calls of the clock that are in no comparison with a `find_value_side`, outside of subqueries."""
+
+    def is_followed(part: Tree) -> bool:
+        side = find_value_side(part)
+        return bool(side) and reads_rows(part[side])
+
+    uses = find(normalize_comparisons(tree), lambda part: is_clock(part) or is_followed(part))
+    return list(filter(is_clock, uses))
+
+
+def reads_rows(expression: Tree) -> bool:
+    """Return whether an expression depends on any row. Its names need not be resolved."""
+    return bool(find(expression, lambda part: part["class"] in _OF_ROWS or is_aggregate(part)))
+
+
+def _split_between(between: Tree) -> Tree:
+    lower = parse_expression("a >= b") | {"left": between["input"], "right": between["lower"]}
+    upper = parse_expression("a <= b") | {"left": between["input"], "right": between["upper"]}
+    return parse_expression("a AND b") | {"children": [lower, upper]}
 
 
 def _solve_for_time(comparison: Tree) -> Tree | None:
@@ -50,7 +90,12 @@ def _solve_for_time(comparison: Tree) -> Tree | None:
     if function_of(comparison[side]) != "-" or reads_clock(comparison[other_side]):
         return None
     operands = arguments_of(comparison[side])
+    days = integer_of(comparison[other_side])
+    if days is not None and function_of(operands[0]) == "today" and reads_rows(operands[-1]):
+        return comparison | {side: parse_expression(f"today() - {days}"), other_side: operands[-1]}
     if len(operands) != 2 or "now" not in map(function_of, operands):
+        return None
+    if find(comparison[other_side], lambda part: part["class"] == "COLUMN_REF" or is_aggregate(part)):
         return None
     if (age_us := measure_interval(comparison[other_side])) is None:
         return None
@@ -60,7 +105,8 @@ def _solve_for_time(comparison: Tree) -> Tree | None:
     return comparison | {side: minuend, other_side: parse_expression(f"now() + to_microseconds({age_us})")}
 
 
-def _plan_comparisons(builder: Builder, node: Node, condition: Tree) -> Node | None:
+def plan_comparisons(builder: Builder, node: Node, condition: Tree) -> ClockFilter | None:
+    """Return the rows that meet a condition; None unless it compares only one value with the clock."""
     terms = find(condition, lambda part: part["type"] not in _LOGICAL or not reads_clock(part))
     comparisons = list(filter(reads_clock, terms))
     if not comparisons or any(term["class"] not in _OPERANDS or find(term, is_subquery) for term in comparisons):

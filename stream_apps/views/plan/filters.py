@@ -5,8 +5,9 @@ from dataclasses import replace
 
 from fluvial.stream_apps.views.plan.builder import Builder, columns_of
 from fluvial.stream_apps.views.plan.clock import reads_clock
-from fluvial.stream_apps.views.plan.clock_filters import plan_clock_filter
-from fluvial.stream_apps.views.plan.nodes import Map, Node
+from fluvial.stream_apps.views.plan.clock_filters import list_clock_conditions, plan_comparisons
+from fluvial.stream_apps.views.plan.clock_flags import plan_flags
+from fluvial.stream_apps.views.plan.nodes import ClockFilter, Map, Node
 from fluvial.stream_apps.views.plan.syntax import Tree, conjuncts_of, signature
 from fluvial.stream_apps.views.plan.windows import limit_ranking
 
@@ -16,8 +17,9 @@ def plan_filter(builder: Builder, node: Node, conditions: Sequence[Tree]) -> Nod
 
     In ``FROM (SELECT kind, text::INT FROM t) WHERE kind = 'number'``, the condition keeps the cast from failing, as in DuckDB.
     """
-    if isinstance(node, Map) and not node.where:
-        earlier = [condition for condition in conditions if not columns_of(condition) & node.computed.keys()]
+    if (isinstance(node, Map) and not node.where) or (isinstance(node, ClockFilter) and node.flag):
+        computed = set(node.computed) if isinstance(node, Map) else {node.flag}
+        earlier = [condition for condition in conditions if not columns_of(condition) & computed]
         conditions = [condition for condition in conditions if condition not in earlier]
         node = replace(node, inputs=(plan_filter(builder, node.inputs[0], earlier),))
     timeless = [condition for condition in conditions if not reads_clock(condition)]
@@ -28,8 +30,14 @@ def filter_here(builder: Builder, node: Node, conditions: Sequence[Tree]) -> Nod
     """Like `plan_filter`, but after the node. The clock comes last, because its filter stores all rows that reach it."""
     node = builder.filter(node, [condition for condition in conditions if not reads_clock(condition)])
     for condition in filter(reads_clock, conditions):
-        node = plan_clock_filter(builder, node, condition)
+        for part in list_clock_conditions(condition):
+            node = plan_comparisons(builder, node, part) or _filter_by_flags(builder, node, part)
     return node
+
+
+def _filter_by_flags(builder: Builder, node: Node, condition: Tree) -> Node:
+    node, condition = plan_flags(builder, node, condition)
+    return builder.filter(node, [condition])
 
 
 def split_condition(condition: Tree | None) -> list[Tree]:

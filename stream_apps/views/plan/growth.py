@@ -68,7 +68,7 @@ def _is_bounded_subquery(node: Node) -> bool:
 
 
 def _drops_old_rows(node: Node) -> bool:
-    if not isinstance(node, ClockFilter):
+    if not isinstance(node, ClockFilter) or node.flag:
         return False
     condition = parse_query(node.clauses)["where_clause"]
     return bool(condition) and _evaluate_for_old_row(condition, node) is False

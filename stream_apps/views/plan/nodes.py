@@ -405,10 +405,19 @@ class ClockFilter(Recompute):
     """Passes on the rows that meet a condition at the time of the epoch. Its position is the value that it compares.
 
     Its statement returns the ids of these rows. It also reads the columns of ``bounds``, which are expressions of ``clock``.
+
+    Attributes:
+        flag: if not empty, it passes on all rows instead, with the value of the condition in this column.
     """
 
     clock: str
     bounds: Mapping[str, str]
+    flag: str = ""
+
+    @property
+    def condition(self) -> str:
+        """The condition of its statement, in parentheses."""
+        return self.clauses.partition("WHERE try")[2]
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from fluvial.declare.durations import HOUR_MS
 from fluvial.stream_apps.views.plan.growth import estimate_growth
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
-from fluvial.stream_apps.views.plan.nodes import Fold, Map, Recompute, columns_in, is_time
+from fluvial.stream_apps.views.plan.nodes import ClockFilter, Fold, Map, Recompute, columns_in, is_time
 from fluvial.stream_apps.views.plan.planned import PlannedView, is_coarse
 from fluvial.stream_apps.views.plan.syntax import arguments_of, function_of, parse_query
 from fluvial.stream_apps.views.plan.top_rows import find_top, is_rank_of
@@ -59,7 +59,10 @@ class _Partitions:
         """Return whether a partition keeps growing. The devices of a site, and other things that exist for long, don't count."""
         view = self._view
         layout = self._layout
-        is_limited_in_time = layout.bucket or layout.retention_ms or view.has_clock
+        has_clock_filter = any(
+            isinstance(one, ClockFilter) and not one.flag for part in view.parts for one in part.nodes
+        )
+        is_limited_in_time = layout.bucket or layout.retention_ms or has_clock_filter
         if layout.shards > 1 or is_limited_in_time or any(is_time(view.types[column]) for column in self._key):
             return False
         if self._grows_slowly() or self._has_id_in_key():

@@ -9,11 +9,13 @@ from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, V
 from fluvial.stream_apps.views.plan.alerts import plan_alert
 from fluvial.stream_apps.views.plan.builder import Builder, exchange
 from fluvial.stream_apps.views.plan.checked_totals import check_totals
-from fluvial.stream_apps.views.plan.clock_checks import check_clock_is_planned
+from fluvial.stream_apps.views.plan.clock_advice import advise_saved_query
+from fluvial.stream_apps.views.plan.clock_checks import ClockError, check_clock_is_planned, check_clock_places
 from fluvial.stream_apps.views.plan.compact.first_matches import limit_filtering_join
 from fluvial.stream_apps.views.plan.compact.first_rows import keep_first_events
 from fluvial.stream_apps.views.plan.compact.need import have_same_stores, scans_compact_plan, stores_avoidable_events
 from fluvial.stream_apps.views.plan.compact.unused_items import drop_unused_items
+from fluvial.stream_apps.views.plan.complexity import naming_reader
 from fluvial.stream_apps.views.plan.declared_layout import LayoutChooser, resolve_order
 from fluvial.stream_apps.views.plan.expiry.kept_events import keep_events, passes_on_single_events
 from fluvial.stream_apps.views.plan.faults import Fault
@@ -82,8 +84,15 @@ def plan_view(
     if has_collation([parse_query(other.select) for other in upstream]):
         scannable = []
     plan_first_versions = partial(_plan_first_versions, planner, view.former, tables, upstream, result_topic)
+    for other in upstream:
+        with naming_reader(view, other):
+            check_clock_places(other)
     try:
+        check_clock_places(view)
         planned = plan_first_versions()
+    except ClockError as error:
+        advice = advise_saved_query(view, _add_views(planner, upstream, {}))
+        raise ClockError(error.message, hint=advice or error.hint) from None
     except NotDivisibleError:
         planned = None
     if planned is not None:

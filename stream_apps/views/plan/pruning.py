@@ -59,6 +59,8 @@ def _prune_node(node: Node, needed: Set[str]) -> tuple[Node, set[str]]:
                 reads |= set(node.inputs[0].traits.key)
         case Exchange():
             reads |= set(node.key)
+        case ClockFilter() if node.flag and node.flag not in needed:
+            node = Map(inputs=node.inputs, columns=columns, traits=node.traits)
         case ClockFilter():
             reads |= columns_in(node.clauses)
         case KeptEvents():

@@ -7,7 +7,6 @@ from fluvial.stream_apps.views.declare.habits import QUERY_HABITS, find_habit
 from fluvial.stream_apps.views.declare.outside_state import find_cause
 from fluvial.stream_apps.views.declare.tokens import tokenize
 from fluvial.stream_apps.views.plan.clock import CLOCK_HINT, is_clock
-from fluvial.stream_apps.views.plan.clock_checks import check_clock_places
 from fluvial.stream_apps.views.plan.database import MACRO_PARAMETERS
 from fluvial.stream_apps.views.plan.from_clause import macro_arguments
 from fluvial.stream_apps.views.plan.references import locate, split_table_name
@@ -38,7 +37,6 @@ def check_deterministic(view: View) -> None:
     tokens = tokenize(view.select, view.location)
     for token in tokens:
         check_name(token.name, token.location)
-    check_clock_places(view)
     query = parse_query(view.select)
     unordered = find_irrelevant_orders(query)
     for part in walk(query):

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 import duckdb
 
+from fluvial.formats.duckdb_extensions import explain_missing_extension
 from fluvial.formats.quoting import quote_name
 from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.views.declare.definitions import Location, Macro, SavedView, SqlColumn, SqlTable, View
@@ -145,7 +146,10 @@ def _refuse(subject: str, error: duckdb.Error, texts: Sequence[tuple[str, Locati
     word = (named[1] or named[2]).lower() if named else None
     locations = (token.location for text in texts for token in tokenize(*text) if token.name.lower() == word)
     hint = " ".join(advice) or "correct it, in DuckDB's dialect"
-    if problem.startswith("Conflicting column names"):
+    if extension := explain_missing_extension(str(error)):
+        problem = extension.problem
+        hint = extension.hint
+    elif problem.startswith("Conflicting column names"):
         hint = "rename the parameter, or write the name of the table before the column"
     elif problem.startswith("Referenced column") and "FROM clause is missing" in problem:
         hint = "make it a parameter"

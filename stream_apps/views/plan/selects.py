@@ -8,6 +8,7 @@ import duckdb
 
 from fluvial.stream_apps.views.plan.aggregates import plan_aggregation, plan_group_by
 from fluvial.stream_apps.views.plan.builder import columns_of
+from fluvial.stream_apps.views.plan.clock_flags import plan_flags
 from fluvial.stream_apps.views.plan.compact.wide_sums import divide_running_sum
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.from_clause import Environment
@@ -86,10 +87,7 @@ class SelectPlanner:
             "orders": self._resolve_orders(select, namespace) if is_ordered else [],
         }
         if is_grouped:
-            node, columns = self._subqueries.lift(node, [groups, find(clauses, is_aggregate)])
-            groups, clauses = substitute([groups, clauses], columns)
-            node, columns = plan_group_by(self._builder, node, groups, find(clauses, is_aggregate), query["group_sets"])
-            clauses = substitute(clauses, columns)
+            node, clauses = self._plan_groups(node, groups, clauses)
             node = self._subqueries.filter(node, clauses.pop("having"))
         # Several unnest calls advance side by side, so one node must run them all.
         has_scattered_unnest = bool(find([clauses["distinct_on"], find(clauses, is_subquery)], is_unnesting))
@@ -97,6 +95,7 @@ class SelectPlanner:
         before_unnest = [clauses["qualify"], find(clauses, is_window)]
         node, columns = self._subqueries.lift(node, before_unnest if unnests_first else clauses)
         clauses = substitute(clauses, columns)
+        node, clauses = plan_flags(self._builder, node, clauses, is_window)
         if self._builder.is_compacting:
             clauses = rewrite(clauses, partial(divide_running_sum, self._builder, node))
         node, columns = plan_windows(self._builder, node, find(clauses, is_window))
@@ -104,7 +103,22 @@ class SelectPlanner:
         node = self._subqueries.filter(node, clauses["qualify"])
         if unnests_first:
             node, clauses = self._plan_unnesting(node, clauses)
+        node, clauses = plan_flags(self._builder, node, clauses | {"qualify": []})
         return self._plan_output(node, clauses)
+
+    def _plan_groups(
+        self, node: Node, groups: list[Tree], clauses: dict[str, list[Tree]]
+    ) -> tuple[Node, dict[str, list[Tree]]]:
+        """Compute the subqueries and flags that groups and aggregates read, and then these."""
+        node, columns = self._subqueries.lift(node, [groups, find(clauses, is_aggregate)])
+        groups, clauses = substitute([groups, clauses], columns)
+        grouped = set(map(signature, groups))
+        node, (groups, clauses) = plan_flags(
+            self._builder, node, [groups, clauses], lambda part: is_aggregate(part) or signature(part) in grouped
+        )
+        calls = find(clauses, is_aggregate)
+        node, columns = plan_group_by(self._builder, node, groups, calls, self._query["group_sets"])
+        return node, substitute(clauses, columns)
 
     def _plan_unnesting(self, node: Node, clauses: dict[str, list[Tree]]) -> tuple[Node, dict[str, list[Tree]]]:
         """Compute the subqueries inside of unnest calls, then these calls, and then the subqueries that read them."""

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from fluvial.stream_apps.views.plan.clock_flags import plan_flags
 from fluvial.stream_apps.views.plan.compact.correlated import compact_correlated, compact_existence
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.filters import filter_here, plan_filter, split_condition
@@ -19,6 +20,7 @@ from fluvial.stream_apps.views.plan.syntax import (
     column_of,
     find,
     function_of,
+    is_aggregate,
     is_subquery,
     is_window,
     parse_expression,
@@ -91,7 +93,8 @@ class SubqueryPlanner:
             ),
         }
         resolved = rewrite(query | dict.fromkeys(clauses), namespace.resolve) | clauses
-        plan = Correlated(inner.node, resolved, conditions, names)
+        rows, resolved = plan_flags(self._builder, inner.node, resolved, is_aggregate)
+        plan = Correlated(rows, resolved, conditions, names)
         return compact_correlated(self._builder, plan) if self._builder.is_compacting else plan
 
     def filter_early(self, relation: Relation, conditions: list[Tree]) -> Relation:

@@ -14,6 +14,7 @@ from typing import Any, Literal
 import pyarrow as pa
 import pyarrow.ipc
 
+from fluvial.formats.duckdb_extensions import explain_missing_extension
 from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
 from fluvial.serving.sandbox_start import start_sandbox
 from fluvial.serving.sql.errors import LimitError, StatementError
@@ -151,6 +152,8 @@ class Sandbox:
             raise self._out_of_memory("has exceeded")
         # After these, DuckDB refuses all statements.
         self._is_answering = kind in ("FatalException", "InternalException") or text.startswith(("FATAL", "INTERNAL"))
+        if extension := explain_missing_extension(text):
+            raise StatementError(extension.problem, hint=extension.hint)
         text = text.rpartition(_FUNCTION_FAILURE)[2]
         raise StatementError(text.partition("\n\nLINE ")[0][:MAX_MESSAGE_LENGTH], hint="correct the statement")
 

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from fluvial.formats.duckdb_extensions import explain_missing_extension
 from fluvial.serving.sql.errors import NotUnderstoodError, StatementError
 
 MAX_LENGTH = 200_000
@@ -165,10 +166,13 @@ def located_error(statement: str, error: Node) -> StatementError:
     position = find_position(statement, error.get("position"))
     if "max_expression_depth" in message:  # DuckDB advises a setting that statements cannot change
         return nested_too_deeply(position)
+    hint = "correct the statement; SHOW TABLES and DESCRIBE list tables and columns"
+    if extension := explain_missing_extension(message):
+        message = extension.problem
+        hint = extension.hint
     if position is not None:
         before = statement[:position].split("\n")
         message = f"line {len(before)}, column {len(before[-1]) + 1}: {message}"
-    hint = "correct the statement; SHOW TABLES and DESCRIBE list tables and columns"
     column = message.partition('Referenced column "')[2].partition('"')[0]
     if column and f'"{column}"' in statement:
         hint = f"if you mean a text, write '{column}': double quotes name a column; DESCRIBE lists the columns"

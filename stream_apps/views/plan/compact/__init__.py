@@ -8,6 +8,8 @@ event_values    which values of the events these nodes need
 early_totals    the totals of the events with the same such values
 aggregates      computes an aggregate from these totals
 arithmetic      does so for sums and extremes of expressions over both sides of a join
+clock_buckets   compares totals with a clock that moves in steps
+early_flags     compares single events with the clock before a join
 wide_sums       divides numbers of more than 18 digits, so that no sum can overflow
 first_rows      keeps only the events that can be in a top N
 first_matches   does so for the matches of another row

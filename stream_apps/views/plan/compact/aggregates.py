@@ -10,8 +10,9 @@ from contextlib import suppress
 
 import duckdb
 
-from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.builder import Builder, exchange, is_gathered
 from fluvial.stream_apps.views.plan.compact.arithmetic import Arithmetic, is_strict
+from fluvial.stream_apps.views.plan.compact.early_flags import move_flags_to_events
 from fluvial.stream_apps.views.plan.compact.early_totals import EarlyTotals, needs_stored_input, print_all, print_filter
 from fluvial.stream_apps.views.plan.compact.event_paths import EventPath, add_columns, has_events, list_paths
 from fluvial.stream_apps.views.plan.compact.event_values import EventValues, NotCompactError
@@ -23,7 +24,7 @@ from fluvial.stream_apps.views.plan.mergeable import (
     VARIANCES,
     is_mergeable,
 )
-from fluvial.stream_apps.views.plan.nodes import Node, is_number, is_time
+from fluvial.stream_apps.views.plan.nodes import ClockFilter, Map, Node, Recompute, is_number, is_time
 from fluvial.stream_apps.views.plan.rules.distinct_counts import find_counted_column
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
@@ -53,7 +54,7 @@ def compact_aggregation(
 
     The calls read plain columns. Return None if there is nothing to improve.
     """
-    paths = list(list_paths(rows))
+    paths = list(list_paths(move_flags_to_events(rows)))
     if has_events(rows) and _stores_events_for_ever(builder, rows, key, calls):
         paths.append(EventPath(rows))
     for path in paths:
@@ -61,6 +62,23 @@ def compact_aggregation(
             return _aggregate_early(builder, path, key, calls)
     formulas = [_divide_wide_sum(builder, call) for call in calls]
     return (rows, formulas) if formulas != list(calls) and has_events(rows) else None
+
+
+def aggregate_before_flags(
+    builder: Builder, rows: Node, key: Sequence[str], calls: Sequence[Tree]
+) -> tuple[Node, list[Tree]] | None:
+    """Like `compact_aggregation`, for the regular plan. A flag would store all events, and update a whole month at its end."""
+    steps: list[tuple[Node, int]] = []
+    paths = []
+    while isinstance(rows, Map) or (isinstance(rows, ClockFilter) and rows.flag):
+        steps.insert(0, (rows, 0))
+        if isinstance(rows, ClockFilter) and has_events(rows):
+            paths.append(EventPath(rows.inputs[0], tuple(steps)))
+        [rows] = rows.inputs
+    for path in reversed(paths):
+        with suppress(NotCompactError, duckdb.Error):
+            return _aggregate_early(builder, path, key, calls)
+    return None
 
 
 def _stores_events_for_ever(builder: Builder, events: Node, key: Sequence[str], calls: Sequence[Tree]) -> bool:
@@ -89,6 +107,10 @@ def _aggregate_early(
     totals = EarlyTotals(values)
     formulas = [rewrite_aggregate(totals, call) for call in calls]
     rows = totals.build()
+    stateful = (step for step, _ in path.steps if isinstance(step, Recompute))
+    if isinstance(next(stateful, None), ClockFilter) and not is_gathered(rows, rows.traits.key):
+        # A resize computes the totals of each partition anew. Only behind an exchange does it replace their stored copies.
+        rows = exchange(rows, builder.choose_access(group for group in groups.values() if group in rows.columns).scope)
     for replan in steps:
         rows = replan(rows)
     return add_columns(rows, groups), formulas
@@ -202,11 +224,31 @@ class _AggregateRewriter:
         if self._values.is_of_events(value):
             extreme = self._totals.aggregate(function, print_expression(value), self._of_events)
             return f"{function}({extreme}){print_filter(self._of_summaries)}"
+        return f"{function}({self._print_summary_extreme(value)}){self._print_filter()}"
+
+    def _print_summary_extreme(self, value: Tree) -> str:
+        """Return the extreme among the events of one summary, which all take the same branch of a ``CASE``."""
+        values = self._values
+        if values.is_of_events(value):
+            return self._totals.aggregate(self._function, print_expression(value), self._of_events)
+        if function_of(value) == "if":
+            condition, result, default = map(print_expression, arguments_of(value))
+            value = parse_expression(f"CASE WHEN {condition} THEN {result} ELSE {default} END")
+        if value["class"] == "CASE" and values.is_mixed(value) and self._keeps_order_of_branches(value):
+            checks = [
+                f"WHEN {print_expression(values.rewrite_value(check['when_expr']))} "
+                f"THEN {self._print_summary_extreme(check['then_expr'])}"
+                for check in value["case_checks"]
+            ]
+            return f"CASE {' '.join(checks)} ELSE {self._print_summary_extreme(value['else_expr'])} END"
         if self._is_mixed_number(value):
-            extreme = Arithmetic(self._totals, value, self._of_events).print_extreme(function)
-        else:
-            extreme = print_expression(self._values.rewrite_value(value))
-        return f"{function}({extreme}){self._print_filter()}"
+            return Arithmetic(self._totals, value, self._of_events).print_extreme(self._function)
+        return print_expression(values.rewrite_value(value))
+
+    def _keeps_order_of_branches(self, choice: Tree) -> bool:
+        """A ``CASE`` may cast an enum to a text, which has another order."""
+        sql_type = self._values.find_type(choice)
+        return is_number(sql_type) or is_time(sql_type)
 
     def _print_pick(self) -> str:
         """Each summary has the values of its best event, among which the same function picks the best."""

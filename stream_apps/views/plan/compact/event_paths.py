@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from fluvial.stream_apps.views.plan.builder import exchange, measure_interval
+from fluvial.stream_apps.views.plan.clock_steps import compares_calendar_parts
+from fluvial.stream_apps.views.plan.compact.clock_buckets import compare_buckets
 from fluvial.stream_apps.views.plan.compact.event_values import EventValues, NotCompactError
 from fluvial.stream_apps.views.plan.joins import plan_join
 from fluvial.stream_apps.views.plan.nodes import (
@@ -118,6 +120,8 @@ def _follow_step(values: EventValues, node: Node, side: int) -> Replan:
         return _follow_map(values, node)
     if isinstance(node, Map) and node.source.startswith("hop("):
         node = _hop_over_panes(values, node)
+    if isinstance(node, ClockFilter):
+        node = compare_buckets(values, node)
     return _follow_statement(values, node)
 
 
@@ -167,13 +171,15 @@ def _follow_statement(values: EventValues, node: Node) -> Replan:
     else:
         assert isinstance(node, Recompute)
         keys = node.accesses[0].scope
+        if isinstance(node, ClockFilter) and compares_calendar_parts(node):
+            keys = (node.accesses[0].position or "",)
         texts = [node.clauses, *keys, *(text for column, text in node.select.items() if column not in passed)]
     computed = {}
     read_columns = columns_in(*texts)
     for column in (
         column for column in node.inputs[0].columns if column in read_columns and values.reads_events(column)
     ):
-        if values.can_be_missing and column not in values.events.columns:
+        if values.can_be_missing and column not in values.events.columns and not isinstance(node, ClockFilter):
             raise NotCompactError
         rewrite = values.rewrite_key if column in keys else values.rewrite_value
         computed[column] = print_expression(rewrite(values.expand(reference(column))))

@@ -1,11 +1,12 @@
 """Finds the regular plans that the compact rules may improve. Most views need not be planned a second time."""
 
+from fluvial.stream_apps.views.plan.clock_steps import moves_in_steps
 from fluvial.stream_apps.views.plan.compact.event_paths import has_events
 from fluvial.stream_apps.views.plan.compact.event_values import is_bucket
 from fluvial.stream_apps.views.plan.compact.stored_times import lacks_scope_time
 from fluvial.stream_apps.views.plan.compact.wide_sums import is_wide
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
-from fluvial.stream_apps.views.plan.nodes import SUMMARIZING_KINDS, Join, Recompute, ViewScan, is_time
+from fluvial.stream_apps.views.plan.nodes import SUMMARIZING_KINDS, ClockFilter, Join, Recompute, ViewScan, is_time
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
@@ -20,7 +21,7 @@ def stores_avoidable_events(view: PlannedView) -> bool:
         has_wide_column = any(is_wide(view.types[column]) for column in node.inputs[0].columns)
         has_rule = {
             "aggregate": not has_bucket,
-            "clock": has_summaries and is_bucket(node.inputs[0], node.accesses[0].position or ""),
+            "clock": has_summaries and _may_compare_totals(node),
             "join": has_summaries or _may_ignore_matches(node),
             "subquery": True,
             "top": True,
@@ -30,6 +31,12 @@ def stores_avoidable_events(view: PlannedView) -> bool:
         if has_rule.get(node.kind) or lacks_scope_time(view.types, node):
             return True
     return False
+
+
+def _may_compare_totals(node: Recompute) -> bool:
+    if not isinstance(node, ClockFilter):
+        return False
+    return moves_in_steps(node) or is_bucket(node.inputs[0], node.accesses[0].position or "")
 
 
 def _may_ignore_matches(node: Recompute) -> bool:

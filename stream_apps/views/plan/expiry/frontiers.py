@@ -97,7 +97,10 @@ class Frontiers:
             return {}
         time = min(bounds[column], clock_bound)
         self.cutoffs[node] = NodeCutoffs((Cutoff(POSITION, time),))
-        return {column: time}
+        if not node.flag:  # released plans keep their cutoffs
+            return {column: time}
+        # The next flag may compare another bucket of the same time.
+        return {**find_source_bounds(node.inputs[0], {column: time}, types), column: time}
 
     def _follow_link(self, node: Recompute, link: TimeLink, inputs: Sequence[Bounds]) -> Bounds:
         times = []

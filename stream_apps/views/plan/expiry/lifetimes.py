@@ -8,7 +8,7 @@ from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.cutoffs import Cutoff, NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.expiry.links import rejects_old_rows
+from fluvial.stream_apps.views.plan.expiry.links import find_clock_bound, rejects_old_rows
 from fluvial.stream_apps.views.plan.nodes import SUMMARIZING_KINDS, ClockFilter, KeptEvents, Node, Recompute, Scan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
@@ -50,9 +50,21 @@ class Lifetimes:
         return [node for node in self._view.nodes if node in cutoffs and cutoffs[node].frozen]
 
     def _needs_expired_events(self, node: Recompute) -> bool:
-        if isinstance(node, ClockFilter) and node in self._detailed and rejects_old_rows(node):
+        if isinstance(node, ClockFilter) and node in self._detailed and self._compares_expired_events(node):
             return True
         return any(cutoff is None and rows in self._detailed for rows, cutoff in self._list_stores(node))
+
+    def _compares_expired_events(self, node: ClockFilter) -> bool:
+        if not node.flag:
+            return rejects_old_rows(node)
+        for clock_ms in (SAMPLE_CLOCK_MS - offset_ms for offset_ms in _SAMPLE_UTC_OFFSETS_MS):
+            horizons = {table.name: clock_ms - table.retention_ms for table in self._tables}
+            frontier = Frontiers(self._view, horizons, clock_ms).bounds[node.inputs[0]]
+            oldest_value = frontier.get(node.accesses[0].position or "")
+            clock_bound = find_clock_bound(node, self._view.types, clock_ms)
+            if oldest_value is None or clock_bound is None or clock_bound < oldest_value:
+                return True
+        return False
 
     def _list_stores(self, node: Node) -> list[tuple[Node, Cutoff | None]]:
         """Return the nodes whose rows a node stores, with their cutoffs."""

@@ -68,7 +68,9 @@ def find_clock_bound(node: ClockFilter, types: Mapping[str, str], clock_ms: int)
 
 def rejects_old_rows(node: ClockFilter) -> bool:
     """Return whether no row before `find_clock_bound` passes a filter."""
-    condition = parse_expression(node.clauses.partition("WHERE try")[2])
+    if node.flag:
+        return False
+    condition = parse_expression(node.condition)
     kind = condition["type"].removesuffix("OREQUALTO")
     lower_operands = {
         "COMPARE_BETWEEN": ("lower",),

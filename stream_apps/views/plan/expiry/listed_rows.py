@@ -57,7 +57,7 @@ def _find_stored(view: PlannedView, node: Recompute, frontiers: Frontiers) -> Bo
         return None
     frontier = frontiers.bounds[node]
     if isinstance(node, ClockFilter):
-        return frontier
+        return {column: time for column, time in frontier.items() if column == node.accesses[0].position}
     outputs = (output for link in list_links(node, view.types) for output in list_output_times(node, link))
     exact_columns = [column for column, earlier, later in outputs if earlier == later == Reach()]
     listed = {column: max(times) for column in exact_columns if frontier.get(column) == max(times)}

@@ -46,6 +46,16 @@ def test_statements_can_only_read(database, statement):
         database.query(statement)
 
 
+@pytest.mark.parametrize(
+    "statement",
+    ["SELECT ST_Point(mean, 1) FROM sensor_hour", "SELECT '127.0.0.1'::INET", "DESCRIBE SELECT stem('a', 'b')"],
+)
+def test_missing_extension_has_a_way_out(database, statement):
+    with pytest.raises(StatementError, match="fluvial cannot load extensions") as raised:
+        database.query(statement)
+    assert "docs/functions.md" in raised.value.hint
+
+
 @pytest.mark.parametrize(("text", "count"), [("SELECT 1; SELECT 2", 2), ("", 0), ("-- nothing", 0)])
 def test_one_statement_at_a_time(database, text, count):
     with pytest.raises(StatementError, match=f"{count} statements were given"):
