@@ -25,7 +25,10 @@ from fluvial.stream_apps.views.plan.syntax import (
     walk,
 )
 
-_ADVICE = "this value keeps changing, so store the times, and compute it in a saved query, which runs when you read it:"
+_ADVICE = (
+    "compare a time with it, as in seen < now() - INTERVAL 1 HOUR; "
+    "or store the times, and use the clock in a saved query, which runs when you read it:"
+)
 
 
 def advise_saved_query(view: View, planner: QueryPlanner) -> str | None:

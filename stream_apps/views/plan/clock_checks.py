@@ -10,7 +10,7 @@ from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import View
 from fluvial.stream_apps.views.declare.tokens import tokenize
 from fluvial.stream_apps.views.plan.clock import CLOCK_FUNCTIONS, CLOCK_HINT, is_clock
-from fluvial.stream_apps.views.plan.clock_filters import find_continuous_calls
+from fluvial.stream_apps.views.plan.clock_filters import find_continuous_calls, is_comparison
 from fluvial.stream_apps.views.plan.nodes import Node, Recompute, Scan, ViewScan, list_sql
 from fluvial.stream_apps.views.plan.references import locate
 from fluvial.stream_apps.views.plan.syntax import Tree, find, parse_query, walk
@@ -30,9 +30,9 @@ def check_clock_places(view: View) -> None:
         return
     conditions = [part.get(clause) for part in parts for clause in _CONDITIONS]
     expressions = [part.get(clause) for part in parts for clause in _EXPRESSIONS]
-    comparisons = find(expressions, lambda part: part["class"] in ("COMPARISON", "BETWEEN"))
+    comparisons = find(expressions, is_comparison)
     windows = [part for part in parts if part.get("class") == "WINDOW"]
-    window_comparisons = find(windows, lambda part: part["class"] in ("COMPARISON", "BETWEEN"))
+    window_comparisons = find(windows, is_comparison)
     uncompared_in_windows = _identify_calls(windows) - _identify_calls(window_comparisons)
     allowed = _identify_calls([conditions, comparisons]) - uncompared_in_windows
     for call in filter(is_clock, parts):

@@ -28,6 +28,7 @@ from fluvial.stream_apps.views.plan.syntax import (
 _INSTANT = "TIMESTAMP WITH TIME ZONE"
 _LOGICAL = ("CONJUNCTION_AND", "CONJUNCTION_OR", "OPERATOR_NOT")
 _OF_ROWS = ("COLUMN_REF", "STAR", "SUBQUERY", "WINDOW")
+_MEMBERSHIPS = {"COMPARE_IN": "a = b OR false", "COMPARE_NOT_IN": "a <> b AND true"}
 _OPERANDS = {"COMPARISON": ("left", "right"), "BETWEEN": ("input", "lower", "upper")}
 
 
@@ -38,6 +39,11 @@ def list_clock_conditions(condition: Tree) -> list[Tree]:
     return [rewrite(part, _solve_for_time) for part in parts]
 
 
+def is_comparison(expression: Tree) -> bool:
+    """Return whether an expression is a comparison, ``BETWEEN``, or ``IN`` with a list."""
+    return expression["class"] in _OPERANDS or expression["type"] in _MEMBERSHIPS
+
+
 def normalize_comparisons(tree: Any) -> Any:
     """Return an equal tree in which comparisons with the clock have two sides, and if possible no column beside the clock."""
 
@@ -46,6 +52,8 @@ def normalize_comparisons(tree: Any) -> Any:
             return part
         if part["class"] == "BETWEEN":
             return rewrite_children(_split_between(part), normalize)
+        if part["type"] in _MEMBERSHIPS:
+            return _split_membership(part)
         return _solve_for_time(part)
 
     return rewrite(tree, normalize)
@@ -80,6 +88,15 @@ def _split_between(between: Tree) -> Tree:
     lower = parse_expression("a >= b") | {"left": between["input"], "right": between["lower"]}
     upper = parse_expression("a <= b") | {"left": between["input"], "right": between["upper"]}
     return parse_expression("a AND b") | {"children": [lower, upper]}
+
+
+def _split_membership(membership: Tree) -> Tree:
+    """Return ``a = b OR a = c OR false`` for ``a IN (b, c)``."""
+    value, *members = membership["children"]
+    template = parse_expression(_MEMBERSHIPS[membership["type"]])
+    comparison, neutral = template["children"]
+    comparisons = [comparison | {"left": value, "right": member} for member in members]
+    return template | {"children": [*comparisons, neutral]}
 
 
 def _solve_for_time(comparison: Tree) -> Tree | None:

@@ -121,7 +121,9 @@ class Arithmetic:
             value = print_expression(expression)
             return self._add_sum(f"{self._widen(factor)} * {value}" if factor else value)
         # A FLOAT is rounded so coarsely that the order of the operations shows.
-        is_divisible = values.is_mixed(expression) and values.find_type(expression) != "FLOAT"
+        is_divisible = values.is_mixed(expression) and (
+            values.find_type(expression) != "FLOAT" or self._chooses_among_floats(expression)
+        )
         if is_divisible and (divided := self._divide_sum(expression, factor)):
             return f"({divided})"
         constant = values.rewrite_value(expression)
@@ -129,6 +131,14 @@ class Arithmetic:
         if values.find_type(constant) == "FLOAT":
             return f"(CAST({print_expression(constant)} AS DOUBLE) * {weight})"
         return f"({print_expression(constant)} * {weight})"
+
+    def _chooses_among_floats(self, expression: Tree) -> bool:
+        """Return whether an expression of the type FLOAT is a choice that rounds none of its results."""
+        results = arguments_of(expression)[1:] if function_of(expression) == "if" else []
+        if expression["class"] == "CASE":
+            results = [*(check["then_expr"] for check in expression["case_checks"]), expression["else_expr"]]
+        rounded = [one for one in results if integer_of(one) != 0 and print_expression(one) != "NULL"]
+        return bool(results) and all(self._values.find_type(one) == "FLOAT" for one in rounded)
 
     def _divide_sum(self, expression: Tree, factor: str) -> str | None:
         """Return the sum of a mixed expression from those of its operands, if it follows from them."""

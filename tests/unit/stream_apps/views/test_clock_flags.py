@@ -14,7 +14,7 @@ from support.dataflows import use_tiny_thresholds
 from support.moving import Resizable
 
 TABLES = """
-CREATE TABLE sales (shop VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, item VARCHAR, euros DECIMAL(12, 2), kg DOUBLE)
+CREATE TABLE sales (shop VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, item VARCHAR, euros DECIMAL(12, 2), kg DOUBLE, litres REAL)
 WITH (key = 'shop', time = 't', retention = '2 days');
 CREATE TABLE shops (shop VARCHAR PRIMARY KEY, region VARCHAR, due TIMESTAMPTZ, note VARCHAR);
 """
@@ -31,6 +31,7 @@ CALENDAR = {
     "regions": f"""SELECT region, sum(euros) FILTER ({TODAY}) AS a, count(*) FILTER (month(t) = month(now())) AS b
         FROM shops LEFT JOIN sales USING (shop) GROUP BY 1""",
     "filtered": f"SELECT item, count(*) FILTER ({TODAY}) AS a, count(*) AS b FROM sales WHERE {THIS_MONTH} GROUP BY 1",
+    "weeks": "SELECT sum(if(t::DATE IN (current_date, current_date - 4), litres, 0)) AS a FROM sales",
     "days": "SELECT shop, t::DATE AS day, sum(euros) AS euros FROM sales GROUP BY ALL",
     "of_days": "SELECT shop, sum(euros) FILTER (current_date - day < 4) AS a FROM days GROUP BY 1",
 }
@@ -77,6 +78,7 @@ def draw_sales(rng, now):
             "t": time,
             "item": rng.choice(["tea", "rice", None]),
             "euros": Decimal(rng.randrange(1, 100)),
+            "litres": rng.randrange(40) / 4,
             "kg": rng.choice([None, rng.random(), rng.random()]),
         }
         for time in times

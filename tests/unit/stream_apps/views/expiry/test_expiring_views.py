@@ -89,6 +89,10 @@ def test_erasure_keeps_the_expired_events_of_others(select, expected):
         ("SELECT meter, date_trunc('day', t) AS d, median(power) AS m FROM readings GROUP BY ALL", 1),
         ("SELECT site, count(DISTINCT n) AS c, stddev(power) AS s FROM readings GROUP BY site", 2),
         (f"SELECT t, sum(n) {BY_METER}) AS total FROM readings", 1),
+        (
+            "SELECT site, sum(n) FILTER (t >= date_trunc('hour', now()) - INTERVAL 2 HOUR) AS n FROM readings GROUP BY 1",
+            1,
+        ),
         (LEDGER, 1),
         (HOURS, 1),
         (HOURS, 0),
