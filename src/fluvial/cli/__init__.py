@@ -17,10 +17,12 @@ from typer.core import TyperCommand, TyperGroup
 
 from fluvial import __version__
 from fluvial.cli.console import print_error
+from fluvial.cli.forced_exit import schedule_exit
 from fluvial.cli.garbage import postpone_collections
 from fluvial.cli.options import is_file_name
 from fluvial.cli.settings import CURRENT_COMMAND
 from fluvial.diagnostics.logs import is_server_unavailable
+from fluvial.diagnostics.running_code import hanging_call_listeners
 from fluvial.errors import ClusterError, FluvialError
 
 if TYPE_CHECKING:
@@ -199,6 +201,8 @@ def main(arguments: list[str] | None = None) -> None:
     own_command = sys.argv[1] if arguments is None and sys.argv[1:] else ""
     if own_command in COMMANDS_WITH_LITTLE_GARBAGE:
         postpone_collections()
+    if own_command:
+        hanging_call_listeners.append(schedule_exit)
     name = arguments[0] if arguments else own_command
     if name in ("worker", "run", "copier", "sink", "apply", "erase"):
         from fluvial.run.memory import reuse_batch_memory

@@ -4,12 +4,16 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+
+from fluvial.errors import FluvialError
 
 SHOWN_FRAMES = 12
 # By thread: the name of the user's function that it runs, and when that call began.
 _calls: dict[int, tuple[str, float]] = {}
+# These get the error with which a service stops because of such a call.
+hanging_call_listeners: list[Callable[[FluvialError], None]] = []
 
 
 @contextmanager

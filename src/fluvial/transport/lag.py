@@ -19,7 +19,7 @@ from mode import Service
 
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
-from fluvial.diagnostics.running_code import describe_long_calls, format_thread_stacks
+from fluvial.diagnostics.running_code import describe_long_calls, format_thread_stacks, hanging_call_listeners
 from fluvial.errors import TransportError
 from fluvial.transport.stall_clock import StallClock
 
@@ -140,13 +140,19 @@ def explain(
 
 
 def build_stall_error(problem: str, stall_seconds: float, hint: str) -> TransportError:
-    """Return the error for work that does not end. It names the functions that hang; ``hint`` applies if there are none."""
+    """Return the error that stops a service whose work does not end.
+
+    If functions hang, it names these instead of giving ``hint``, and `hanging_call_listeners` get it too.
+    """
     if calls := describe_long_calls(STALLED_SHARE * stall_seconds):
-        return TransportError(
+        error = TransportError(
             f"{problem}: {'; '.join(calls)}",
             hint="correct the function and run `fluvial apply`; the log shows the line at which it is. "
             "Raise worker.stall_seconds if it needs so much time",
         )
+        for notify in hanging_call_listeners:
+            notify(error)
+        return error
     return TransportError(problem, hint=hint)
 
 

@@ -76,7 +76,7 @@ def _drops_old_rows(node: Node) -> bool:
 
 def _evaluate_for_old_row(condition: Tree, node: ClockFilter) -> bool | None:
     """Return the value of a condition once the clock has left a row far behind; None if it depends on the row."""
-    kind = condition["type"]
+    kind: str = condition["type"]
     values = [_evaluate_for_old_row(child, node) for child in condition.get("children", ())]
     if kind == "OPERATOR_TRY":
         return values[0]

@@ -2,11 +2,14 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pyarrow as pa
 
+from fluvial.cli import forced_exit
+from fluvial.diagnostics.running_code import track_call
 from fluvial.stream_apps.views.plan import function_registry
 from fluvial.transport import lag
 
@@ -35,3 +38,14 @@ def test_stall_names_the_function_and_logs_its_line(monkeypatch):
         finally:
             may_return.set()
     assert "taxed" not in explain(0)
+
+
+def test_command_exits_with_the_error_although_the_function_still_runs(monkeypatch, capsys):
+    exit_codes = SimpleQueue()
+    monkeypatch.setattr(forced_exit, "GRACE_SECONDS", 0)
+    monkeypatch.setattr(forced_exit, "os", SimpleNamespace(_exit=exit_codes.put))
+    monkeypatch.setattr(lag, "hanging_call_listeners", [forced_exit.schedule_exit])
+    with track_call("taxed"):
+        lag.build_stall_error("no progress", 0, "start it again")
+        assert exit_codes.get(timeout=60) == 1
+    assert "Error: no progress: function taxed has not returned" in capsys.readouterr().err

@@ -1,0 +1,31 @@
+"""Ends a command whose worker has failed in a function that does not return. Python would wait for that thread for ever."""
+
+import os
+import sys
+import threading
+
+from fluvial.cli.console import print_error
+from fluvial.diagnostics.running_code import describe_long_calls
+from fluvial.errors import FluvialError
+
+# The time for the other services of the process to stop in order.
+GRACE_SECONDS = 15.0
+_SHOW_CURSOR = b"\x1b[?25h"
+
+
+def schedule_exit(error: FluvialError) -> None:
+    """Print the error and exit with code 1, unless the function returns soon."""
+    timer = threading.Timer(GRACE_SECONDS, _exit_if_hanging, [error])
+    timer.daemon = True
+    timer.start()
+
+
+def _exit_if_hanging(error: FluvialError) -> None:
+    if not describe_long_calls(GRACE_SECONDS):
+        return
+    try:
+        print_error(error.message, error.hint)
+        if sys.stderr.isatty():  # progress bars have hidden it
+            os.write(sys.stderr.fileno(), _SHOW_CURSOR)
+    finally:
+        os._exit(1)
