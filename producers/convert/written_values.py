@@ -1,9 +1,11 @@
 """Values of JSON that remember what they were made from, for fields that need it exactly."""
 
-from typing import Self
+from typing import Literal, Self
 
 # A decimal number of so many digits survives the conversion to a double and back.
 EXACT_DIGITS = 15
+# What a reader needs of numbers. Many files have a spelling such as 19.90 in each record, and keeping it takes time.
+Exactness = Literal["digits", "spelling"]
 
 
 class WrittenNumber(float):

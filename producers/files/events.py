@@ -51,7 +51,7 @@ from fluvial.producers.files.import_plan import METRIC, UNIT, VALUE, ImportPlan,
 from fluvial.producers.files.rejections import InvalidRows, RejectedLine
 from fluvial.producers.files.source_files import Chunk, MeasureColumn
 from fluvial.producers.files.table_columns import remove_symbol
-from fluvial.producers.files.written_cells import read_cells
+from fluvial.producers.files.written_cells import choose_exactness, read_cells
 
 # Below Kafka's default limit (1 MiB per record batch), with space for key and headers.
 MAX_EVENT_BYTES = 900_000
@@ -163,7 +163,7 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
     has_notation = f.is_number and (plan.decimal is not None or plan.drop_flags or f.name in plan.symbols)
     has_texts = is_text(cells.type) or cells.type == MIXED
     if f.kind == "typed" and source in chunk.originals and not (has_notation and has_texts):
-        cells = chunk.originals[source]()
+        cells = chunk.originals[source](choose_exactness(f.sql_type))
         if f.sql_type is not None and f.sql_type.name == "JSON":
             cells = [_as_json(value) for value in cells]
         elif f.sql_type is not None and f.sql_type.members and plan.decimal is not None:

@@ -9,7 +9,7 @@ import numpy as np
 from pydantic_core import from_json
 
 from fluvial.producers.convert.sql_scalars import write_json
-from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenNumber, parse_float
+from fluvial.producers.convert.written_values import EXACT_DIGITS, Exactness, WrittenNumber, parse_float
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.json_objects import split_objects
 from fluvial.producers.files.record_file import RecordBatch, truncated_batch
@@ -25,6 +25,7 @@ _BEGINNING_BYTES = 1 << 18
 SCRIPT_PREFIX = re.compile(
     rb"""\s*(?:(?:export\s+)?(?:(?:var|let|const)\s+)?[A-Za-z_$][\w$.\[\]"']*\s*[=(]|export\s+default)\s*(?=\[\s*[{\]]|\{\s*")"""
 )
+_LONG_NUMBER = re.compile(rb"[\d.]{%d}" % (EXACT_DIGITS + 1))
 # The numbers whose text `parse_float` keeps: long ones, tiny ones, and those that end with a zero or an exponent.
 _WRITTEN_NUMBER = re.compile(rb"\d(?:[\d.]{%d}|\.0000|(?:\.\d*0|[eE][+-]?\d+)\s*[,}\]])" % EXACT_DIGITS)
 _SCRIPT_END = re.compile(rb"[);\s]+")
@@ -93,11 +94,14 @@ class JsonRecords:
             lambda i: _text(texts[origins[i]]),
             rejected,
             position,
-            lambda: [self._restore_digits(record, texts[i]) for record, i in zip(records, origins, strict=True)],
+            lambda exactness: [
+                self._restore_digits(record, texts[i], exactness) for record, i in zip(records, origins, strict=True)
+            ],
         )
 
-    def _restore_digits(self, record: Record, raw: bytes) -> Any:
-        if not _WRITTEN_NUMBER.search(raw):
+    def _restore_digits(self, record: Record, raw: bytes, exactness: Exactness) -> Any:
+        changed_number = _LONG_NUMBER if exactness == "digits" else _WRITTEN_NUMBER
+        if not changed_number.search(raw):
             return record
         return json.loads(raw, parse_float=parse_float, object_hook=plain_value if self._typed else None)
 

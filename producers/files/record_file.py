@@ -15,7 +15,7 @@ import pyarrow as pa
 from fluvial.formats.columnar.records import Mask
 from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.convert.values import is_quoted_number, mixed_array
-from fluvial.producers.convert.written_values import WrittenBytes, WrittenNumber
+from fluvial.producers.convert.written_values import Exactness, WrittenBytes, WrittenNumber
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.record_paths import (
     Record,
@@ -57,11 +57,11 @@ class RecordBatch:
     raw: Callable[[int], str]
     rejected: Sequence[RejectedLine]
     position: int
-    parse_exactly: Callable[[], Sequence[Record]] | None = None
+    parse_exactly: Callable[[Exactness], Sequence[Record]] | None = None
 
-    def exact_records(self) -> Sequence[Record]:
+    def exact_records(self, exactness: Exactness) -> Sequence[Record]:
         """Return the records with all digits. That is slower, and only texts and some SQL types need it."""
-        return self.records if self.parse_exactly is None else self.parse_exactly()
+        return self.records if self.parse_exactly is None else self.parse_exactly(exactness)
 
 
 def truncated_batch(line: int, reason: str, position: int) -> RecordBatch:
@@ -195,8 +195,8 @@ class RecordFile:
                 measures.append(MeasureColumn(m.metric, _cells(records, steps)))
         exact_records = cache(batch.exact_records)
 
-        def read_original(column: str) -> list[Any]:
-            return _values(exact_records(), self._resolved.get(column, (column,)))
+        def read_original(column: str, exactness: Exactness) -> list[Any]:
+            return _values(exact_records(exactness), self._resolved.get(column, (column,)))
 
         def find_absent(column: str) -> Mask:
             path = ".".join(self._resolved.get(column, (column,)))
@@ -230,6 +230,10 @@ def _explode_batch(batch: RecordBatch, paths: Sequence[str]) -> RecordBatch:
             continue
         rows += items
         origins += [i] * len(items)
+
+    def parse_exactly(exactness: Exactness) -> Sequence[Record]:
+        return _explode_batch(replace(batch, records=batch.exact_records(exactness)), paths).records
+
     # The original line can be a whole file, which would be repeated for each rejected item.
     return replace(
         batch,
@@ -237,7 +241,7 @@ def _explode_batch(batch: RecordBatch, paths: Sequence[str]) -> RecordBatch:
         lines=[batch.lines[i] for i in origins],
         raw=lambda row: json.dumps(rows[row], ensure_ascii=False),
         rejected=rejected,
-        parse_exactly=lambda: _explode_batch(replace(batch, records=batch.exact_records()), paths).records,
+        parse_exactly=parse_exactly,
     )
 
 

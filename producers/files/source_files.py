@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from fluvial.errors import FluvialError
 from fluvial.formats.columnar.records import I64, Mask
+from fluvial.producers.convert.written_values import Exactness
 from fluvial.producers.files.rejections import RejectedLine
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ class Chunk:
     raw: Callable[[int], str]
     lines: int
     position: int
-    originals: Mapping[str, Callable[[], list[Any]]] = field(default_factory=dict)
+    originals: Mapping[str, Callable[[Exactness], list[Any]]] = field(default_factory=dict)
     list_paths: Callable[[Collection[str]], list[str]] | None = None
     find_absent: Callable[[str], Mask] | None = None
     is_csv: bool = False

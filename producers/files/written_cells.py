@@ -6,10 +6,11 @@ from typing import Any
 
 import pyarrow as pa
 
+from fluvial.formats.avro.sql_types import SqlType
 from fluvial.producers.convert.sql_columns import select_nulls
 from fluvial.producers.convert.sql_scalars import parse_bytea
 from fluvial.producers.convert.values import MIXED, to_texts
-from fluvial.producers.convert.written_values import WrittenNumber
+from fluvial.producers.convert.written_values import Exactness, WrittenNumber
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.column_names import VERSION_WORDS, has_word, is_code_name
 from fluvial.producers.files.import_plan import ImportPlan
@@ -27,7 +28,7 @@ def read_cells(chunk: Chunk, column: str, field: EventField, plan: ImportPlan, i
     may_have_fractions = pa.types.is_floating(cells.type) or cells.type == MIXED
     if field.kind != "text" or not may_have_fractions or column not in chunk.originals:
         return cells
-    originals = chunk.originals[column]()
+    originals = chunk.originals[column]("spelling")
     if _holds_ids(field, plan):  # pandas writes the id 41 as 41.0
         originals = [None if _is_whole_double(value) else value for value in originals]
     if not any(isinstance(value, WrittenNumber) for value in originals):
@@ -35,6 +36,14 @@ def read_cells(chunk: Chunk, column: str, field: EventField, plan: ImportPlan, i
     where = field.name if column == field.name else f"{field.name} (column {column})"
     nulls = select_nulls(plan.nulls, field, plan.table)
     return restore_numbers(to_texts(cells, nulls, invalid, where, f"{field.name}={column}"), originals)
+
+
+def choose_exactness(sql_type: SqlType | None) -> Exactness:
+    """Return what a type needs of the numbers in its values. Only texts show their spelling."""
+    if sql_type is None or sql_type.labels or sql_type.name in ("VARCHAR", "JSON"):
+        return "spelling"
+    has_texts = any(choose_exactness(member) == "spelling" for _, member in sql_type.members)
+    return "spelling" if has_texts else "digits"
 
 
 def restore_numbers(texts: pa.Array, originals: Sequence[Any]) -> pa.Array:

@@ -162,9 +162,9 @@ def _read_texts(source: SourceFile, chunk: Chunk, path: str) -> tuple[pa.Array, 
     if pa.types.is_nested(cells.type) or cells.type == pa.uuid():
         return no_texts, cells.type
     if pa.types.is_floating(cells.type) and path in chunk.originals:
-        return pa.array(map(_write_number, chunk.originals[path]()), pa.large_string()), cells.type
+        return pa.array(map(_write_number, chunk.originals[path]("spelling")), pa.large_string()), cells.type
     if cells.type == MIXED and path in chunk.originals:
-        fractions = [None if _is_whole(value) else value for value in chunk.originals[path]()]
+        fractions = [None if _is_whole(value) else value for value in chunk.originals[path]("spelling")]
         return restore_numbers(decoded_array(cells), fractions), pa.string()
     cells = decoded_array(cells)
     invalid = InvalidRows(len(cells))
