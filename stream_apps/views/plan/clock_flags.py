@@ -39,8 +39,8 @@ def plan_flags(
     if not reads_clock(tree):
         return node, tree
     comparisons = find(normalize_comparisons(find(tree, is_chosen)), lambda part: bool(find_value_side(part)))
-    sliding = []
-    stepping = []
+    sliding: list[Tree] = []
+    stepping: list[Tree] = []
     for comparison in {signature(part): part for part in comparisons}.values():
         is_of_row = columns_of(comparison) <= set(node.columns) and not find(comparison, is_unnesting)
         if is_of_row and (trial := plan_comparisons(builder, node, comparison)):
