@@ -31,6 +31,8 @@ from fluvial.transport.publisher import Publisher
 MAX_RECORD_BYTES = 990_000
 # A deletion notes its empty lists as null, so it can be a little larger than its row.
 MAX_DELETION_BYTES = 999_000
+# The bits of an id that stay beside a sign and the microseconds, which take ten.
+OWN_ID_BITS = 53
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +85,8 @@ def encode_changes(
         return records.keys.take(fits), values.take(fits), is_deletion[fits]
     failures.extend(_report_too_large(changes, records, too_large, source_topic))
     rows = changes.rows
-    is_left_out = (rows[SIGN].to_numpy() > 0) & np.isin(rows[ID], values_of(records.columns, ROW_ID)[too_large])
+    left_out_ids = values_of(records.columns, ROW_ID)[too_large]
+    is_left_out = (rows[SIGN].to_numpy() > 0) & np.isin(_compute_published_ids(changes.view, rows), left_out_ids)
     return encode_changes(replace(changes, rows=rows.filter(pa.array(~is_left_out))), encoder, source_topic, failures)
 
 
@@ -111,7 +114,8 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
             {name: rows[name] if name in primary_key else rows[name].take(additions) for name in rows.schema.names}
         )
     division = changes.view.division
-    cells = compute_cells(layout, rows, numbers_of(rows, ID), 0 if division.is_routed else changes.partition)
+    ids = _compute_published_ids(changes.view, rows)
+    cells = compute_cells(layout, rows, ids, 0 if division.is_routed else changes.partition)
     if PARTITION in rows.schema.names:
         cells[PARTITION] = numbers_of(rows, PARTITION).astype(np.int32)
     if has_removals and (is_overwritten := _find_overwritten(layout, cells, is_removal)).any():
@@ -119,6 +123,17 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
         cells = {name: column.take(needed_rows) for name, column in cells.items()}
         is_removal = is_removal[needed_rows]
     return cells_to_records(changes.view, cells, changes.generation, division.version_base + changes.offset), is_removal
+
+
+def _compute_published_ids(view: PlannedView, rows: pa.Table) -> I64:
+    """Cassandra sorts the rows of one millisecond by their ids, so the highest bits of these have the microseconds."""
+    ids = numbers_of(rows, ID)
+    if not view.has_microsecond_ids:
+        return ids
+    name, direction = view.layout.sort_order[-1]
+    microseconds: I64 = rows[name].cast(pa.int64()).fill_null(0).to_numpy() % 1000
+    ranks = -microseconds if direction == "desc" else microseconds
+    return (ranks << OWN_ID_BITS) | (ids & ((1 << OWN_ID_BITS) - 1))
 
 
 def cells_to_records(

@@ -41,6 +41,7 @@ SHARDS_PER_TABLE = 4096
 # So many parts of the greatest length fit into a partition key.
 MAX_KEY_COLUMNS = 60
 _HOURS_OR_LONGER = re.compile(r"(date_trunc|time_bucket)\([^,]*(hour|day|week|month|quarter|year)", re.IGNORECASE)
+_WHOLE_MILLISECONDS = re.compile(r"(date_trunc|time_bucket)\((?![^,]*(micro|us))", re.IGNORECASE)
 SHUFFLE_SUFFIX = ".shuffle"
 # A record of that topic has changed rows for one `Exchange`. Its sender, offset and sequence tell a repeated record.
 SHUFFLE_SCHEMA: dict[str, Any] = {
@@ -236,6 +237,16 @@ class PlannedView:
         return self.former_layout or derive_layout(self.original)
 
     @cached_property
+    def has_microsecond_ids(self) -> bool:
+        """Whether its published ids continue the order of its table, which ends with a timestamp of whole milliseconds."""
+        layout = self.layout
+        if self.version < 6 or layout.placed_columns or not layout.sort_order:
+            return False
+        name, _ = layout.sort_order[-1]
+        is_bucket = any(_computes_bucket(node, self.output_by_name[name]) for node in self.original.nodes)
+        return layout.cql_types[name] == "timestamp" and not is_bucket
+
+    @cached_property
     def parts(self) -> "tuple[PlannedView, ...]":
         """The views whose nodes it runs, each after those that it scans. The last is itself."""
         scanned = (node.view for node in self.nodes if isinstance(node, ViewScan))
@@ -367,6 +378,8 @@ class PlannedView:
             digest = digest_plan([digest, layout.partition_key, layout.clustering_order, layout.order], {})
         if self.declared.retention_ms:  # only a rebuild gives stored rows another time to live
             digest = digest_plan([digest, self.declared.retention_ms], {})
+        if self.has_microsecond_ids:
+            digest = digest_plan([digest, "microsecond ids"], {})
         return add_duckdb_version(digest)
 
     @cached_property
@@ -427,3 +440,10 @@ def is_coarse(nodes: Sequence[Node], types: Mapping[str, str], column: str) -> b
     """Return whether the times in a column of the nodes are known to be at least an hour apart."""
     expressions = (node.computed.get(column, "") for node in nodes if isinstance(node, Map))
     return types[column] == "DATE" or any(map(_HOURS_OR_LONGER.match, expressions))
+
+
+def _computes_bucket(node: Node, column: str) -> bool:
+    """Return whether a node computes a column as the start of a time bucket, in whole milliseconds."""
+    if isinstance(node, Fold):
+        return node.bucket == column and node.width_us % 1000 == 0
+    return isinstance(node, Map) and _WHOLE_MILLISECONDS.match(node.computed.get(column, "")) is not None

@@ -3,6 +3,7 @@
 import math
 import random
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
 import numpy as np
@@ -13,6 +14,7 @@ from fluvial import Declaration, testing
 from fluvial.stream_apps.views.audit.reference import ViewReference, list_rows
 from fluvial.stream_apps.views.dataflow.dataflow import name_results
 from fluvial.stream_apps.views.messages.result_records import ViewChanges, changes_to_records
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planner import plan_view
 from fluvial.stream_apps.views.results.layout import ROW, ROW_ID, ViewLayout, can_be_ordered, carrier_type
 from fluvial.stream_apps.views.results.rows import cells_to_fields, fields_to_cells, restore_rows, store_rows
@@ -130,6 +132,46 @@ def write_table(view, orders):
                 for number in np.flatnonzero(is_deletion):  # of one version, the deletion wins
                     del rows[keys[number]]
     return pa.concat_tables(rows.values()), primary_keys
+
+
+@pytest.mark.parametrize(
+    ("options", "is_descending"),
+    [("key = 'meter', order = 'placed DESC'", True), ("order = 'placed'", False), ("key = 'meter'", True)],
+)
+def test_times_within_a_millisecond_are_in_order(options, is_descending):
+    view = plan(options, "SELECT meter, placed, count(*) AS orders FROM orders GROUP BY ALL")
+    times = [datetime(1969, 7, 1, tzinfo=UTC) + timedelta(microseconds=number // 2) for number in range(4_000)]
+    ids = np.random.default_rng(1).integers(-(2**63), 2**63, len(times))
+    rows = pa.table({ID: ids, SIGN: [1] * len(ids), "meter": ["a"] * len(ids), "placed": times, "orders": ids})
+
+    def publish(version):
+        records, _ = changes_to_records(ViewChanges(view.in_version(version), rows, 0, 0, 0))
+        return fields_to_cells(view.layout, records.columns)
+
+    cells = sort_cells(view.layout, publish(6))
+    assert restore_rows(view.layout, cells)["placed"].to_pylist() == sorted(times, reverse=is_descending)
+    assert len(cells[ROW_ID].unique()) == len(ids)
+    assert publish(5)[ROW_ID].to_pylist() == ids.tolist()
+
+
+def test_a_stateless_view_of_0_4_keeps_its_ids():
+    view = plan("key = 'meter', order = 't DESC'", "SELECT meter, t FROM readings")
+
+    assert view.has_microsecond_ids
+    assert not view.as_deployed([view.in_version(5).digest]).has_microsecond_ids
+
+
+def test_a_time_that_changes_within_its_millisecond_leaves_one_row():
+    view = plan("key = 'meter', order = 'seen DESC'", TOTALS)
+    times = [datetime(2026, 1, 1, microsecond=number, tzinfo=UTC) for number in (1, 2)]
+    update = pa.table({ID: [7, 7], SIGN: [-1, 1], "meter": ["a", "a"], "total": [1, 2], "seen": times})
+
+    former, _ = changes_to_records(ViewChanges(view, update[:1].set_column(1, SIGN, [[1]]), 0, 0, 0))
+    records, is_deletion = changes_to_records(ViewChanges(view, update, 0, 0, 1))
+
+    deleted_id, added_id = records.columns[ROW_ID].values
+    assert is_deletion.tolist() == [True, False]
+    assert former.columns[ROW_ID].values[0] == deleted_id != added_id
 
 
 @pytest.mark.extended
