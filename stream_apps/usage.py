@@ -79,13 +79,15 @@ class ViewMeter:
 
 @dataclass(slots=True)
 class PartitionUsage:
-    """The meters of a stage and of its lanes, by view."""
+    """The meters of a stage and of its lanes, by view. ``slowed_by`` has the slow view in whose thread a view runs."""
 
     meters: dict[str, ViewMeter] = field(default_factory=dict)
+    slowed_by: dict[str, str] = field(default_factory=dict)
 
     def report(self) -> dict[str, Any]:
         """Return plain values, with their time in seconds since 1970."""
-        return {"at": time.time(), "views": {view: meter.report() for view, meter in self.meters.items()}}
+        views = {view: meter.report() for view, meter in self.meters.items()}
+        return {"at": time.time(), "views": views, "slowed_by": self.slowed_by}
 
     def restore(self, report: Mapping[str, Any]) -> None:
         """Continue the totals of a report."""

@@ -217,6 +217,12 @@ class ViewIsolation:
             partition.lanes.append(lane)
             self._lanes.append(lane)
             self._start(partial(self._run_lane, lane, partition))
+        state.stage.usage.slowed_by = {
+            branch.step.name: lane.kind.slow_group
+            for lane in partition.lanes
+            if lane.kind.slow_group
+            for branch in lane.branches
+        }
         if not partition.lanes:
             partition.recent.clear()
 

@@ -114,7 +114,7 @@ def test_revenue_per_country_and_local_day_equals_sql(cluster_settings: Settings
         assert differences(lines[:10] + lines[11:]) == []
         ledger = read_ledger(settings, load_catalog(settings))
         assert (sum(line.late for line in ledger), all(line.adds_up for line in ledger)) == (0, True)
-        assert re.search(rf"lines.copier +\w+ +{source.name} +0\n", commands.run("status").out)
+        assert re.search(rf"lines.copier +\w+ +{source.name} +0\n", commands.run("status", "--all").out)
 
         assert "field customer (buyer.CustomerID): not a 64-bit" in commands.run("dead-letters", "list", "lines").out
         place = re.search(r"source\[(\d+)\]@(\d+)", commands.run("dead-letters", "list").out)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime
@@ -97,12 +98,12 @@ def test_a_new_view_is_reported_from_the_consent_until_a_complete_rebuild(views)
     assert "total is computed, but incomplete" in run("apply", "--incomplete", "--yes").out
     assert views.read("total").to_pylist() == [{"n": 6}]
     run("init")
-    for command in ("status", "doctor"):
-        assert "view total is incomplete: it lacks up to" in run(command).out
+    for command in (["status", "--all"], ["doctor"]):
+        assert "view total is incomplete: it lacks up to" in run(*command).out
     assert "total" in [one["view"] for one in json.loads(run("status", "--format", "json").out)["incomplete_views"]]
     assert "total: incomplete, because" in run("audit", code=2).out
     with closing(PipelineObserver(views.settings, load_catalog(views.settings))) as observer:
-        until(lambda: "view total is incomplete" in pipeline_as_text(observer.observe()), 60)
+        until(lambda: re.search(r"\ntotal +incomplete", pipeline_as_text(observer.observe())), 60)
 
     run("apply", "--archive", "archive", "--no-wait", "--yes")
     assert list_incomplete(views) == {"counts", "buyers", "total"}

@@ -289,7 +289,7 @@ def test_the_shop_example_only_reads_the_topics_of_its_services(secured: Secured
             return "Hamburg" in alerts.out
 
         until(has_alert, 600, "the unpaid orders raise an alert")
-        assert "example-orders" in secured.commands("status", **shop).run("status").out
+        assert "example-orders" in secured.commands("status", **shop).run("status", "--all").out
     copier = secured.settings("copier").kafka
     with pytest.raises(TransportError, match="authorization failed"):
         write_records(copier, "example-orders", {"key": b"{}"})

@@ -170,7 +170,7 @@ def test_a_window_that_kafka_has_lost_keeps_its_row_unless_there_is_an_archive(s
     assert values(site.rows("hours", "new")[at(4)]) == (1, 0, True)
     assert site.ledger("hours").unrepairable == 1
     assert "UNREPAIRABLE" in site.commands.run("ledger").out
-    assert "UNREPAIRABLE" in site.commands.run("status").out
+    assert "UNREPAIRABLE" in site.commands.run("status", "--all").out
 
     site.publish("lost", 4, [21])
     site.with_worker(archive=str(site.folder / "archive")).run()

@@ -116,7 +116,7 @@ def test_commands_work_with_only_views(cluster_settings, tmp_path):
         assert asyncio.run(query_small_sales()) == [{"shop": "a", "item": "tea", "pieces": 1}]
         assert "0 errors" in run("doctor").out
         assert "0 created" in run("init").out
-        assert "fluvial.total" in run("status", code=None).out
+        assert "fluvial.total" in run("status", "--all", code=None).out
         with closing(PipelineObserver(views.settings, views.catalog)) as observer:
             ledger = until(lambda: observer.observe().ledger, 60)
         assert {(line.pipeline, line.adds_up) for line in ledger} == {("total", True), ("small", True)}

@@ -1,6 +1,7 @@
 """``fluvial up``, ``down``, ``status`` and ``doctor``: run servers on this machine, and examine any."""
 
 import json
+from collections.abc import Callable
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -15,6 +16,7 @@ from fluvial.errors import ClusterError, SettingsError
 if TYPE_CHECKING:
     from fluvial.operations.cluster import LocalCluster
     from fluvial.operations.monitoring.doctor import Advice
+    from fluvial.operations.monitoring.observations import PipelineView
 
 COLOURS = {"ok": "green", "note": "blue", "warning": "yellow", "error": "red"}
 
@@ -118,40 +120,59 @@ def down(
 
 def status(
     output: TextOrJsonOption = "text",
-    watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Show rates, lag, watermarks and ledger, continuously updated.")
-    ] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Keep updating, and show rates.")] = False,
     interval: Annotated[float, typer.Option(min=0.2, help="Seconds between updates, with --watch.")] = 2.0,
+    everything: Annotated[
+        bool, typer.Option("--all", help="Show all views, and servers, topics and consumer groups.")
+    ] = False,
 ) -> None:
-    """Show servers, topics, consumer lag, tables and repairs.
+    """Show whether all is well, and what needs attention.
+
+    Views with a problem come first, and then the most expensive ones. JSON always has all views and topics.
 
     The exit code is 1 if a server is stopped or does not answer. With --watch, q or Ctrl-C ends the display; without a
     terminal, snapshots are appended.
 
     Example: fluvial status
     """
-    from fluvial.cli.status_view import read_sql_status, repairs_of, status_as_json, status_as_text
+    from fluvial.cli.status_summary import UNLIMITED, format_summary
+    from fluvial.cli.status_view import (
+        SqlStatus,
+        pipeline_as_text,
+        read_sql_status,
+        repairs_of,
+        status_as_json,
+        status_as_text,
+    )
     from fluvial.operations.cluster import LocalCluster
+    from fluvial.operations.monitoring.overview import read_overview
     from fluvial.operations.monitoring.servers import read_status
     from fluvial.settings import cluster_dir
 
     if watch:
-        _watch(interval, output)
+        _watch(interval, output, pipeline_as_text if everything else format_summary)
         return
     servers = LocalCluster(cluster_dir()).status()
     settings = settings_for({})
     check_local_cluster(settings)
     report = read_status(settings)
-    format_status = status_as_json if output == "json" else status_as_text
-    repairs = repairs_of(settings, report)
-    typer.echo(format_status(servers, report, repairs, read_sql_status(settings, report)))
+    if output == "text":
+        overview = read_overview(settings, report, [server.name for server in servers if not server.running])
+        verdict, _, rest = format_summary(overview, UNLIMITED if everything else None).partition("\n")
+        typer.secho(verdict, fg="red" if overview.problems else "green", bold=True)
+        typer.echo(rest)
+        if everything:
+            details = status_as_text(servers, report, repairs_of(settings, report), SqlStatus.from_overview(overview))
+            typer.echo(f"\n{details}")
+    else:
+        typer.echo(status_as_json(servers, report, repairs_of(settings, report), read_sql_status(settings, report)))
     if not report.ok or not all(s.running for s in servers):
         hint = "`fluvial up` starts servers on this machine; `fluvial config` shows the configured addresses."
         typer.echo(f"\n{hint}", err=True)
         raise typer.Exit(1)
 
 
-def _watch(interval: float, output: str) -> None:
+def _watch(interval: float, output: str, as_text: "Callable[[PipelineView], str]") -> None:
     from fluvial.cli.status_view import watch
     from fluvial.operations.monitoring.pipeline import PipelineObserver
     from fluvial.settings import load_settings
@@ -160,7 +181,7 @@ def _watch(interval: float, output: str) -> None:
     settings = load_settings()
     look = PipelineObserver(settings, load_catalog(settings))
     try:
-        watch(look, interval, output)
+        watch(look, interval, output, as_text)
     finally:
         look.close()
 

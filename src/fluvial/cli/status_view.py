@@ -1,4 +1,4 @@
-"""The output of ``fluvial status``, once or updated continuously."""
+"""The details and the JSON of ``fluvial status``, and its continuous display."""
 
 import contextlib
 import json
@@ -11,15 +11,19 @@ from typing import TYPE_CHECKING, TypeVar
 
 from fluvial.cli.console import columns
 from fluvial.cli.cost_tables import format_costs
+from fluvial.cli.status_summary import UNLIMITED, format_summary
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
 from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.operations.cluster import ServerStatus
+from fluvial.operations.monitoring.overview import has_stored_tables
+from fluvial.operations.monitoring.problems import format_age
 from fluvial.operations.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
 
 if TYPE_CHECKING:
+    from fluvial.operations.monitoring.observations import PipelineView
     from fluvial.operations.monitoring.paused_views import PausedView
-    from fluvial.operations.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
+    from fluvial.operations.monitoring.pipeline import PipelineObserver
     from fluvial.operations.monitoring.stored_tables import StoredTableStatus
     from fluvial.operations.monitoring.view_costs import ViewCost
     from fluvial.settings import Settings
@@ -28,9 +32,6 @@ if TYPE_CHECKING:
     from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 
 T = TypeVar("T")
-
-# The web page uses the same limit.
-LATE_SECONDS = 60.0
 
 
 def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
@@ -48,12 +49,6 @@ def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
         return []
 
 
-def _has_stored_tables(settings: "Settings", status: Status) -> bool:
-    topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
-    segments = settings.kafka.topic(f"{settings.worker.group}.checkpoints.segments")
-    return any(topic.name == segments for topic in topics)
-
-
 @dataclass(frozen=True, slots=True)
 class SqlStatus:
     """The state of tables and views."""
@@ -64,13 +59,18 @@ class SqlStatus:
     paused_views: "Sequence[PausedView]" = ()
     view_costs: "Sequence[ViewCost]" = ()
 
+    @classmethod
+    def from_overview(cls, view: "PipelineView") -> "SqlStatus":
+        """Take it from an observation of the whole deployment."""
+        return cls(view.incomplete_views, view.stored_tables, view.freshness, view.paused_views, view.view_costs)
+
 
 _WITHOUT_SQL = SqlStatus()
 
 
 def read_sql_status(settings: "Settings", status: Status) -> SqlStatus:
     """Return the state of tables and views. Loading the declarations takes a while, so only if tables are deployed."""
-    if not _has_stored_tables(settings, status):
+    if not has_stored_tables(settings, status):
         return _WITHOUT_SQL
     from fluvial.operations.monitoring.paused_views import find_paused_views
     from fluvial.operations.monitoring.stored_tables import summarize_tables
@@ -207,20 +207,25 @@ def _cassandra(cassandra: CassandraStatus) -> str:
     return f"{nodes}\n\n{columns(('TABLE', 'MIB'), rows)}"
 
 
-def watch(look: "PipelineObserver", every_seconds: float, output: str) -> None:
+def watch(
+    look: "PipelineObserver",
+    every_seconds: float,
+    output: str,
+    as_text: "Callable[[PipelineView], str]" = format_summary,
+) -> None:
     """Show the pipeline at regular intervals: in place on a terminal, otherwise appended (JSON: one line each)."""
     with contextlib.suppress(KeyboardInterrupt):
         if sys.stdout.isatty() and output == "text":
-            _on_terminal(look, every_seconds)
+            _on_terminal(look, every_seconds, as_text)
             return
         while True:
             view = look.observe()
-            sys.stdout.write(json.dumps(view.as_dict()) + "\n" if output == "json" else pipeline_as_text(view) + "\n\n")
+            sys.stdout.write(json.dumps(view.as_dict()) + "\n" if output == "json" else as_text(view) + "\n\n")
             sys.stdout.flush()
             time.sleep(every_seconds)
 
 
-def _on_terminal(look: "PipelineObserver", every_seconds: float) -> None:
+def _on_terminal(look: "PipelineObserver", every_seconds: float, as_text: "Callable[[PipelineView], str]") -> None:
     from rich.console import Console
     from rich.live import Live
     from rich.text import Text
@@ -229,8 +234,8 @@ def _on_terminal(look: "PipelineObserver", every_seconds: float) -> None:
         live.update(Text("loading …"), refresh=True)
         while True:
             view = look.observe()
-            style = "bold red" if problems(view) else "bold green"
-            head, _, rest = pipeline_as_text(view).partition("\n")
+            style = "bold red" if view.problems else "bold green"
+            head, _, rest = as_text(view).partition("\n")
             live.update(
                 Text.assemble((head, style), f"   q: quit\n{rest}", no_wrap=True, overflow="crop"),
                 refresh=True,
@@ -267,39 +272,10 @@ def _keys() -> Iterator[Callable[[float], str]]:
         termios.tcsetattr(terminal, termios.TCSADRAIN, before)
 
 
-def problems(view: "PipelineView") -> list[str]:
-    """Return all problems with the next step, most severe first."""
-    away = [f"{s.name} is not healthy: run fluvial doctor" for s in view.servers if not s.ok]
-    wrong = [f"the ledger of {x.pipeline} does not add up: run fluvial audit" for x in view.ledger if not x.adds_up]
-    idle = dict.fromkeys(
-        f"no {g.role} is running: start fluvial run or fluvial {g.role}" for g in view.groups if g.members == 0
-    )
-    late = [line for role in ("copier", "worker", "sink") for line in _late([g for g in view.groups if g.role == role])]
-    incomplete = [f"view {one.view} is incomplete: run fluvial doctor" for one in view.incomplete_views]
-    paused = [f"{one.problem}: {one.reason}" for one in view.paused_views]
-    return [*away, *wrong, *paused, *incomplete, *idle, *late]
-
-
-def _late(groups: "Sequence[GroupView]") -> list[str]:
-    late = [(g.lag_seconds, g.topic) for g in groups if g.members and (g.lag_seconds or 0.0) > LATE_SECONDS]
-    if not late:
-        return []
-    seconds, topic = max(late)
-    more = f" and in {len(late) - 1} more topics" if len(late) > 1 else ""
-    advice = "" if groups[0].role == "copier" else f": start more {groups[0].role}s if LAG grows"
-    return [f"the {groups[0].role} is {_age(seconds)} behind in {topic}{more}{advice}"]
-
-
 def pipeline_as_text(view: "PipelineView") -> str:
-    """Format the state as aligned columns: servers, topics with rates, lag, watermarks, ledger."""
-    return "\n\n".join(part for part in (_head(view), *_parts(view)) if part)
-
-
-def _head(view: "PipelineView") -> str:
-    at = datetime_from_ms(view.at).strftime("%Y-%m-%d %H:%M:%S UTC")
-    servers = "\n".join(f"{s.name:<10} {'up  ' if s.ok else 'DOWN'}  {s.told}" for s in view.servers)
-    wrong = problems(view)
-    return "\n".join([f"{at}   {'PROBLEMS' if wrong else 'no problems'}", *(f"! {line}" for line in wrong), servers])
+    """Format the whole summary, and then topics with rates, lag, watermarks and the ledger."""
+    servers = "\n".join(f"{s.name:<10} {s.state:<4}  {s.told}" for s in view.servers)
+    return "\n\n".join([format_summary(view, UNLIMITED), servers, *_parts(view)])
 
 
 def _parts(view: "PipelineView") -> Iterator[str]:
@@ -315,8 +291,8 @@ def _parts(view: "PipelineView") -> Iterator[str]:
     if view.groups:
         rows = [
             (
-                g.group, g.state, g.members, g.topic, f"{g.lag:,}", _age(g.lag_seconds), _rate(g.per_second),
-                _age(g.event_time_lag_seconds) if g.role == "worker" else "",
+                g.group, g.state, g.members, g.topic, f"{g.lag:,}", format_age(g.lag_seconds), _rate(g.per_second),
+                format_age(g.event_time_lag_seconds) if g.role == "worker" else "",
             )
             for g in view.groups
         ]  # fmt: skip
@@ -348,16 +324,3 @@ def _parts(view: "PipelineView") -> Iterator[str]:
 
 def _rate(per_second: float | None) -> str:
     return "" if per_second is None else f"{per_second:,.0f}"
-
-
-def _age(seconds: float | None) -> str:
-    """Format a duration in its two largest units."""
-    if seconds is None:
-        return "?"
-    if seconds < 1:
-        return f"{1000 * seconds:.0f} ms" if seconds else ""
-    whole = round(seconds)
-    for unit, size, smaller, small in (("d", 86_400, "h", 3_600), ("h", 3_600, "min", 60), ("min", 60, "s", 1)):
-        if whole >= size:
-            return f"{whole // size} {unit} {whole % size // small} {smaller}"
-    return f"{whole} s"

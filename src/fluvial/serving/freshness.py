@@ -26,7 +26,14 @@ COMMIT_SECONDS = 4.0
 class FreshnessObserver:
     """It connects at the first `observe`. Only one thread at a time may call that; any may read the results."""
 
-    def __init__(self, settings: Settings, catalog: Catalog, views: Sequence[PlannedView]) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        catalog: Catalog,
+        views: Sequence[PlannedView],
+        timeout_seconds: float = TIMEOUT_SECONDS,
+    ) -> None:
+        self._timeout_seconds = timeout_seconds
         self._settings = settings
         self._views = views
         #: With the versions and the division that were deployed at the last `observe`.
@@ -44,7 +51,7 @@ class FreshnessObserver:
 
     @cached_property
     def _progress(self) -> GroupProgress:
-        return GroupProgress(self._settings.kafka, TIMEOUT_SECONDS)
+        return GroupProgress(self._settings.kafka, self._timeout_seconds)
 
     def observe(self) -> list[ViewFreshness]:
         """Return the freshness of all views. While Kafka fails, their times stay. Blocking."""
@@ -63,7 +70,7 @@ class FreshnessObserver:
     def describe(self, view: str) -> ViewFreshness:
         """Return the last freshness of a view."""
         freshness = self._trackers[view].freshness
-        return replace(freshness, waiting_for=self._failure) if self._failure else freshness
+        return replace(freshness, waiting_for=self._failure, cause=self._failure) if self._failure else freshness
 
     def find_stale(self, views: Iterable[str], time_ms: int) -> str | None:
         """Return a view that may still lack what was acknowledged at a time of this process."""
@@ -71,7 +78,7 @@ class FreshnessObserver:
 
     def explain_timeout(self, view: str, seconds: float) -> StaleViewError:
         """Return the error for a view that is still stale."""
-        waiting_for = self.describe(view).waiting_for or "an answer of Kafka"
+        waiting_for = self.describe(view).cause or "an answer of Kafka"
         message = f"view {view} is not up to date after {seconds:g} s: it waits for {waiting_for}"
         return StaleViewError(message, hint="check `fluvial status`, or wait longer")
 

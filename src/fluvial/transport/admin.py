@@ -350,6 +350,9 @@ def probe_kafka(kafka: KafkaSettings, timeout_seconds: float, step_seconds: floa
         has_failed_again = steps_since_failure > 0 and len(errors) > earlier_errors
         if has_failed_again or steps_since_failure >= _MAX_STEPS_AFTER_FAILURE or time.monotonic() > deadline:
             return {error.name(): error.str() for error in errors}
+        if not errors:
+            # Each step sends a new request, so a slow broker would answer none of them in time.
+            step_seconds = min(2 * step_seconds, max(deadline - time.monotonic(), 0.0))
 
 
 # A hundred years.

@@ -5,7 +5,8 @@ the ends of the next topics. It compares offsets, so a reader who waits for it d
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from fluvial.stream_apps.views.freshness.positions import MORE_VIEWS, ViewPosition, decode_positions
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
@@ -15,6 +16,12 @@ from fluvial.transport.groups import GroupPosition
 
 # While a view is stalled, only the oldest probes and the newest are kept.
 MAX_PROBES = 16
+# After a longer time without an observation, nothing is known about what a view did meanwhile.
+MAX_OBSERVATION_GAP_MS = 45_000
+# The causes that no service ends by catching up.
+UNFINISHED_APPLY = "the end of `fluvial apply`"
+MISSING_APPLY = "`fluvial apply` to create its missing topics"
+MISSING_WORKER = "a worker that runs it"
 _NO_POSITION = ViewPosition(-1, 0)
 
 
@@ -38,11 +45,27 @@ class Offsets:
 
 @dataclass(frozen=True, slots=True)
 class ViewFreshness:
-    """``complete_through`` is in epoch ms, and None while unknown. ``waiting_for`` names what keeps it from advancing."""
+    """How far the rows of a view have got.
+
+    Attributes:
+        complete_through: in epoch ms, and None while unknown.
+        waiting_for: what keeps it from advancing, with the topic and the partition.
+        cause: the same by the names of tables.
+        waited_seconds: for how long all observations have found records on their way.
+    """
 
     view: str
     complete_through: int | None
     waiting_for: str | None
+    cause: str | None = None
+    waited_seconds: float = 0.0
+
+
+class _Wait(NamedTuple):
+    """These fields of a `ViewFreshness`."""
+
+    waiting_for: str
+    cause: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +73,7 @@ class _Probe:
     """Each step says what it waits for, and there is none at its end. Unless it ``is_exact``, it has the time of an epoch."""
 
     time_ms: int
-    steps: Iterator[str]
+    steps: Iterator[_Wait]
     is_exact: bool
 
 
@@ -62,6 +85,7 @@ class FreshnessTracker:
         self._offsets = Offsets(0, {}, {}, {})
         self._probes: list[_Probe] = []
         self._positions: dict[str, ViewPosition] = {}
+        self._waiting_since_ms = 0
         self.confirmed_ms = 0
         self.freshness = ViewFreshness(view.name, None, None)
 
@@ -74,11 +98,14 @@ class FreshnessTracker:
 
     def update(self, offsets: Offsets) -> None:
         """Begin a probe, and advance all."""
+        if not self.freshness.waiting_for or offsets.time_ms - self._offsets.time_ms > MAX_OBSERVATION_GAP_MS:
+            self._waiting_since_ms = offsets.time_ms
         self._offsets = offsets
         if obstacle := self._find_obstacle():
             self._probes = []
             self._positions = {}
-            self.freshness = replace(self.freshness, waiting_for=obstacle)
+            self._waiting_since_ms = offsets.time_ms
+            self.freshness = self._describe(self.freshness.complete_through, obstacle)
             return
         self._update_positions()
         probes = self._probes[: MAX_PROBES - 1]
@@ -91,8 +118,14 @@ class FreshnessTracker:
             complete_through = max(complete_through, probe.time_ms)
             self.confirmed_ms = max(self.confirmed_ms, probe.time_ms * probe.is_exact)
         self._probes = [probe for probe in probes if reasons[probe] and probe.time_ms > self.confirmed_ms]
-        waiting_for = reasons[self._probes[0]] if self._probes else None
-        self.freshness = ViewFreshness(self._view.name, complete_through or None, waiting_for)
+        wait = reasons[self._probes[0]] if self._probes else None
+        self.freshness = self._describe(complete_through or None, wait)
+
+    def _describe(self, complete_through: int | None, wait: _Wait | None) -> ViewFreshness:
+        if wait is None:
+            return ViewFreshness(self._view.name, complete_through, None)
+        waited_seconds = (self._offsets.time_ms - self._waiting_since_ms) / 1000
+        return ViewFreshness(self._view.name, complete_through, wait.waiting_for, wait.cause, waited_seconds)
 
     def _update_positions(self) -> None:
         """While it is the turn of other views, the last position remains a lower bound."""
@@ -102,21 +135,21 @@ class FreshnessTracker:
                 if self._view.name in positions or MORE_VIEWS not in positions:
                     self._positions[_name(at)] = positions.get(self._view.name, _NO_POSITION)
 
-    def _find_obstacle(self) -> str | None:
+    def _find_obstacle(self) -> _Wait | None:
         view = self._view
         offsets = self._offsets
         if view.name in offsets.rebuilding:
-            return "the end of `fluvial apply`"
+            return _Wait(UNFINISHED_APPLY, UNFINISHED_APPLY)
         missing = {*view.topics.values(), view.result_topic} - {*offsets.workers, *offsets.sinks}
         if view.division.is_routed:
             missing |= {table.topic for table in view.tables.values() if not offsets.routers.get(table.topic)}
-        return f"the missing topic {min(missing)}" if missing else None
+        return _Wait(f"the missing topic {min(missing)}", MISSING_APPLY) if missing else None
 
-    def _follow_records(self) -> Iterator[str]:
+    def _follow_records(self) -> Iterator[_Wait]:
         view = self._view
         table_topics = view.table_topics.values()
-        yield from _await_commits("the copier", lambda: self._select_of_tables(self._offsets.copiers))
-        yield from _await_commits("the router", lambda: self._select_of_tables(self._offsets.routers))
+        yield from self._await_commits("the copier", lambda: self._select_of_tables(self._offsets.copiers))
+        yield from self._await_commits("the router", lambda: self._select_of_tables(self._offsets.routers))
         yield from self._await_workers(table_topics)
         if SHUFFLE in view.topics:
             epoch = max((position.epoch for _, position in self._list_positions(table_topics)), default=0)
@@ -126,29 +159,46 @@ class FreshnessTracker:
     def _select_of_tables(self, by_topic: Mapping[str, Sequence[GroupPosition]]) -> list[GroupPosition]:
         return [at for table in self._view.tables.values() for at in by_topic.get(table.topic, ())]
 
-    def _await_workers(self, topics: Collection[str]) -> Iterator[str]:
+    def _await_workers(self, topics: Collection[str]) -> Iterator[_Wait]:
         ends = {_name(at): at.end for at, _ in self._list_positions(topics)}
         while behind := [
             at for at, position in self._list_positions(topics) if position.published_before < ends.get(_name(at), 0)
         ]:
             yield self._describe_workers(behind)
 
-    def _await_epoch(self, epoch: int) -> Iterator[str]:
+    def _await_epoch(self, epoch: int) -> Iterator[_Wait]:
         topics = self._view.topics.values()
         while behind := [at for at, position in self._list_positions(topics) if position.epoch < epoch]:
             yield self._describe_workers(behind)
 
-    def _await_sinks(self) -> Iterator[str]:
-        return _await_commits("the sink", lambda: self._offsets.sinks[self._view.result_topic])
+    def _await_sinks(self) -> Iterator[_Wait]:
+        return self._await_commits("the sink", lambda: self._offsets.sinks[self._view.result_topic])
 
-    def _describe_workers(self, behind: Sequence[GroupPosition]) -> str:
+    def _describe_workers(self, behind: Sequence[GroupPosition]) -> _Wait:
         """Name the cause: other partitions wait for the barriers of one that does not run, or has unread records."""
         partitions = self._list_positions(self._view.topics.values())
         if absent := next((at for at, position in partitions if position is _NO_POSITION), None):
-            return f"a worker that runs it in {_name(absent)}"
+            return _Wait(f"{MISSING_WORKER} in {_name(absent)}", MISSING_WORKER)
         unread = [at for at in behind if at.lag] or [at for at, _ in partitions if at.lag]
         slowest = max(unread or behind, key=lambda at: at.lag)
-        return f"the worker of {_name(slowest)}{_describe_gap(slowest)}"
+        return self._describe_wait("the worker", slowest)
+
+    def _await_commits(self, service: str, list_partitions: Callable[[], Sequence[GroupPosition]]) -> Iterator[_Wait]:
+        ends = {_name(at): at.end for at in list_partitions()}
+        while behind := [at for at in list_partitions() if at.next_offset < ends.get(_name(at), 0)]:
+            yield self._describe_wait(service, behind[0])
+
+    def _describe_wait(self, service: str, at: GroupPosition) -> _Wait:
+        gap = ", whose next records Kafka has deleted" if at.next_offset < at.begin else ""
+        table = self._find_table(at)
+        cause = f"{service} of table {table}" if table else service
+        return _Wait(f"{service} of {_name(at)}{gap}", cause + gap)
+
+    def _find_table(self, at: GroupPosition) -> str | None:
+        for name, table in self._view.tables.items():
+            if at.topic in (table.topic, table.task_topic) or at in self._offsets.copiers.get(table.topic, ()):
+                return name
+        return None
 
     def _find_published_epoch(self) -> int:
         """Return a time for which workers have published all. A view that stays behind ends no other probe for long."""
@@ -167,16 +217,6 @@ class FreshnessTracker:
     def _list_positions(self, topics: Iterable[str]) -> list[tuple[GroupPosition, ViewPosition]]:
         partitions = (at for topic in topics for at in self._offsets.workers[topic])
         return [(at, self._positions.get(_name(at), _NO_POSITION)) for at in partitions]
-
-
-def _await_commits(service: str, list_partitions: Callable[[], Sequence[GroupPosition]]) -> Iterator[str]:
-    ends = {_name(at): at.end for at in list_partitions()}
-    while behind := [at for at in list_partitions() if at.next_offset < ends.get(_name(at), 0)]:
-        yield f"{service} of {_name(behind[0])}{_describe_gap(behind[0])}"
-
-
-def _describe_gap(at: GroupPosition) -> str:
-    return ", whose next records Kafka has deleted" if at.next_offset < at.begin else ""
 
 
 def _name(at: GroupPosition) -> str:

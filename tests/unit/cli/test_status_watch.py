@@ -15,8 +15,8 @@ import pytest
 from cassandra import InvalidRequest
 
 from fluvial.cli import status_view
-from fluvial.cli.status_view import pipeline_as_text, problems
-from fluvial.operations.monitoring.pipeline import (
+from fluvial.cli.status_view import pipeline_as_text
+from fluvial.operations.monitoring.observations import (
     GroupView,
     LedgerView,
     PartitionLag,
@@ -25,10 +25,11 @@ from fluvial.operations.monitoring.pipeline import (
     SideTopicsView,
     TopicView,
 )
+from fluvial.operations.monitoring.problems import assess
 from fluvial.operations.monitoring.servers import table_sizes
 
 LAG = (PartitionLag(0, 5, 12, 7, 90_061.0),)
-VIEW = PipelineView(
+OBSERVED = PipelineView(
     at=1_780_000_000_000,
     seconds_since_last=2.0,
     servers=(ServerView("kafka", True, "1 broker"), ServerView("cassandra", False, "no answer")),
@@ -43,6 +44,7 @@ VIEW = PipelineView(
     aside=(SideTopicsView("iot.readings", 1, 0), SideTopicsView("quiet", 0, 0)),
     tables=(),
 )
+VIEW = assess(OBSERVED)
 
 
 class Look:
@@ -61,7 +63,7 @@ class Look:
 def test_text_shows_problems_in_capitals() -> None:
     text = pipeline_as_text(VIEW)
     assert "PROBLEMS" in text
-    assert "cassandra  DOWN  no answer" in text
+    assert "cassandra  down  no answer" in text
     rows = {line.split()[0]: line.split() for line in text.splitlines() if line}
     assert rows["w"][:4] == ["w", "stable", "2", "iot.readings"]
     assert "1 d 1 h" in text
@@ -72,20 +74,21 @@ def test_text_shows_problems_in_capitals() -> None:
 
 
 def test_problems_are_listed_first_with_the_next_step() -> None:
-    assert problems(VIEW) == [
-        "cassandra is not healthy: run fluvial doctor",
+    assert [problem.text for problem in VIEW.problems] == [
+        "cassandra is not healthy (no answer): run fluvial doctor",
         "the ledger of m does not add up: run fluvial audit",
         "no sink is running: start fluvial run or fluvial sink",
-        "the worker is 1 d 1 h behind in iot.readings: start more workers if LAG grows",
+        "the worker is 1 d 1 h behind in iot.readings: start more workers if that grows",
+        "kafka lacks replicas of 1 partition: check its brokers",
     ]
-    assert "PROBLEMS\n! cassandra is not healthy" in pipeline_as_text(VIEW)
+    assert pipeline_as_text(VIEW).startswith("5 PROBLEMS   2026-05-28 20:26:40 UTC\n! cassandra is not healthy")
 
 
 def test_stopped_service_is_a_problem() -> None:
-    up = replace(VIEW, servers=VIEW.servers[:1], ledger=())
-    assert "PROBLEMS" in pipeline_as_text(replace(up, groups=VIEW.groups[1:]))
+    up = replace(VIEW, servers=VIEW.servers[:1], ledger=(), topics=())
+    assert "1 PROBLEM" in pipeline_as_text(assess(replace(up, groups=VIEW.groups[1:])))
     well = replace(VIEW.groups[0], lag_seconds=None)
-    assert "no problems" in pipeline_as_text(replace(up, groups=(well,)))
+    assert "No problems" in pipeline_as_text(assess(replace(up, groups=(well,))))
 
 
 def test_without_terminal_snapshots_are_appended(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ from numba.core.compiler_lock import global_compiler_lock
 from fluvial import Declaration
 from fluvial.errors import LostFileError
 from fluvial.operations.monitoring.paused_views import find_paused_views
+from fluvial.operations.monitoring.view_costs import find_view_costs
 from fluvial.settings import KafkaSettings, WorkerSettings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
@@ -112,6 +113,11 @@ class Partition:
         manifests = {StateId("sales", 0, 0): Manifest(0, self.state.stage.state(), {})}
         return {paused.view: paused.reason for paused in find_paused_views(manifests)}
 
+    def list_slow(self):
+        manifests = {StateId("sales", 0, 0): Manifest(0, {"usage": self.state.stage.usage.report()}, {})}
+        costs = find_view_costs(manifests, ["roots", "reader", "other"])
+        return {cost.view: cost.slowed_by for cost in costs if cost.slowed_by}
+
     async def recover(self):
         """End the fault, and check that the results are those of an undisturbed stage."""
         self.before_roots = None
@@ -207,8 +213,10 @@ async def test_a_slow_view_publishes_from_its_lane_and_returns(partition, monkey
     await partition.sell()
     await partition.run_until(lambda: partition.count_rows("reader") == 3)
     assert "other" not in partition.list_suspended()
+    assert partition.list_slow() == {"roots": "roots", "reader": "roots"}
     monkeypatch.setattr(slowness.SlowViews, "_is_slow", lambda *_: False)
     await partition.recover()
+    await partition.run_until(lambda: not partition.list_slow())
 
 
 async def test_views_stay_together_in_a_backlog(partition):

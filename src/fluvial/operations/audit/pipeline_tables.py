@@ -76,7 +76,7 @@ def _view(session: Any, host: Any) -> ReadView:
             if time.monotonic() > deadline:
                 raise AuditError(
                     f"Cassandra node {host.address} does not answer: {e}",
-                    hint="start the node (`fluvial status` lists all), or omit --replicas",
+                    hint="start the node (`fluvial status --all` lists them), or omit --replicas",
                 ) from None
             time.sleep(RETRY_SECONDS)
 

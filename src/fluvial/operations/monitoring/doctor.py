@@ -17,7 +17,14 @@ from fluvial.diagnostics.counts import count_of
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
 from fluvial.formats.division import MAX_TASKS_PER_WORKER
-from fluvial.operations.monitoring.servers import SERVER_NAMES, next_step, unreachable
+from fluvial.operations.monitoring.servers import (
+    SERVER_NAMES,
+    SLOW_HINT,
+    TIMEOUT_SECONDS,
+    next_step,
+    retry_slow,
+    unreachable,
+)
 from fluvial.operations.provision import Finding, SettingDifference
 from fluvial.operations.provision.deployment import declared_migrations
 from fluvial.operations.provision.retention import find_short_retentions
@@ -37,7 +44,6 @@ from fluvial.transport.admin import RIGHTS_HINT, KafkaAdmin, KafkaRequestError, 
 from fluvial.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.transport.group_members import MISSING_GROUP
 
-TIMEOUT_SECONDS = 8.0
 # Clocks do not affect results, except for events rejected as too far ahead, retention, and displayed times.
 SKEW_SECONDS, SKEW_ERROR_SECONDS = 0.5, 30.0
 # The full declaration of a table is too long for a finding.
@@ -67,7 +73,8 @@ class Advice:
 def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -> list[Advice]:
     """Return all findings. ``cluster`` is the local cluster's directory, if there is one. Blocking."""
     found = [*check_settings(settings), *check_packages(), *_check_server("keys", lambda: list(check_keys(settings)))]
-    missing = unreachable(settings, SERVER_NAMES)
+    missing, slow_servers = retry_slow(settings, unreachable(settings, SERVER_NAMES))
+    found += [Advice("warning", name, "it answers slowly", "commands may time out", SLOW_HINT) for name in slow_servers]
     if catalog.tables and "kafka" not in {m.server for m in missing}:
         with suppress(FluvialError):  # the check of Kafka reports it
             catalog = catalog.with_division(read_deployment(settings).division)
@@ -126,7 +133,7 @@ def _kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     if replicas > len(known.brokers):
         yield Advice(
             "error", "kafka", f"{count_of(len(known.brokers), 'broker')} up, {replicas} replicas configured",
-            "topics cannot be created, or writes fail", "start the missing brokers (see `fluvial status`)",
+            "topics cannot be created, or writes fail", "start the missing brokers (see `fluvial status --all`)",
         )  # fmt: skip
     catalog = read_deployed_catalog(settings, catalog)
     specs = topic_specs(catalog, settings.kafka, settings.worker.group)
@@ -343,7 +350,7 @@ def _registry(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
     from fluvial.formats.avro.registry import Registry
 
-    with Registry(settings.registry, retries=0) as registry:
+    with Registry(settings.registry, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
         missing = [t.subject for t in catalog.topics if registry.registered_id(t.subject, dict(t.schema)) is None]
     if missing:
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""

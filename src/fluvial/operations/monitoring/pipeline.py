@@ -2,28 +2,41 @@
 
 Kafka, the registry, Cassandra and the checkpoints are queried in parallel, each with a timeout, so that one that is
 down does not hide the others. A `PipelineObserver` keeps its connections and the previous state; the first state has no
-rates. States are plain frozen values that can be converted to JSON.
+rates.
 """
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
-from fluvial.errors import FluvialError, TransportError
+from fluvial.errors import TransportError
 from fluvial.formats.division import remove_division_number
-from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.operations.audit.ledger import LedgerLine
-from fluvial.operations.monitoring.paused_views import PausedView, find_paused_views
-from fluvial.operations.monitoring.servers import unreachable
-from fluvial.operations.monitoring.stored_tables import StoredTableStatus, summarize_table
-from fluvial.operations.monitoring.view_costs import ViewCost, find_view_costs
+from fluvial.operations.monitoring.observations import (
+    GroupView,
+    LedgerView,
+    PartitionLag,
+    PipelineRoute,
+    PipelineView,
+    ServerView,
+    SideTopicsView,
+    TableView,
+    TopicView,
+    WatermarkView,
+)
+from fluvial.operations.monitoring.paused_views import find_paused_views
+from fluvial.operations.monitoring.problems import assess
+from fluvial.operations.monitoring.server_requests import ServerRequests
+from fluvial.operations.monitoring.servers import UnreachableError, unreachable
+from fluvial.operations.monitoring.stored_tables import summarize_table
+from fluvial.operations.monitoring.view_costs import find_view_costs
+from fluvial.operations.monitoring.view_health import SETTLE_SECONDS, is_undecided
 from fluvial.plan.copy_names import copier_id, letter_topic
 from fluvial.plan.graph import Catalog
 from fluvial.serving.freshness import FreshnessObserver
@@ -36,185 +49,11 @@ from fluvial.stream_apps.views.audit.incomplete import IncompleteView, find_inco
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.freshness.tracking import ViewFreshness
 from fluvial.stream_apps.views.routing.positions import router_group
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.admin import KafkaAdmin, KafkaRequestError
 from fluvial.transport.group_members import MISSING_GROUP
 from fluvial.transport.groups import CommittedOffsets
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
-
-# Fields in epoch milliseconds that JSON contains in RFC 3339.
-INSTANTS = frozenset({"at", "watermark", "complete_through"})
-
-
-@dataclass(frozen=True, slots=True)
-class ServerView:
-    """Kafka, the registry or Cassandra: whether it works, and a short description or the reason."""
-
-    name: str
-    ok: bool
-    told: str
-
-
-@dataclass(frozen=True, slots=True)
-class PipelineRoute:
-    """The topics and the table of a pipeline."""
-
-    pipeline: str
-    source: str
-    result_topic: str
-    late_topic: str
-    dead_letter_topic: str
-    table: str
-
-
-@dataclass(frozen=True, slots=True)
-class TopicView:
-    """A topic of the pipeline. ``role`` is its role in the catalogue, ``checkpoints`` or ``external``.
-
-    ``ends`` are end offsets by partition, ``records`` is the number of offsets in the log. ``per_second`` is the rate
-    of new records since the previous observation, None in the first one.
-    """
-
-    name: str
-    role: str
-    ends: tuple[int, ...]
-    records: int
-    per_second: float | None
-    under_replicated: int
-
-
-@dataclass(frozen=True, slots=True)
-class PartitionLag:
-    """The progress of a group in a partition. ``next_offset`` is the committed offset, None if there is none.
-
-    ``lag`` is in records. ``lag_seconds`` is the age of the first uncommitted record by its timestamp: 0 without lag,
-    None if it could not be read in time.
-    """
-
-    partition: int
-    next_offset: int | None
-    end: int
-    lag: int
-    lag_seconds: float | None
-
-
-@dataclass(frozen=True, slots=True)
-class GroupView:
-    """The group of the workers, sinks or copiers in one topic. ``state`` and ``members`` are those of the whole group.
-
-    A router has a group of its own for its offsets, with the role, state and members of the workers that run it.
-
-    ``lag`` is the sum over partitions, ``lag_seconds`` the maximum. ``event_time_lag_seconds`` (worker only) is the
-    difference between the clock and the slowest partition's watermark.
-    """
-
-    group: str
-    role: str
-    state: str
-    members: int
-    topic: str
-    lag: int
-    lag_seconds: float | None
-    event_time_lag_seconds: float | None
-    per_second: float | None
-    partitions: tuple[PartitionLag, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class WatermarkView:
-    """The watermark of a source partition (epoch ms) at its newest checkpoint; None before the first event."""
-
-    topic: str
-    partition: int
-    watermark: int | None
-    lag_seconds: float | None
-
-
-@dataclass(frozen=True, slots=True)
-class LedgerView:
-    """The ledger of a pipeline for a whole topic, from the newest checkpoints; ``behind`` counts newer records."""
-
-    topic: str
-    pipeline: str
-    records: int
-    ticks: int
-    aggregated: int
-    duplicates: int
-    late: int
-    dead_lettered: int
-    skipped: int
-    behind: int
-    adds_up: bool
-    filtered: int = 0
-    repaired: int = 0
-    repair_pending: int = 0
-    unrepairable: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class SideTopicsView:
-    """The numbers of late events and dead letters of a topic that are still in their topics."""
-
-    topic: str
-    late: int
-    dead_letters: int
-
-
-@dataclass(frozen=True, slots=True)
-class TableView:
-    """A table, with its size on disk in MiB on the queried node; None if it is empty."""
-
-    name: str
-    mebibytes: int | None
-
-
-@dataclass(frozen=True, slots=True)
-class PipelineView:
-    """The state of the whole pipeline at one time (``at``, epoch ms). Values from unavailable servers are empty."""
-
-    at: int
-    seconds_since_last: float | None
-    servers: tuple[ServerView, ...]
-    ways: tuple[PipelineRoute, ...]
-    topics: tuple[TopicView, ...]
-    groups: tuple[GroupView, ...]
-    watermarks: tuple[WatermarkView, ...]
-    ledger: tuple[LedgerView, ...]
-    aside: tuple[SideTopicsView, ...]
-    tables: tuple[TableView, ...]
-    incomplete_views: tuple[IncompleteView, ...] = ()
-    stored_tables: tuple[StoredTableStatus, ...] = ()
-    freshness: tuple[ViewFreshness, ...] = ()
-    paused_views: tuple[PausedView, ...] = ()
-    view_costs: tuple[ViewCost, ...] = ()
-
-    @property
-    def adds_up(self) -> bool:
-        """Whether every record in every ledger has exactly one outcome."""
-        return all(line.adds_up for line in self.ledger)
-
-    @property
-    def ok(self) -> bool:
-        """Whether all servers work and the ledger adds up."""
-        return self.adds_up and all(s.ok for s in self.servers)
-
-    def as_dict(self) -> dict[str, Any]:
-        """Convert it to plain data for JSON, with times in RFC 3339."""
-        return {"ok": self.ok, "adds_up": self.adds_up, **_plain(asdict(self))}
-
-
-def _plain(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {k: _instant(v) if k in INSTANTS else _plain(v) for k, v in value.items()}
-    return [_plain(v) for v in value] if isinstance(value, (list, tuple)) else value
-
-
-def _instant(ms: int | None) -> str | None:
-    """Format epoch milliseconds in RFC 3339 (UTC); return None if the year is out of range."""
-    if ms is None or not -62_135_596_800_000 <= ms < 253_402_300_800_000:
-        return None
-    return iso_millis(datetime_from_ms(ms))
-
 
 TIMEOUT_SECONDS = 4.0
 # Time limit for reading the ages of unprocessed records.
@@ -254,9 +93,10 @@ class KafkaState:
 class KafkaObserver:
     """Queries Kafka repeatedly with the same connections. Must be closed."""
 
-    def __init__(self, kafka: KafkaSettings) -> None:
+    def __init__(self, kafka: KafkaSettings, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
+        self._timeout_seconds = timeout_seconds
         self._kafka = kafka
-        self._admin = KafkaAdmin.connect(kafka, TIMEOUT_SECONDS)
+        self._admin = KafkaAdmin.connect(kafka, timeout_seconds)
         self._committed: dict[str, CommittedOffsets] = {}
         self._reader = RecordReader(kafka, ReadOptions("fluvial-look", SMALL_FETCHES, AGES_SECONDS))
 
@@ -291,10 +131,12 @@ class KafkaObserver:
     def _read_group(self, name: str, places: list[PartitionId]) -> GroupState:
         if name not in self._committed:
             self._committed[name] = CommittedOffsets(self._kafka, name)
-        committed = self._committed[name].read(places, TIMEOUT_SECONDS)
+        committed = self._committed[name].read(places, self._timeout_seconds)
         try:
             group = self._admin.describe_group(name)
-        except TransportError:
+        except TransportError as error:
+            if isinstance(error, KafkaRequestError) and error.is_timeout:
+                raise  # its services would be shown as stopped
             group = MISSING_GROUP
         return GroupState(group.state, len(group.members), committed)
 
@@ -313,8 +155,7 @@ class KafkaObserver:
         return ages
 
 
-# Time limit for each server.
-OBSERVE_TIMEOUT_SECONDS = 6.0
+POLL_SECONDS = 0.5
 CHECKPOINTS_SECONDS = 4.0
 TABLES_SECONDS = 30.0
 INCOMPLETE_VIEWS_SECONDS = 30.0
@@ -326,9 +167,14 @@ class PipelineObserver:
     """Observes a pipeline repeatedly. Blocking; not thread-safe."""
 
     def __init__(
-        self, settings: Settings, catalog: Catalog, *, wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
+        self,
+        settings: Settings,
+        catalog: Catalog,
+        *,
+        wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        timeout_seconds: float = TIMEOUT_SECONDS,
     ) -> None:
-        """Prepare without connecting.
+        """Prepare without connecting. ``timeout_seconds`` limits each request for offsets.
 
         Raises:
             PipelineError: the settings name an unknown pipeline.
@@ -339,17 +185,17 @@ class PipelineObserver:
         self._settings = settings
         self._wall_ms = wall_ms
         self._watch(catalog)
-        self._kafka = KafkaObserver(settings.kafka)
+        self._kafka = KafkaObserver(settings.kafka, timeout_seconds)
         self._kept: dict[StateId, Manifest] = {}
         self._checkpoints_read_at = self._tables_at = float("-inf")
         self._incomplete_views: tuple[IncompleteView, ...] = ()
         self._views_checked_at = float("-inf")
-        self._freshness_observer = FreshnessObserver(settings, catalog, self._views)
+        self._freshness_observer = FreshnessObserver(settings, catalog, self._views, timeout_seconds)
         self._freshness: tuple[ViewFreshness, ...] = ()
         self._session: Any = None
         self._tables: tuple[TableView, ...] = ()
-        self._pool = ThreadPoolExecutor(3, "fluvial-look")
-        self._requests: dict[str, Future[Any]] = {}
+        self._requests = ServerRequests(settings)
+        self._latest: PipelineView | None = None
         self._before: tuple[float, KafkaState] | None = None
 
     def _watch(self, catalog: Catalog) -> None:
@@ -402,28 +248,34 @@ class PipelineObserver:
         self._views = catalog.select_views(settings.worker.pipelines)
 
     def observe(self) -> PipelineView:
-        """Return the current state."""
-        answers = {"kafka": self._query_kafka, "registry": self._query_registry, "cassandra": self._query_cassandra}
-        for name, query in answers.items():
-            if name not in self._requests or self._requests[name].done():
-                self._requests[name] = self._pool.submit(query)
-        deadline = time.monotonic() + OBSERVE_TIMEOUT_SECONDS
-        servers, facts = [], None
-        for name in answers:
-            try:
-                answer = self._requests[name].result(max(0.0, deadline - time.monotonic()))
-            except FluvialError as e:
-                servers.append(ServerView(name, False, e.message))
-            except TimeoutError:
-                servers.append(ServerView(name, False, f"no answer within {OBSERVE_TIMEOUT_SECONDS:.0f} s"))
-            else:
-                facts = answer if name == "kafka" else facts
-                servers.append(_brokers(answer) if name == "kafka" else answer)
-        return self._view(tuple(servers), facts)
+        """Return the current state. While Kafka is slow, that is the last one that could be read."""
+        servers = self._requests.ask(
+            {"kafka": self._query_kafka, "registry": self._query_registry, "cassandra": self._query_cassandra}
+        )
+        view = self._latest
+        if view is None or servers[0].state == "down":
+            view = PipelineView(self._wall_ms(), None, (), self._routes, (), (), (), (), (), ())
+        return assess(replace(view, servers=servers, tables=self._tables))
+
+    def observe_once(self) -> PipelineView:
+        """Return what Kafka knows, not yet assessed. Takes some seconds if a view may be behind.
+
+        Raises:
+            FluvialError: Kafka does not answer, or refuses a request.
+        """
+        view = self._view(self._read_kafka())
+        deadline = time.monotonic() + SETTLE_SECONDS
+        while is_undecided(view):
+            is_last = time.monotonic() >= deadline
+            time.sleep(POLL_SECONDS)
+            view = replace(view, at=self._wall_ms(), freshness=tuple(self._freshness_observer.observe()))
+            if is_last:
+                break
+        return view
 
     def close(self) -> None:
         """Close every connection."""
-        self._pool.shutdown()
+        self._requests.close()
         self._kafka.close()
         if self._session is not None:
             from fluvial.storage.cassandra import close
@@ -431,7 +283,12 @@ class PipelineObserver:
             close(self._session)
             self._session = None
 
-    def _query_kafka(self) -> KafkaState:
+    def _query_kafka(self) -> ServerView:
+        facts = self._read_kafka()
+        self._latest = self._view(facts)
+        return _brokers(facts)
+
+    def _read_kafka(self) -> KafkaState:
         facts = self._kafka.observe(self._roles, self._reads)
         self._freshness = tuple(self._freshness_observer.observe())
         catalog = (
@@ -469,7 +326,7 @@ class PipelineObserver:
 
         if self._session is None:
             for missing in unreachable(self._settings, ["cassandra"]):
-                return ServerView("cassandra", False, missing.reason)
+                raise UnreachableError(missing.reason)
             self._session = connect(self._settings.cassandra, "read")
         require_answer(self._session)
         hosts = list(self._session.cluster.metadata.all_hosts())
@@ -481,18 +338,16 @@ class PipelineObserver:
         message = f"{len(hosts) - len(down)} of {len(hosts)} nodes up"
         return ServerView("cassandra", not down, message + (f", down: {', '.join(down)}" if down else ""))
 
-    def _view(self, servers: tuple[ServerView, ...], facts: KafkaState | None) -> PipelineView:
+    def _view(self, facts: KafkaState) -> PipelineView:
         now, before = time.monotonic(), self._before
         seconds = now - before[0] if before else None
-        empty = PipelineView(self._wall_ms(), seconds, servers, self._routes, (), (), (), (), (), self._tables)
-        if facts is None:
-            return empty
+        at = self._wall_ms()
         self._before = (now, facts)
         rates = PipelineRates(before[1], seconds) if before and seconds else None
         ends = dict(facts.ends)
-        watermarks = self._watermarks(empty.at)
+        watermarks = self._watermarks(at)
         return PipelineView(
-            empty.at, seconds, servers, self._routes,
+            at, seconds, (), self._routes,
             tuple(self._topic(facts, name, rates) for name in self._roles if facts.topic(name)),
             tuple(self._groups(facts, watermarks, rates)), watermarks, tuple(ledger_by_topic(self._kept, ends)),
             tuple(side_topic_counts(facts, self._side_topics)), self._tables, self._incomplete_views,

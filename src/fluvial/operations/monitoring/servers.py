@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 Server = Literal["kafka", "registry", "cassandra"]
-Attempt = Callable[[], None]
+# Takes its time limit in seconds.
+Attempt = Callable[[float], None]
 
 SERVER_NAMES: dict[Server, str] = {"kafka": "Kafka", "registry": "the schema registry", "cassandra": "Cassandra"}
 ADDRESSES: dict[Server, str] = {
@@ -53,7 +54,10 @@ KAFKA_STEP_SECONDS = 0.3
 CASSANDRA_OPTIONS = bytes([5, 0, 0, 0, 5, 0, 0, 0, 0])
 CASSANDRA_ANSWER = 0x80
 OTHER_SERVER = "another kind of server answers at this address"
-TIMEOUT_SECONDS = 5.0
+NO_ANSWER = "no answer within"
+# How long `fluvial status` and `fluvial doctor` wait for a slow server.
+TIMEOUT_SECONDS = 20.0
+SLOW_HINT = "check the load of its machine, and the network"
 
 T = TypeVar("T")
 
@@ -70,6 +74,11 @@ class Unreachable:
     address: str
     reason: str
     settings: str
+
+    @property
+    def is_timeout(self) -> bool:
+        """Whether the server may only be slow."""
+        return self.reason.startswith(NO_ANSWER)
 
     def __str__(self) -> str:
         return f"{SERVER_NAMES[self.server]} at {self.address} ({self.reason})"
@@ -105,7 +114,7 @@ def require(settings: Settings, servers: Iterable[Server], slow_seconds: float =
 
 
 def _only_slow(missing: Sequence[Unreachable]) -> bool:
-    return bool(missing) and all(m.reason == _no_answer().reason for m in missing)
+    return bool(missing) and all(m.is_timeout for m in missing)
 
 
 def next_step(missing: Sequence[Unreachable]) -> str:
@@ -116,11 +125,20 @@ def next_step(missing: Sequence[Unreachable]) -> str:
     return f"`fluvial up` to start servers on this machine; for others, {check}"
 
 
-def unreachable(settings: Settings, servers: Iterable[Server]) -> list[Unreachable]:
-    """Return the servers that do not answer, in the given order. Takes at most `ANSWER_TIMEOUT_SECONDS`.
+def retry_slow(settings: Settings, missing: Sequence[Unreachable]) -> tuple[list[Unreachable], list[Server]]:
+    """Give more time to the servers that have not refused. Return those that are still missing, and the slow ones."""
+    silent = [m.server for m in missing if m.is_timeout]
+    still_silent = unreachable(settings, silent, TIMEOUT_SECONDS)
+    slow = [server for server in silent if all(m.server != server for m in still_silent)]
+    return [m for m in missing if not m.is_timeout] + still_silent, slow
+
+
+def unreachable(settings: Settings, servers: Iterable[Server], seconds: float | None = None) -> list[Unreachable]:
+    """Return the servers that do not answer, in the given order. Takes at most ``seconds``, or `ANSWER_TIMEOUT_SECONDS`.
 
     One working address per server is sufficient. The actual clients verify certificates and Cassandra's login.
     """
+    seconds = seconds or ANSWER_TIMEOUT_SECONDS
     answers: SimpleQueue[tuple[Server, _Failure | None]] = SimpleQueue()
     needed = list(dict.fromkeys(servers))
     for library in (name for server in needed for name in LIBRARIES.get(server, ())):
@@ -130,10 +148,10 @@ def unreachable(settings: Settings, servers: Iterable[Server]) -> list[Unreachab
         for attempt in _attempts(settings, server):
             pending[server] += 1
             # Daemon threads, because resolving a host name can take longer than the time limit.
-            Thread(target=_probe, args=(server, attempt, answers), daemon=True).start()
+            Thread(target=_probe, args=(server, attempt, seconds, answers), daemon=True).start()
     reached: set[Server] = set()
     failures: dict[Server, _Failure] = {}
-    deadline = time.monotonic() + ANSWER_TIMEOUT_SECONDS
+    deadline = time.monotonic() + seconds
     while any(pending[s] for s in needed if s not in reached):
         try:
             server, failure = answers.get(timeout=max(0.0, deadline - time.monotonic()))
@@ -144,7 +162,7 @@ def unreachable(settings: Settings, servers: Iterable[Server]) -> list[Unreachab
             reached.add(server)
         else:
             failures.setdefault(server, failure)
-    return [_unreachable(settings, s, failures.get(s) or _no_answer()) for s in needed if s not in reached]
+    return [_unreachable(settings, s, failures.get(s) or _no_answer(seconds)) for s in needed if s not in reached]
 
 
 def _unreachable(settings: Settings, server: Server, failure: _Failure) -> Unreachable:
@@ -182,13 +200,17 @@ def _attempts(settings: Settings, server: Server) -> Iterator[Attempt]:
         yield from (partial(_probe_cassandra, host, cassandra) for host in hosts if host)
 
 
-def _fail(failure: _Failure) -> None:
+def _fail(failure: _Failure, _seconds: float) -> None:
     raise failure
 
 
-def _probe(server: Server, attempt: Attempt, answers: "SimpleQueue[tuple[Server, _Failure | None]]") -> None:
+def _probe(
+    server: Server, attempt: Attempt, seconds: float, answers: "SimpleQueue[tuple[Server, _Failure | None]]"
+) -> None:
     try:
-        attempt()
+        attempt(seconds)
+    except TimeoutError:
+        answers.put((server, _no_answer(seconds)))
     except _Failure as e:
         answers.put((server, e))
     except OSError as e:
@@ -197,32 +219,30 @@ def _probe(server: Server, attempt: Attempt, answers: "SimpleQueue[tuple[Server,
         answers.put((server, None))
 
 
-def _no_answer() -> _Failure:
-    return _Failure(f"no answer within {ANSWER_TIMEOUT_SECONDS:g} s")
+def _no_answer(seconds: float) -> _Failure:
+    return _Failure(f"{NO_ANSWER} {seconds:g} s")
 
 
 def _of_socket(error: OSError) -> _Failure:
-    if isinstance(error, TimeoutError):
-        return _no_answer()
     if isinstance(error, socket.gaierror):
         return _Failure("the host name does not resolve")
     return _Failure((error.strerror or str(error)).lower())
 
 
-def _probe_kafka(kafka: KafkaSettings) -> None:
+def _probe_kafka(kafka: KafkaSettings, seconds: float) -> None:
     """Request metadata as every client does, with TLS and login."""
     from fluvial.transport.admin import probe_kafka
 
     try:
-        errors = probe_kafka(kafka, ANSWER_TIMEOUT_SECONDS, KAFKA_STEP_SECONDS)
+        errors = probe_kafka(kafka, seconds, KAFKA_STEP_SECONDS)
     except FluvialError as e:
         raise _Failure(e.message, "the [kafka] settings") from None
     if errors is not None:
-        raise _of_kafka(errors)
+        raise _of_kafka(errors) or _no_answer(seconds)
 
 
-def _of_kafka(texts: dict[str, str]) -> _Failure:
-    """Explain librdkafka's errors, which are given by name."""
+def _of_kafka(texts: dict[str, str]) -> _Failure | None:
+    """Explain librdkafka's errors, which are given by name. Return None if they name no cause."""
     if "_AUTHENTICATION" in texts:
         reason = _detail(texts["_AUTHENTICATION"])
         return _Failure(reason, "kafka.security_protocol and kafka.sasl_*")
@@ -235,7 +255,7 @@ def _of_kafka(texts: dict[str, str]) -> _Failure:
         return _Failure(f"no TLS: {_detail(text)}", "kafka.security_protocol and kafka.ssl_ca_location")
     if "refused" in text:
         return _Failure("connection refused")
-    return _Failure(_detail(text)) if text else _no_answer()
+    return _Failure(_detail(text)) if text and "timed out" not in text else None
 
 
 def _detail(text: str) -> str:
@@ -243,15 +263,15 @@ def _detail(text: str) -> str:
     return text.partition(": ")[2].rpartition(" (after ")[0].rstrip(": ") or text
 
 
-def _probe_registry(url: str) -> None:
+def _probe_registry(url: str, seconds: float) -> None:
     """Request the schema types. Any HTTP response is sufficient; the actual client reports other errors."""
     import httpx
 
     try:
         # No credentials are sent. The actual client verifies the certificate.
-        httpx.get(f"{url.rstrip('/')}/schemas/types", timeout=ANSWER_TIMEOUT_SECONDS, verify=False)  # noqa: S501
+        httpx.get(f"{url.rstrip('/')}/schemas/types", timeout=seconds, verify=False)  # noqa: S501
     except httpx.TimeoutException:
-        raise _no_answer() from None
+        raise _no_answer(seconds) from None
     except httpx.RemoteProtocolError:
         raise _Failure(OTHER_SERVER) from None
     except httpx.ConnectError as e:
@@ -274,7 +294,7 @@ def _cause(error: BaseException) -> OSError:
     return OSError(str(error))
 
 
-def _probe_bundle(bundle: Path) -> None:
+def _probe_bundle(bundle: Path, seconds: float) -> None:
     """Connect to the service in a secure connect bundle that knows the nodes' addresses."""
     try:
         with ZipFile(bundle) as archive:
@@ -283,12 +303,12 @@ def _probe_bundle(bundle: Path) -> None:
     except (OSError, BadZipFile, KeyError, ValueError) as e:
         reason = e.strerror if isinstance(e, OSError) else "it is not a secure connect bundle"
         raise _Failure(f"{bundle}: {reason}", "cassandra.secure_connect_bundle") from None
-    socket.create_connection((host, port), ANSWER_TIMEOUT_SECONDS).close()
+    socket.create_connection((host, port), seconds).close()
 
 
-def _probe_cassandra(host: str, cassandra: CassandraSettings) -> None:
+def _probe_cassandra(host: str, cassandra: CassandraSettings, seconds: float) -> None:
     """Request the protocol options. With TLS, the start of a handshake is sufficient."""
-    with socket.create_connection((host, cassandra.port), ANSWER_TIMEOUT_SECONDS) as connection:
+    with socket.create_connection((host, cassandra.port), seconds) as connection:
         if cassandra.ssl_ca_location is not None:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -380,6 +400,7 @@ class Status:
     kafka: KafkaStatus | NotAnswering
     registry: RegistryStatus | NotAnswering
     cassandra: CassandraStatus | NotAnswering
+    slow_servers: tuple[Server, ...] = ()
 
     @property
     def ok(self) -> bool:
@@ -395,7 +416,8 @@ class Status:
 
 def read_status(settings: Settings) -> Status:
     """Query all three servers in parallel, in detail only if they answer."""
-    missing = {m.server: NotAnswering(f"{m.reason} at {m.address}") for m in unreachable(settings, SERVER_NAMES)}
+    failures, slow_servers = retry_slow(settings, unreachable(settings, SERVER_NAMES))
+    missing = {m.server: NotAnswering(f"{m.reason} at {m.address}") for m in failures}
     if "registry" not in missing:
         # Imported in this thread: confluent_kafka has circular imports, which fail if two threads run them at once.
         import fluvial.formats.avro.registry  # noqa: F401
@@ -406,7 +428,7 @@ def read_status(settings: Settings) -> Status:
             _answer, lambda: registry_status(settings.registry, settings.kafka.topic_prefix), missing.get("registry")
         )
         cassandra = pool.submit(_answer, lambda: cassandra_status(settings.cassandra), missing.get("cassandra"))
-        return Status(kafka.result(), registry.result(), cassandra.result())
+        return Status(kafka.result(), registry.result(), cassandra.result(), tuple(slow_servers))
 
 
 def kafka_status(settings: KafkaSettings) -> KafkaStatus:
@@ -454,7 +476,7 @@ def registry_status(settings: RegistrySettings, topic_prefix: str) -> RegistrySt
     from fluvial.formats.avro.schema import RegistryUnavailableError
 
     try:
-        with Registry(settings, retries=0) as registry:
+        with Registry(settings, timeout_seconds=TIMEOUT_SECONDS, retries=0) as registry:
             subjects = [subject for subject in registry.subjects() if subject.startswith(topic_prefix)]
     except RegistryUnavailableError as e:
         raise FluvialError(e.message) from None

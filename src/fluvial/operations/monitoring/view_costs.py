@@ -34,12 +34,16 @@ class MeasuredCost:
 
 @dataclass(frozen=True, slots=True)
 class ViewCost:
-    """``steps`` are by their numbers in the plan with this digest, from 1. ``total`` includes the work between them."""
+    """``steps`` are by their numbers in the plan with this digest, from 1. ``total`` includes the work between them.
+
+    ``slowed_by`` is the view itself if a worker has found it slow, or the slow view whose thread it shares.
+    """
 
     view: str
     digest: str
     total: MeasuredCost
     steps: Mapping[int, MeasuredCost]
+    slowed_by: str | None = None
 
 
 def find_view_costs(manifests: Mapping[StateId, Manifest], views: Iterable[str]) -> tuple[ViewCost, ...]:
@@ -49,26 +53,35 @@ def find_view_costs(manifests: Mapping[StateId, Manifest], views: Iterable[str])
         if place.is_seed or (usage := manifest.values.get(USAGE)) is None:
             continue
         for view, report in usage["views"].items():
-            reports[view].append({**report, "at": usage["at"]})
+            reports[view].append({**report, "at": usage["at"], "slowed_by": usage.get("slowed_by", {}).get(view)})
     costs = [_sum_partitions(view, reports[view]) for view in views if view in reports]
-    return tuple(sorted(costs, key=lambda cost: (-cost.total.recent_cores, -cost.total.cpu_seconds, cost.view)))
+    # Loads are shown in tenths of a percent. Smaller differences would make idle views seem unsorted.
+    return tuple(
+        sorted(costs, key=lambda cost: (-round(cost.total.recent_cores, 3), -cost.total.cpu_seconds, cost.view))
+    )
 
 
 def _sum_partitions(view: str, reports: list[Mapping[str, Any]]) -> ViewCost:
     # After a rebuild, some checkpoints can still be those of the former plan.
     newest = max(reports, key=lambda report: (report["generation"], report["at"]))
     total = MeasuredCost()
+    slowed_by = None
     steps = defaultdict[int, MeasuredCost](MeasuredCost)
     for report in reports:
         if (report["generation"], report["digest"]) != (newest["generation"], newest["digest"]):
             continue
         total += _parse_cost(report["total"], report["at"])
+        if not _is_stale(report["at"]):
+            slowed_by = slowed_by or report["slowed_by"]
         for number, figures in report["steps"].items():
             steps[int(number) + 1] += _parse_cost(figures, report["at"])
-    return ViewCost(view, newest["digest"], total, dict(sorted(steps.items())))
+    return ViewCost(view, newest["digest"], total, dict(sorted(steps.items())), slowed_by)
+
+
+def _is_stale(reported_at: float) -> bool:
+    return time.time() - reported_at > STALE_SECONDS
 
 
 def _parse_cost(figures: list[Any], reported_at: float) -> MeasuredCost:
     cpu_seconds, cores, changed_rows, state_bytes = figures
-    is_stale = time.time() - reported_at > STALE_SECONDS
-    return MeasuredCost(cpu_seconds, 0.0 if is_stale else cores, changed_rows, state_bytes)
+    return MeasuredCost(cpu_seconds, 0.0 if _is_stale(reported_at) else cores, changed_rows, state_bytes)

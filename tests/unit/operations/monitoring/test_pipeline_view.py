@@ -4,6 +4,7 @@ import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 from queue import Queue
+from unittest import mock
 
 import pytest
 
@@ -28,6 +29,12 @@ from support.running_sink import CATALOG
 from support.unreachable import silent_port
 
 COUNTED = {"records": 10, "ticks": 1, "aggregated": 6, "duplicates": 1, "late": 1, "dead_lettered": 1, "skipped": 0}
+
+
+@pytest.fixture(autouse=True)
+def without_kafka(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its client would connect to the default address."""
+    monkeypatch.setattr("fluvial.operations.monitoring.pipeline.KafkaObserver", mock.Mock())
 
 
 def manifest(offset: int, **changed: int) -> Manifest:

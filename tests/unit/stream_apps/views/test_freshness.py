@@ -78,6 +78,18 @@ def test_stalled_view_has_the_time_of_its_last_epoch_which_ends_no_wait(select):
     assert groups.observe(200) == (200, None)
 
 
+def test_the_cause_of_a_wait_names_tables_and_no_topics():
+    groups = Groups()
+    groups.ends["readings"] += 1
+    groups.observe(100_000)
+    assert groups.tracker.freshness.cause == "the worker of table readings"
+    groups.process("readings", epoch=250)
+    groups.observe(103_000)
+    assert (groups.tracker.freshness.cause, groups.tracker.freshness.waited_seconds) == ("the worker", 3)
+    groups.observe(900_000)
+    assert groups.tracker.freshness.waited_seconds == 0
+
+
 def test_routed_view_waits_for_the_router_and_then_for_its_packs():
     tracker = FreshnessTracker(plan("FROM readings").with_division(Division(1, 1)))
 

@@ -1,0 +1,122 @@
+"""The screen of ``fluvial status``: the verdict, what needs attention, and then as many views as fit."""
+
+import os
+import shutil
+import sys
+import textwrap
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from fluvial.diagnostics.counts import count_of
+from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.operations.monitoring.observations import PipelineView, ViewHealth
+from fluvial.operations.monitoring.problems import format_age, name_topic
+from fluvial.serving.output.text_tables import aligned_lines
+
+UNLIMITED = os.terminal_size((sys.maxsize, sys.maxsize))
+_WITHOUT_TERMINAL = (120, 24)
+_MIN_WIDTH = 40
+_LABEL_WIDTH = 14
+_LIST_LINES = 2
+# The header, two views, and the names of the others.
+_MIN_VIEW_LINES = 3 + _LIST_LINES
+_FOOTER = "Everything, with topics and partitions: fluvial status --all"
+_VIEW_TITLES = ("VIEW", "STATE", "BEHIND", "% OF A CORE", "CPU SECONDS", "STATE MIB")
+
+
+def format_summary(status: PipelineView, screen: os.terminal_size | None = None) -> str:
+    """Format an assessed state for a screen, by default for the terminal. One line stays free for the prompt."""
+    screen = screen or shutil.get_terminal_size(_WITHOUT_TERMINAL)
+    width = max(screen.columns, _MIN_WIDTH)
+    facts = [line for label, items in _list_facts(status) for line in _format_list(label, items, width)]
+    facts = ["", *facts, ""]
+    footer = [] if screen == UNLIMITED else [_FOOTER]
+    verdict = _format_verdict(status)
+    free_lines = screen.lines - len([verdict, *facts, *footer]) - 1
+    problems = _format_problems(status, width, free_lines - (_MIN_VIEW_LINES if status.views else 0))
+    views = _format_views(status, width, max(free_lines - len(problems), _MIN_VIEW_LINES))
+    return "\n".join([verdict, *problems, *facts, *views, *footer]).rstrip()
+
+
+def _format_verdict(status: PipelineView) -> str:
+    verdict = count_of(len(status.problems), "problem").upper() if status.problems else "No problems"
+    if status.views:
+        healthy = sum(view.state == "ok" for view in status.views)
+        verdict += f", {healthy} of {count_of(len(status.views), 'view')} ok"
+    return f"{verdict}   {datetime_from_ms(status.at):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _format_problems(status: PipelineView, width: int, max_lines: int) -> list[str]:
+    """No problem is cut short, because its end has the next step."""
+    lines: list[str] = []
+    for shown, problem in enumerate(status.problems):
+        wrapped = _wrap("! ", problem.text, width)
+        if lines and len(lines) + len(wrapped) >= max_lines:
+            return [*lines, f"! and {len(status.problems) - shown} more"]
+        lines += wrapped
+    return lines
+
+
+def _list_facts(status: PipelineView) -> Iterator[tuple[str, list[str]]]:
+    yield "Servers", [f"{server.name} {server.state}" for server in status.servers]
+    roles = dict.fromkeys(group.role for group in status.groups)
+    yield "Services", [_describe_service(status, role) for role in roles]
+    tables = sorted(status.stored_tables, key=lambda table: -table.rows)
+    yield "Tables", [f"{table.name} ({count_of(table.rows, 'row')})" for table in tables]
+    views = {view.view for view in status.views}
+    yield "Pipelines", [route.pipeline for route in status.ways if route.pipeline not in views and status.groups]
+    rates = {name_topic(status, topic.name): topic.per_second for topic in status.topics if topic.role == "events"}
+    yield "Records/s", [f"{name} ({rate:,.0f})" for name, rate in rates.items() if rate is not None]
+    yield "To repair", [f"{line.pipeline} ({line.repair_pending:,})" for line in status.ledger if line.repair_pending]
+    dead_letters = Counter[str]()
+    for side_topics in status.aside:
+        dead_letters[name_topic(status, side_topics.topic)] += side_topics.dead_letters
+    yield "Dead letters", [f"{name} ({count:,})" for name, count in dead_letters.most_common() if count]
+
+
+def _describe_service(status: PipelineView, role: str) -> str:
+    groups = [group for group in status.groups if group.role == role]
+    members = min(group.members for group in groups)
+    lag = sum(group.lag for group in groups)
+    service = count_of(members, role) if members else f"no {role}"
+    return f"{service} ({count_of(lag, 'record')} behind)" if lag else f"{service} (no lag)"
+
+
+def _format_views(status: PipelineView, width: int, max_lines: int) -> list[str]:
+    if not status.views:
+        return []
+    fits = len(status.views) < max_lines
+    shown = len(status.views) if fits else max_lines - 1 - _LIST_LINES
+    rows = [_list_cells(status, view) for view in status.views[:shown]]
+    table = aligned_lines([_VIEW_TITLES, *rows], [False, False, True, True, True, True])
+    others = status.views[shown:]
+    label = "Others, ok" if all(view.state == "ok" for view in others) else "Others"
+    return [*table, *_format_list(label, [view.view for view in others], width)]
+
+
+def _list_cells(status: PipelineView, view: ViewHealth) -> list[str]:
+    cells = [view.view, view.state, format_age(view.behind_seconds) or "0 s"]
+    cost = next((cost.total for cost in status.view_costs if cost.view == view.view), None)
+    if cost is None:
+        return [*cells, "", "", ""]
+    return [*cells, f"{100 * cost.recent_cores:.1f}", f"{cost.cpu_seconds:,.2f}", f"{cost.state_bytes / 2**20:,.2f}"]
+
+
+def _format_list(label: str, items: Sequence[str], width: int) -> list[str]:
+    """Return at most `_LIST_LINES` with the first items, and the number of the others."""
+    lines: list[str] = []
+    for shown in range(len(items), 0, -1):
+        rest = [f"and {len(items) - shown} more"] if shown < len(items) else []
+        # Lines only break between items.
+        text = ", ".join(item.replace(" ", "\N{NO-BREAK SPACE}") for item in [*items[:shown], *rest])
+        lines = _wrap(label.ljust(_LABEL_WIDTH), text, width)
+        if len(lines) <= _LIST_LINES:
+            break
+    return [line.replace("\N{NO-BREAK SPACE}", " ") for line in lines]
+
+
+def _wrap(prefix: str, text: str, width: int) -> list[str]:
+    indent = " " * len(prefix)
+    return textwrap.wrap(
+        text, width, initial_indent=prefix, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )
