@@ -248,7 +248,7 @@ def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.goto("/")
         expect(page.get_by_label("SQL of the view")).to_contain_text("sum(price) AS revenue")
-        expect(page.locator(".titleline .tags")).to_contain_text("no worker")
+        expect(page.locator(".titleline .tags")).to_contain_text("not running")
         expect(page.locator(".plan li").first).to_contain_text("read ")
         expect(page.locator(".result tbody tr")).to_have_count(4)
         expect(page.locator("canvas")).to_have_count(2)
@@ -256,7 +256,7 @@ def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
         expect(page.locator(".result tbody tr")).to_have_count(2)
         page.locator("select[name=table]").select_option("rare")
         expect(page.locator(".bars")).to_contain_text("<b>jam")
-        expect(page.locator(".live")).to_have_text("Live")
+        expect(page.locator(".live")).to_have_text("Connected")
         page.locator("nav a", has_text="Pipeline").click()
         expect(page.locator(".node.view")).to_have_count(5)
     assert errors == []

@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from support.chromium import OpenedPage
-from support.fake_rows import MARKUP, pipeline_view
+from support.fake_rows import MARKUP, alert_rows, pipeline_view, report_view
 from support.page_layout import low_contrast_texts, overflow_px
 from support.waiting import until
 
@@ -86,6 +86,26 @@ def test_ranking_keeps_its_order_and_names_its_inputs_and_its_cql(opened: Opened
     until(lambda: overflow_px(page) == 0, 60, "the view fits")
 
 
+def test_keys_and_rows_of_one_time_are_in_natural_order(opened: OpenedPage) -> None:
+    shops = ["-7", "-1", "2", "10", "shop2", "shop10"]
+    page = open_view(opened, "hours", ["shop"], {}, [(shop, 12, 1) for shop in sorted(shops)])
+    expect(page.locator(".result tbody .text")).to_have_text(shops)
+    series = [{"key": [shop]} for shop in sorted(shops)]
+    page.route("**/v1/series*", lambda route: route.fulfill(json={"series": series, "next": None}))
+    page.reload()
+    expect(page.locator(".picker .name")).to_have_text(shops)
+    expect(page.locator(".side .field")).to_have_text("Viewhours")
+
+
+def test_an_alert_of_a_view_leads_to_the_rows_of_its_key(opened: OpenedPage) -> None:
+    page = open_view(opened, "hours", ["shop"], {}, [("a", 12, 1)])
+    expect(page.locator(".result tbody tr")).to_have_count(1)
+    alert = alert_rows()[0] | {"pipeline": "hours", "key": "a"}
+    page.route("**/v1/alerts*", lambda route: route.fulfill(json={"alerts": [alert]}))
+    opened.go("/?view=alerts").locator(".alerts a").click()
+    expect(page.locator(".viewbody > .facts")).to_have_text("1 row of 1 chosen key")
+
+
 def test_graph_has_the_rows_of_tables_and_the_views_that_views_read(opened: OpenedPage) -> None:
     opened.api.views = DECLARATIONS
     status = pipeline_view()
@@ -93,11 +113,12 @@ def test_graph_has_the_rows_of_tables_and_the_views_that_views_read(opened: Open
     status["stored_tables"] = [{"name": "sales", "rows": 1_200}, {"name": "bans", "rows": 1}]
     total = {"cpu_seconds": 12.5, "recent_cores": 0.25, "changed_rows": 3_000, "state_bytes": 3 << 19}
     status["view_costs"] = [{"view": "hours", "total": total}]
+    report_view(status, "hours", "ok")
     opened.page.route("**/v1/pipeline", lambda route: route.fulfill(json=status))
     page = opened.go("/?view=pipeline")
     expect(page.locator("[data-name=bans] .figures")).to_have_text("1 row")
     expect(page.locator("[data-name=best] .inputs")).to_have_text("reads hours and bans")
-    expect(page.locator(".costs tbody tr > *")).to_have_text(["hours", "25.0", "12.50", "3,000", "1.50"])
+    expect(page.locator(".costs tbody :is(th, .n)")).to_have_text(["hours", "25.0", "12.50", "3,000", "1.50"])
     expect(page.locator(".stored tbody tr").last.locator("> *")).to_have_text(
         ["sales", "1,200", "events by shop, sold", "hours"]
     )

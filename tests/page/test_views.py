@@ -4,7 +4,7 @@ import pytest
 from playwright.sync_api import ViewportSize, expect
 
 from support.chromium import OpenedPage
-from support.fake_rows import MARKUP, pipeline_view
+from support.fake_rows import MARKUP, pipeline_view, report_view
 from support.page_layout import low_contrast_texts, overflow_px
 from support.waiting import until
 
@@ -158,21 +158,14 @@ def test_pipeline_problems_have_one_line_each(opened: OpenedPage) -> None:
     view = pipeline_view()
     for group in view["groups"]:
         group |= {"members": 0} if group["role"] == "sink" else {"lag": 9, "lag_seconds": 900.0}
-    view["ledger"][0]["adds_up"] = False
-    view["freshness"] = [
-        {"view": "prices", "complete_through": "2020-01-01T00:00:00.000Z", "waiting_for": "the worker of sales[1]"},
-        {"view": "totals", "complete_through": None, "waiting_for": "the sink of fluvial.totals[0]"},
-    ]
+    view["servers"][0]["is_slow"] = True
+    view["problems"] = [{"text": "kafka is slow", "level": "warning"}, {"text": MARKUP, "level": "error"}]
+    report_view(view, "totals", "waiting", None)
     opened.page.route("**/v1/pipeline", lambda route: route.fulfill(json=view))
     show(opened, "pipeline")
-    lines = opened.page.locator(".verdict li").all_text_contents()
-    assert lines == [
-        "The ledger of sensor_minute does not add up: run fluvial audit",
-        "View prices waits for the worker of sales[1]",
-        "No sink is running: start fluvial run or fluvial sink",
-        "The worker is 15 min behind in iot.readings and 2 more topics",
-    ]
-    expect(opened.page.locator(".freshness tbody tr").last).to_contain_text("unknown")
+    expect(opened.page.locator(".verdict.bad li")).to_have_text(["Kafka is slow", MARKUP])
+    expect(opened.page.locator(".costs tbody td")).to_contain_text(["waiting", "unknown", "the sink"])
+    expect(opened.page.locator(".servers .tag").first).to_have_text("slow")
     expect(opened.page.locator(".servers > span").last).to_have_text("downsinknot running")
     expect(opened.page.locator("[data-name=sensor_hour] .tag").last).to_have_text("no sink")
 
@@ -183,7 +176,7 @@ def test_a_view_in_the_graph_shows_its_sql_strategy_and_lag(opened: OpenedPage) 
         CREATE TABLE sales (shop VARCHAR NOT NULL, sold TIMESTAMPTZ NOT NULL, price DOUBLE) WITH (key = 'shop', time = 'sold');
         CREATE MATERIALIZED VIEW prices AS {select};"""
     status = pipeline_view()
-    status["groups"][0]["topic"] = "sales"
+    report_view(status, "prices", "paused")
     page = opened.page
     page.route("**/v1/pipeline", lambda route: route.fulfill(json=status))
     show(opened, "pipeline")
@@ -193,12 +186,12 @@ def test_a_view_in_the_graph_shows_its_sql_strategy_and_lag(opened: OpenedPage) 
     expect(page.locator(".definition span").first).to_have_text("SELECT")
     expect(page.locator(".definition")).to_have_text(select)
     expect(page.locator(".plan")).to_contain_text("a change reads all rows with the same shop")
-    expect(page.locator(".sheet .tags")).to_have_text("worker 412 behind")
+    expect(page.locator(".sheet .tags")).to_have_text("paused")
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)
         assert low_contrast_texts(page) == []
-    status["groups"][0]["lag"] = 0
-    expect(page.locator(".sheet .tags")).to_have_text("no lag")
+    report_view(status, "prices", "ok")
+    expect(page.locator(".sheet .tags")).to_have_text("up to date")
     page.keyboard.press("Escape")
     expect(page.get_by_label("SQL and plan of prices")).to_be_focused()
 

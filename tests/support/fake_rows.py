@@ -233,6 +233,7 @@ def pipeline_view() -> Row:
             {"name": "registry", "ok": True, "told": "14 subjects"},
             {"name": "cassandra", "ok": True, "told": "3 of 3 nodes up"},
         ],
+        "problems": [], "views": [], "freshness": [], "view_costs": [],
         "ways": pipelines,
         "topics": topics,
         "groups": [
@@ -247,6 +248,12 @@ def pipeline_view() -> Row:
         "aside": [{"topic": "iot.readings", "late": 5_605, "dead_letters": 3}],
         "tables": [{"name": t["name"], "mebibytes": 3 * i} for i, t in enumerate(TABLES)],
     }  # fmt: skip
+
+
+def report_view(status: Row, name: str, state: str, behind_seconds: float | None = 0.0) -> None:
+    """Let a `pipeline_view` have one materialized view."""
+    status["views"] = [{"view": name, "state": state, "behind_seconds": behind_seconds, "cause": "the sink"}]
+    status["freshness"] = [{"view": name, "complete_through": None if behind_seconds is None else iso(NEWEST)}]
 
 
 def _pipeline(name: str, source: str) -> Row:

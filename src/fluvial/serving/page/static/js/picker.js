@@ -3,7 +3,7 @@
 import { getJson } from "./api.js";
 import { h, replace, say } from "./dom.js";
 import { integer } from "./format.js";
-import { joinKey, keyLabel } from "./keys.js";
+import { compareKeys, joinKey, keyLabel } from "./keys.js";
 import { failed } from "./states.js";
 import { VirtualList } from "./virtual-list.js";
 
@@ -14,8 +14,8 @@ const TYPING_MS = 150;
 
 /** Calls `onPick(keys)` with the selected joined keys, at most `most`. */
 export class Picker {
-  constructor({ table, label, noun, most, onPick }) {
-    Object.assign(this, { table, noun, most, onPick });
+  constructor({ table, label, noun, singular = noun, most, onPick }) {
+    Object.assign(this, { table, noun, singular, most, onPick });
     this.chosen = [];
     this.colours = new Map();
     this.items = [];
@@ -88,6 +88,8 @@ export class Picker {
       const params = { table: this.table, prefix: this.prefix, limit: PAGE, cursor: this.next };
       const { series, next } = await getJson("/v1/series", params, signal);
       if (signal.aborted) return;
+      // Only within a page, so that the list does not move while it is scrolled.
+      series.sort((a, b) => compareKeys(a.key, b.key));
       this.items = this.items.concat(series.map((one) => ({ ...one, joined: joinKey(one.key) })));
       this.next = next;
       this.busy = false;
@@ -104,7 +106,7 @@ export class Picker {
 
   show() {
     const more = this.next ? "+" : "";
-    const found = `${integer(this.items.length)}${more} ${this.noun}`;
+    const found = `${integer(this.items.length)}${more} ${this.items.length === 1 ? this.singular : this.noun}`;
     replace(this.count, this.items.length ? found : `No ${this.noun} ${this.prefix ? "with this prefix" : "yet"}`);
     if (this.items.length >= MOST && this.next) replace(this.count, `${found}; enter a longer prefix to see others`);
     this.list.set(this.items);

@@ -60,7 +60,7 @@ export function renewBounds(element, shown) {
 }
 
 function exact(shown) {
-  const field = (name, value) => h("input", { class: "instant", type: "text", name, "aria-label": `${name}, ${zone()}`, value: value === undefined ? "" : instant(value), placeholder: "2026-03-01 12:00", size: 16, autocomplete: "off", spellcheck: "false" });
+  const field = (name, value) => h("input", { class: "instant", type: "text", name, "aria-label": `${name}, ${zone()}`, value: value === undefined ? "" : instant(value), placeholder: "yyyy-mm-dd hh:mm", size: 16, autocomplete: "off", spellcheck: "false" });
   const from = field("from", shown?.from);
   const to = field("to", shown?.to);
   const use = (event) => {

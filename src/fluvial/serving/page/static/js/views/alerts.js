@@ -3,7 +3,7 @@
 import { getJson } from "../api.js";
 import { h, renew, replace } from "../dom.js";
 import { number, plural } from "../format.js";
-import { joinKey, keyLabel, splitKey } from "../keys.js";
+import { compareKeys, joinKey, keyLabel, splitKey } from "../keys.js";
 import { changed } from "../router.js";
 import { rangeBar, rangeOf } from "../range.js";
 import { empty, failed, waiting } from "../states.js";
@@ -15,6 +15,7 @@ export const title = "Alerts";
 export const isOffered = ({ rules }) => rules.length > 0;
 const PRESETS = ["24h", "7d", "30d", "1y"];
 const MOST = 1000;
+const NULL_PART = "%00";
 
 export function mount(root) {
   const head = h("header", { class: "viewhead" });
@@ -46,11 +47,13 @@ export function mount(root) {
     const known = await tables();
     if (signal.aborted) return;
     const all = answer.alerts.map((row) => ({ ...row, at: Date.parse(row.window_start), end: Date.parse(row.window_end) }));
-    const rows = all.filter((row) => !state || row.state === state).sort((a, b) => b.at - a.at);
+    const rows = all.filter((row) => !state || row.state === state).sort((a, b) => b.at - a.at || compareKeys([a.rule, a.key], [b.rule, b.key]));
     const rules = [...new Set([...all.map((row) => row.rule), ...(rule ? [rule] : [])])].sort();
     drawHead({ range, from, to, rule, state, rules });
+    // The alert of a view without a time column has the time at which its row appeared.
+    const times = rows.some((row) => known.get(row.pipeline)?.isView) ? "" : "; times are those of the events";
     const most = all.length < MOST ? "" : `; only the newest ${MOST} of this range are included`;
-    if (rows.length) replace(body, h("div", { class: "scroll" }, table(rows, known)), h("p", { class: "facts" }, `${plural(rows.length, "alert")}, ${rows.filter((r) => r.state === "firing").length} firing, ${instant(from)} – ${instant(to)} ${zone()}; times are those of the events${most}`));
+    if (rows.length) replace(body, h("div", { class: "scroll" }, table(rows, known)), h("p", { class: "facts" }, `${plural(rows.length, "alert")}, ${rows.filter((r) => r.state === "firing").length} firing, ${instant(from)} – ${instant(to)} ${zone()}${times}${most}`));
     else replace(body, empty("No alerts in this range", all.length ? `Of ${plural(all.length, "alert")} from ${instant(from)} to ${instant(to)} ${zone()} none is ${state}${most}.` : `There are no alerts from ${instant(from)} to ${instant(to)} ${zone()}.`, h("a", { class: "button", href: changed({ span: "1y", from: null, to: null, rule: null, state: null }) }, "Show a whole year")));
   }
 
@@ -79,7 +82,7 @@ function table(rows, known) {
   return h(
     "table",
     { class: "alerts" },
-    h("thead", {}, h("tr", {}, ["State", "Rule", "Series", `Window (${zone()})`].map((t) => h("th", { scope: "col" }, t)), ["Measure", "Bound", "Peak"].map((t) => h("th", { scope: "col", class: "n" }, t)), h("th", { scope: "col" }, "Resolved at"))),
+    h("thead", {}, h("tr", {}, ["State", "Rule", "Key", `Time (${zone()})`].map((t) => h("th", { scope: "col" }, t)), ["Measure", "Bound", "Peak"].map((t) => h("th", { scope: "col", class: "n" }, t)), h("th", { scope: "col" }, "Resolved at"))),
     h("tbody", {}, rows.map((alert) => row(alert, known))),
   );
 }
@@ -87,6 +90,8 @@ function table(rows, known) {
 function row(alert, known) {
   const length = alert.end - alert.at;
   const over = Date.parse(alert.resolved_at);
+  const source = known.get(alert.pipeline);
+  const keyNames = hasViewKey(source, alert.key) ? h("small", { class: "unit" }, ` ${keyLabel(source.key)}`) : null;
   // Alerts on silence have no measure; their values are seconds.
   const figure = (n) => (alert.measure ? number(n) : duration(1000 * n));
   return h(
@@ -94,13 +99,19 @@ function row(alert, known) {
     {},
     h("td", {}, h("span", { class: `tag ${alert.state}` }, alert.state), alert.severity ? h("small", { class: "unit" }, ` ${alert.severity}`) : null),
     h("td", {}, alert.rule),
-    h("td", {}, h("a", { href: chartOf(alert, known) }, keyLabel(alert.key ? splitKey(alert.key) : []))),
+    h("td", {}, h("a", { href: chartOf(alert, known) }, keyLabel(alert.key ? splitKey(alert.key) : [])), keyNames),
     h("td", {}, instant(alert.at), length ? h("small", { class: "unit" }, ` ${duration(length)}`) : null),
     h("td", { class: "n main" }, `${alert.measure || "silence"} ${figure(alert.value)}`),
     h("td", { class: "n" }, figure(alert.bound)),
     h("td", { class: "n" }, figure(alert.peak)),
     h("td", {}, Number.isNaN(over) ? "–" : [instant(over), h("small", { class: "unit" }, ` after ${duration(over - alert.at)}`)]),
   );
+}
+
+/** Whether the key of an alert selects its rows in a view. */
+function hasViewKey(table, key) {
+  if (!table?.isView || !key || key.includes(NULL_PART)) return false;
+  return splitKey(key).length === table.key.length && !table.key.includes(table.time);
 }
 
 /** The chart of the alert's series around its window. */
@@ -112,6 +123,7 @@ function chartOf({ key, pipeline, at, end, resolved_at: resolved }, known) {
   const to = even(Math.max(end, Date.parse(resolved) || 0) + around / 2);
   const table = known.get(pipeline);
   if (!table) return null;
+  if (table.isView) return tableLink(table, { key: hasViewKey(table, key) ? key : null });
   if (!hasHistory(table)) return tableLink(table, { find: splitKey(key)[0] });
   // An alert has the key fields in the order of the pipeline.
   const valuesOf = (names) => joinKey(names.map((name) => splitKey(key)[(table.fields ?? table.key).indexOf(name)]));

@@ -9,10 +9,10 @@ import { duration } from "../time.js";
 import { summarizeStrategy } from "./view-plan.js";
 
 const KINDS = { rule: "alert rule" };
-export const LATE_SECONDS = 60;
+const LATE_SECONDS = 60;
 
 const hasTable = ({ kind }) => kind === "pipeline" || kind === "view";
-const tag = (kind, text) => h("span", { class: `tag ${kind}` }, text);
+export const tag = (kind, text) => h("span", { class: `tag ${kind}` }, text);
 
 // A long name wraps between its words.
 const breakable = (name) => name.split(/(?<=[._])/).map((word) => [word, h("wbr")]);
@@ -32,8 +32,9 @@ export function describeNode(node, { status, rates, inputs }) {
   const topic = status.topics.find(({ name }) => name === node.topic);
   const address = { pipeline: link("tables", { table: node.name }), view: link("views", { table: node.name }), rule: link("alerts", { rule: node.name }) }[node.kind] ?? (node.table ? rowsLink(node.table) : null);
   const trace = rates.length > 2 && rates.some(Boolean) ? sparkline([...rates.entries()], { from: 0, to: rates.length - 1, step: 1, base: 0, width: 46, height: 14 }) : null;
+  // Cassandra rounds up, so a single row has 1 MiB.
   const size = hasTable(node) ? status.tables.find(({ name }) => name === node.name)?.mebibytes : null;
-  const figures = topic ? [countOf(node, topic, status), topic.per_second ? rate(topic.per_second) : null, size ? `${integer(size)} MiB` : null] : [];
+  const figures = topic ? [countOf(node, topic, status), topic.per_second ? rate(topic.per_second) : null, size > 1 ? `${integer(size)} MiB` : null] : [];
   const isView = node.kind === "view";
   return [
     h("p", { class: "heading" }, h(address ? "a" : "span", { class: "name", href: address }, breakable(node.table ?? node.name)), h("small", {}, node.table ? "table" : (KINDS[node.kind] ?? node.kind))),
@@ -63,9 +64,22 @@ export function statusTags(node, status) {
   ];
 }
 
+/** The state of a view, from an entry of `status.views`. */
+export function healthTag({ state, behind_seconds: seconds }) {
+  const delay = `${duration(1000 * Math.ceil(seconds))} behind`;
+  if (state === "ok") return tag("ok", seconds ? `≤ ${delay}` : "up to date");
+  if (state === "behind" && seconds) return tag("warning", delay);
+  return tag({ paused: "bad", waiting: "" }[state] ?? "warning", state);
+}
+
 function lagTags(node, status) {
+  if (node.kind === "view") {
+    // Views share their topics, whose lag does not show that one of them is slow or paused.
+    const health = status.views.find(({ view }) => view === node.name);
+    return health ? healthTag(health) : tag("", "waiting for Kafka");
+  }
   const groups = status.groups.filter((group) => (group.role === "sink" ? hasTable(node) && group.topic === node.topic : readsTopic(node, status, group.topic)));
-  if (!groups.length) return node.kind === "view" ? tag("", "lag unknown") : null;
+  if (!groups.length) return null;
   const tags = [...Map.groupBy(groups, ({ role }) => role)].flatMap(([role, ofRole]) => {
     const { records, seconds } = totalLag(ofRole);
     if (ofRole[0].members === 0) return tag("warning", records ? `no ${role}, ${short(records)} waiting` : `no ${role}`);

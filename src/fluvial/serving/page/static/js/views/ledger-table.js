@@ -12,7 +12,7 @@ export function ledgerTable(view) {
     return h("p", { class: "facts" }, away ? "Unknown while Kafka is unavailable." : "No checkpoint yet: the ledger starts with the worker's first one.");
   }
   const outcomes = view.ledger.some((line) => line.filtered) ? [...OUTCOMES, FILTERED] : OUTCOMES;
-  const head = h("tr", {}, h("th", { scope: "col" }, "Pipeline"), h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Records"), h("th", { scope: "col", class: "shares" }, h("span", { class: "visually-hidden" }, "Shares")), outcomes.map(([, name]) => h("th", { scope: "col", class: "n" }, name)), ["Repaired", "To repair", "Behind"].map((name) => h("th", { scope: "col", class: "n" }, name)), h("th", { scope: "col" }, "Adds up"));
+  const head = h("tr", {}, h("th", { scope: "col" }, "Read by"), h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Records"), h("th", { scope: "col", class: "shares" }, h("span", { class: "visually-hidden" }, "Shares")), outcomes.map(([, name]) => h("th", { scope: "col", class: "n" }, name)), ["Repaired", "To repair", "Behind"].map((name) => h("th", { scope: "col", class: "n" }, name)), h("th", { scope: "col" }, "Adds up"));
   return h("div", { class: "scroll" }, h("table", { class: "data ledger" }, h("thead", {}, head), h("tbody", {}, view.ledger.map((line) => row(line, outcomes)))));
 }
 

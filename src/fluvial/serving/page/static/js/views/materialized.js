@@ -97,7 +97,7 @@ class MaterializedView {
   useTable(table, known, graph) {
     this.table = table;
     this.picker?.close();
-    this.picker = table.key.length ? new Picker({ table: table.name, label: keyLabel(table.key), noun: "series", most: MOST_KEYS, onPick: (keys) => go(changed({ key: keys })) }) : null;
+    this.picker = table.key.length ? new Picker({ table: table.name, label: keyLabel(table.key), noun: "keys", singular: "key", most: MOST_KEYS, onPick: (keys) => go(changed({ key: keys })) }) : null;
     entitle(table.name);
     renew(this.side, tableChoice(known, table), this.picker?.element ?? h("p", { class: "hint" }, "This view has no key."));
     this.node = graph?.find(({ kind, name }) => kind === "view" && name === table.name);
@@ -140,7 +140,8 @@ class MaterializedView {
     const shown = this.showRows(answers);
     const ranges = table.time ? rangeBar({ range: hasRange ? this.range : { text: "all" }, shown, presets: ["all"] }) : null;
     const allKeys = keys.length && !table.needs_key ? h("a", { href: changed({ key: null }) }, "Show all keys") : null;
-    renew(this.toolbar, ranges, allKeys, h("a", { href: link("sql", { sql: `FROM "${table.name}" LIMIT 100` }) }, "Filter and sort with SQL"));
+    const timeColumn = table.time ? h("span", { class: "unit" }, `Range of ${table.time}`) : null;
+    renew(this.toolbar, timeColumn, ranges, allKeys, h("a", { href: link("sql", { sql: `FROM "${table.name}" LIMIT 100` }) }, "Filter and sort with SQL"));
     return this.followChanges(signal);
   }
 
@@ -171,8 +172,9 @@ class MaterializedView {
     this.stack.element.hidden = !lines;
     if (lines) this.stack.show({ ...lines, from: shown.from, to: shown.to, colours: seriesColours(lines.series.map(({ joined }) => joined)) });
     const isPartial = answers.some(({ next }) => next);
+    const ofKeys = this.request.key.length ? ` of ${plural(this.request.key.length, "chosen key")}` : "";
     const facts = [
-      `${isPartial ? (isReadByTime(table) ? "The newest " : "The first ") : ""}${plural(rows.length, "row")}`,
+      `${isPartial ? (isReadByTime(table) ? "The newest " : "The first ") : ""}${plural(rows.length, "row")}${ofKeys}`,
       rows.length > SHOWN_ROWS ? `the table shows ${integer(SHOWN_ROWS)}` : null,
       lines?.omitted ? `the chart has ${lines.series.length} of ${integer(lines.series.length + lines.omitted)} series` : null,
       isPartial ? "downloads have all rows" : null,
@@ -201,7 +203,7 @@ class MaterializedView {
     const onState = (state, problem) => {
       this.liveMark.className = `live ${state === "live" ? "on" : "off"}`;
       this.liveMark.title = problem?.message ?? "";
-      replace(this.liveMark, { live: "Live", waiting: "Reconnecting", off: "Not live" }[state]);
+      replace(this.liveMark, { live: "Connected", waiting: "Reconnecting", off: "Not connected" }[state]);
       if (state === "live") onChange();
     };
     const unfollow = follow({ table: this.table.name, keys: this.request.key }, { onRow: onChange, onDelete: onChange, onGap: onChange, onPing() {}, onState });

@@ -4,23 +4,25 @@ import { getJson } from "../api.js";
 import { columnHead, dataTable } from "../cells.js";
 import { h, refresh, replace } from "../dom.js";
 import { fixed, integer, plural, short } from "../format.js";
+import { link } from "../router.js";
 import { failed, loading } from "../states.js";
 import { declaration } from "../tables.js";
 import { clockTime, duration, instant, millis, zone } from "../time.js";
-import { LATE_SECONDS, rowsLink, totalLag } from "./graph-node.js";
+import { healthTag, rowsLink, tag, totalLag } from "./graph-node.js";
 import { Graph } from "./graph.js";
 import { ledgerTable } from "./ledger-table.js";
 
 export const title = "Pipeline";
 export const isOffered = ({ graph }) => graph !== null;
 const EVERY_MS = 3000;
+const COST_TITLES = ["% of a core", "CPU seconds", "Changed rows", "State, MiB"];
 
 export function mount(root) {
   const head = h("header", { class: "viewhead" });
   const body = h("div", { class: "viewbody" });
   replace(root, h("div", { class: "page wide" }, head, body));
   const asking = new AbortController();
-  const summary = h("div");
+  const summary = h("section");
   const accounts = h("section");
   let graph = null;
   let timer = null;
@@ -72,9 +74,12 @@ export function mount(root) {
   function show(view) {
     const seconds = view.seconds_since_last;
     mark(true, `${clockTime(millis(view.at))} ${zone()}${seconds ? `, rates of the last ${duration(seconds * 1000)}` : ""}`);
-    refresh(summary, verdict(view), servers(view));
-    const legend = h("p", { class: "facts" }, "What happened to each record, as of the latest checkpoints: records = ticks + aggregated + duplicates + late + dead-lettered");
-    refresh(accounts, storedTables(view, graph.nodes), freshness(view), viewCosts(view), h("section", {}, h("h2", {}, "Ledger"), legend, ledgerTable(view)), watermarks(view));
+    refresh(summary, verdict(view), servers(view), viewStates(view));
+    const legend = h("p", { class: "facts" }, "What happened to each record, as of the latest checkpoints: records = ticks + aggregated + duplicates + late + dead-lettered + filtered");
+    // Views have no watermarks, and each repeats the ledger of its tables.
+    const hasPipelines = graph.nodes.some(({ kind }) => kind === "pipeline");
+    const ledger = hasPipelines ? ledgerTable(view) : h("details", {}, h("summary", {}, "For each view and topic"), ledgerTable(view));
+    refresh(accounts, storedTables(view, graph.nodes), h("section", {}, h("h2", {}, "Ledger"), legend, ledger), hasPipelines ? watermarks(view) : null);
     graph.show(view);
   }
 
@@ -91,31 +96,19 @@ export function mount(root) {
 
 /** A summary: all is well, or a list of problems. */
 function verdict(view) {
-  const away = view.servers.filter((s) => !s.ok).map((s) => `${s.name}: ${s.told}`);
-  const wrong = view.ledger.filter((line) => !line.adds_up).map((line) => `the ledger of ${line.pipeline} does not add up: run fluvial audit`);
-  const idle = [...new Set(view.groups.filter((g) => g.members === 0).map((g) => `no ${g.role} is running: start fluvial run or fluvial ${g.role}`))];
-  const slow = [...Map.groupBy(view.groups, ({ role }) => role).values()].flatMap(behind);
-  const bad = [...away, ...wrong];
-  const lost = view.ledger.filter((line) => line.unrepairable).map((line) => `${plural(line.unrepairable, "late event")} of ${line.pipeline} cannot be repaired: run fluvial audit`);
-  const incomplete = (view.incomplete_views ?? []).map((line) => `view ${line.view} is incomplete: run fluvial doctor`);
-  const stale = (view.freshness ?? []).filter((line) => line.waiting_for && age(view, line) > 1000 * LATE_SECONDS).map((line) => `view ${line.view} waits for ${line.waiting_for}`);
-  const paused = (view.paused_views ?? []).map((line) => `view ${line.view} is paused: ${line.reason}`);
-  const warn = [...paused, ...incomplete, ...stale, ...idle, ...slow, ...lost];
-  if (!bad.length && !warn.length) return h("p", { class: "verdict ok" }, "All servers respond, the ledger adds up, the lag is low.");
-  return h("ul", { class: `verdict ${bad.length ? "bad" : "warn"}` }, [...bad, ...warn].map((text) => h("li", {}, text[0].toUpperCase() + text.slice(1))));
+  if (!view.problems.length) return h("p", { class: "verdict ok" }, "All servers respond, the ledger adds up, the lag is low.");
+  const hasError = view.problems.some(({ level }) => level === "error");
+  return h("ul", { class: `verdict ${hasError ? "bad" : "warn"}` }, view.problems.map(({ text }) => h("li", {}, text[0].toUpperCase() + text.slice(1))));
 }
 
-/** One line for a running group with lag, with the topic that has the highest lag. */
-function behind(groups) {
-  const late = groups.filter((g) => g.members > 0 && (g.lag_seconds ?? 0) > LATE_SECONDS).sort((a, b) => b.lag_seconds - a.lag_seconds);
-  if (!late.length) return [];
-  const more = late.length > 1 ? ` and ${plural(late.length - 1, "more topic")}` : "";
-  return [`the ${late[0].role} is ${duration(late[0].lag_seconds * 1000)} behind in ${late[0].topic}${more}`];
+function serverTag({ ok, is_slow: isSlow }) {
+  if (isSlow) return tag("warning", "slow");
+  return ok ? tag("ok", "up") : tag("bad", "down");
 }
 
 function servers(view) {
   const services = [...Map.groupBy(view.groups, ({ role }) => role)].map(([role, groups]) => ({ name: role, ok: groups[0].members > 0, told: describeService(groups) }));
-  return h("p", { class: "servers" }, [...view.servers, ...services].map((s) => h("span", {}, h("span", { class: `tag ${s.ok ? "ok" : "bad"}` }, s.ok ? "up" : "down"), h("strong", {}, s.name), h("span", { class: "unit" }, s.told))));
+  return h("p", { class: "servers" }, [...view.servers, ...services].map((s) => h("span", {}, serverTag(s), h("strong", {}, s.name), h("span", { class: "unit" }, s.told))));
 }
 
 function describeService(groups) {
@@ -137,33 +130,25 @@ function storedTables(view, nodes) {
   return h("section", {}, h("h2", {}, "Tables"), h("p", { class: "facts" }, "The rows that views see, as of the latest checkpoints"), dataTable("stored", "Tables", titles, tables.map(row)));
 }
 
-const age = (view, line) => (line.complete_through === null ? null : Math.max(0, millis(view.at) - millis(line.complete_through)));
-
-function freshness(view) {
-  if (!view.freshness?.length) return null;
-  const row = (line) => {
-    const isKnown = line.complete_through !== null;
-    return h("tr", {}, h("td", {}, line.view), h("td", {}, isKnown ? instant(millis(line.complete_through)) : "unknown"), h("td", {}, line.waiting_for ?? "–"));
+function viewStates(view) {
+  if (!view.views.length) return null;
+  const row = (health) => {
+    const total = view.view_costs.find((cost) => cost.view === health.view)?.total;
+    const figures = total ? [fixed(100 * total.recent_cores, 1), fixed(total.cpu_seconds, 2), integer(total.changed_rows), fixed(total.state_bytes / 2 ** 20, 2)] : COST_TITLES.map(() => "–");
+    const through = view.freshness.find((line) => line.view === health.view).complete_through;
+    return h(
+      "tr",
+      {},
+      h("th", { scope: "row" }, h("a", { href: link("views", { table: health.view }) }, health.view)),
+      h("td", {}, healthTag(health)),
+      h("td", { class: "time" }, through === null ? "unknown" : instant(1000 * Math.floor(millis(through) / 1000))),
+      h("td", {}, health.state === "ok" ? "–" : (health.cause ?? "–")),
+      figures.map((text) => h("td", { class: "n" }, text)),
+    );
   };
-  const titles = ["View", `Complete through (${zone()})`, "Waiting for"].map((text) => h("th", { scope: "col" }, text));
-  return h(
-    "section",
-    { class: "freshness" },
-    h("h2", {}, "Freshness"),
-    h("p", { class: "facts" }, "All that was acknowledged before this time is in the table of the view"),
-    h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, titles)), h("tbody", {}, view.freshness.map(row)))),
-  );
-}
-
-function viewCosts(view) {
-  if (!view.view_costs?.length) return null;
-  const row = ({ view: name, total }) => {
-    const figures = [fixed(100 * total.recent_cores, 1), fixed(total.cpu_seconds, 2), integer(total.changed_rows), fixed(total.state_bytes / 2 ** 20, 2)];
-    return h("tr", {}, h("th", { scope: "row" }, name), figures.map((text) => h("td", { class: "n" }, text)));
-  };
-  const titles = [columnHead("View"), ...["% of a core", "CPU seconds", "Changed rows", "State, MiB"].map((text) => columnHead(text, "integer"))];
-  const legend = h("p", { class: "facts" }, "The load of the last minute, and totals since each view was built. For its steps, run fluvial explain --analyze");
-  return h("section", {}, h("h2", {}, "Costs"), legend, dataTable("costs", "Costs of views", titles, view.view_costs.map(row)));
+  const titles = [...["View", "State", `Complete through (${zone()})`, "Waiting for"].map((text) => columnHead(text)), ...COST_TITLES.map((text) => columnHead(text, "integer"))];
+  const legend = h("p", { class: "facts" }, "Those with a problem first, then by their load in the last minute. Totals count since a view was built. For its steps, run fluvial explain --analyze");
+  return h("section", {}, h("h2", {}, "Views"), legend, dataTable("costs", "States and costs of views", titles, view.views.map(row)));
 }
 
 function watermarks(view) {

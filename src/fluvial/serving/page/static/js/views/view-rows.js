@@ -1,9 +1,9 @@
 // How the rows of a view are read, ordered and drawn. It follows from the view's key, time and order.
 
 import { isNumeric } from "../cells.js";
+import { compareKeys } from "../keys.js";
 import { barsOf, timeSeriesOf } from "./sql-chart.js";
 
-const COLLATOR = new Intl.Collator("en", { numeric: true });
 const SHARED_SCALE_FACTOR = 4;
 
 /** The columns as /v1/sql describes them. Keys are labels, and a time without a zone is local, like a date. */
@@ -26,12 +26,21 @@ export const isReadByTime = (table) => Boolean(table.time) && (leadingOrder(tabl
 export function listRows(table, answers) {
   const isOldestFirst = isReadByTime(table) && leadingOrder(table)?.is_descending === false;
   const rows = answers.flatMap((answer) => (isOldestFirst ? answer.rows.toReversed() : answer.rows));
-  return table.time || table.order.length ? rows : sortBy(table.key, rows);
+  const ordering = [...(isReadByTime(table) ? [table.time] : []), ...table.order.map(({ column }) => column)];
+  if (ordering.some((name) => !table.types.has(name))) return rows;
+  // Rows that are equal in the view's order arrive in that of their hashes.
+  return splitRuns(ordering, rows).flatMap((run) => sortBy([...table.key, ...table.types.keys()], run));
+}
+
+/** Divide rows wherever one of some columns changes. */
+function splitRuns(names, rows) {
+  const starts = [...rows.keys()].filter((i) => i === 0 || names.some((name) => rows[i][name] !== rows[i - 1][name]));
+  return starts.map((start, i) => rows.slice(start, starts[i + 1]));
 }
 
 function sortBy(names, rows) {
-  const textOf = (row) => names.map((name) => row[name]).join();
-  return rows.toSorted((a, b) => COLLATOR.compare(textOf(a), textOf(b)));
+  const keyOf = (row) => names.map((name) => row[name]);
+  return rows.toSorted((a, b) => compareKeys(keyOf(a), keyOf(b)));
 }
 
 /** Rows as arrays of some columns. */
@@ -65,6 +74,7 @@ export function chartOf(table, rows, { isOfAllKeys }) {
     return { lines: drawBy(key) ?? drawBy(texts) };
   }
   const ranking = numbers.filter(({ name }) => name === leadingOrder(table)?.column);
-  const labels = table.order.length ? [...texts, ...named(table.time ? [table.time] : [])] : key;
+  const isKeyRepeated = key.length > 0 && splitRuns(table.key, rows).length < rows.length;
+  const labels = table.order.length || isKeyRepeated ? [...texts, ...named(table.time ? [table.time] : [])] : key;
   return { bars: labels.length ? barsOf(resultOf([...labels, ...ranking, ...numbers], rows)) : null };
 }
