@@ -72,6 +72,16 @@ AGGREGATES = {
     "of_hours": (totals("customer", f"{SUM}, sum(n) AS n", "hours"),),
     "of_medians": (totals("customer, hour::DATE AS day", "max(middle) AS top", "medians"),),
 }
+# Views with a compact plan, as the aggregates that each has and gets. Each has a filter of its own, so they share no totals.
+RATE = "length(region)"
+JOINED_AGGREGATES = {
+    "margins": (SUM, {"margin": f"sum(id - {RATE})"}),
+    "visitors": (f"{SUM}, avg(cents) AS mean", {"shops": "count(DISTINCT shop)", "due": f"avg(cents - {RATE})"}),
+}
+AGGREGATES |= {
+    name: added("region", kept, new, f"(FROM orders WHERE id <> {number}) JOIN customers USING (customer)")
+    for number, (name, (kept, new)) in enumerate(JOINED_AGGREGATES.items())
+}
 READERS = {
     "hours": (totals(f"customer, {HOUR}", SUM),),
     "medians": (totals(f"shop, {HOUR}", "median(cents) AS middle"),),

@@ -103,6 +103,7 @@ class PlannedView:
         version: that of the planner which has made ``nodes``; see `fluvial.stream_apps.views.plan.versions`.
         earlier_plans: its ``nodes`` in the earlier versions, by version.
         compact_nodes: its ``nodes`` in the `compact` plan of version 6, if that is another one.
+        combined_totals: see `Builder`.
         oldest_version: the plans before it do not suit the retention of its tables, so workers do not continue them.
         faults: those of its plans before version 4. Without any, it skips that version.
         declared_layout: the one that its options ask for, if it has any of these.
@@ -129,6 +130,7 @@ class PlannedView:
     version: int = 1
     earlier_plans: Mapping[int, tuple[Node, ...]] = field(default_factory=dict)
     compact_nodes: tuple[Node, ...] = ()
+    combined_totals: frozenset[str] = frozenset()
     oldest_version: int = 1
     faults: frozenset[Fault] = frozenset()
     declared_layout: ViewLayout | None = None

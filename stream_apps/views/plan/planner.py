@@ -111,7 +111,7 @@ def plan_view(
     if view.on_expiry == "keep":  # without a `Fold`, the same query would get other time buckets
         without_option = plan_view(replace(view, on_expiry=None), tables, earlier, result_topic)
         planned = replace(planned, former_layout=without_option.layout)
-    planned = replace(planned, faults=frozenset(builder.faults))
+    planned = replace(planned, faults=frozenset(builder.faults), combined_totals=frozenset(builder.combined_totals))
     newest_by_name = {other.name: other for other in earlier}
     newest = replace(planned, declared=view, upstream=tuple(newest_by_name[other.name] for other in upstream))
     root = planned.nodes[-1]
@@ -142,7 +142,15 @@ def _add_compact_plan(planner: QueryPlanner, view: PlannedView) -> PlannedView:
     if replanned is None:
         return view
     nodes = finish_compact_plan(builder, replanned)
-    both = replace(view, compact_nodes=nodes, types=builder.types, labels=builder.labels)
+    is_separated = builder.variant == "separate" and bool(builder.combined_totals)
+    both = replace(
+        view,
+        compact_nodes=nodes,
+        combined_totals=frozenset(builder.combined_totals),
+        variant="separate" if is_separated else view.variant,
+        types=builder.types,
+        labels=builder.labels,
+    )
     differs = scans_compact_plan(view) or not have_same_stores(view, both.compact)
     return both if differs and both.compact.topics == view.topics else view
 

@@ -1,6 +1,7 @@
 """Decides how a first step can begin with the frozen state of another one, which an edit of its aggregates has replaced."""
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -9,10 +10,10 @@ from fluvial.stream_apps.views.plan.expiry.contents import (
     FIELD,
     StepContents,
     Value,
+    assume_required,
     describe_contents,
     explain_inputs,
     list_stored_columns,
-    print_field,
     stores_events,
 )
 from fluvial.stream_apps.views.plan.expiry.cutoffs import NodeCutoffs
@@ -23,6 +24,8 @@ from fluvial.stream_apps.views.plan.nodes import Leaders, Total, columns_in, is_
 from fluvial.stream_apps.views.plan.own_counts import shares_counts
 
 _STORED = "__stored"
+# The numbers of the stored values with one meaning, by what they lack.
+_Offers = Mapping[Lack | None, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,12 +57,14 @@ class Adaptation:
         expressions: over `name_stored`. Of events, these are the step's inputs; of totals, its stored columns. Others are empty.
         lacks: of the step's stored columns.
         complete_from: see `FrozenState`.
+        own_groups: the columns of the step's groups that only single aggregates need; see `own_counts`.
     """
 
     source: StepContents
     expressions: Mapping[str, str]
     lacks: Lacks
     complete_from: int | None
+    own_groups: frozenset[str] = frozenset()
 
 
 def name_stored(number: int) -> str:
@@ -77,13 +82,14 @@ def plan_adaptation(step: FirstStep, stored: StoredState, former_names: Mapping[
         return None
     if source.has_events:
         return _adapt_events(step, stored, explain_inputs(step, former_names))
-    has_groups = set(target.groups) <= set(source.groups)
-    return _adapt_totals(step, stored, target) if has_groups and not target.has_events else None
+    return None if target.has_events else _adapt_totals(step, stored, target)
 
 
 def can_lack(step: FirstStep, adaptation: Adaptation) -> bool:
     """Return whether the columns that a step lacks leave the other columns of its view right."""
-    return not shares_counts(step.part) and not LackingColumns(step.part, {step.node: adaptation.lacks}).regroups
+    lacking = LackingColumns(step.part, {step.node: adaptation.lacks})
+    reaches_wrong_rows = bool(lacking.keys or lacking.groups - adaptation.own_groups)
+    return not shares_counts(step.part) and not reaches_wrong_rows
 
 
 def _has_same_fields(source: StepContents, target: StepContents) -> bool:
@@ -141,30 +147,51 @@ def _follow_partials(node: Total, inputs: Lacks) -> Iterator[tuple[str, Lack]]:
             yield column, lack
 
 
-def _adapt_totals(step: FirstStep, stored: StoredState, target: StepContents) -> Adaptation:
-    source = stored.contents
-    merges_groups = len(target.groups) < len(source.groups)
-    # By meaning and type, and then by what they lack: the numbers of the stored values.
-    offers: dict[tuple[str, str], dict[Lack | None, int]] = {}
-    for number, value in enumerate(source.values):
-        if value.merge or not merges_groups or value.meaning in target.groups:
-            for meaning in _list_equal_meanings(value.meaning, source):
-                offers.setdefault((meaning, value.sql_type), {})[stored.find_lack(number)] = number
-    units: dict[str, dict[str, Mapping[Lack | None, int]]] = {}
-    for column, value in zip(list_stored_columns(step.node), target.values, strict=True):
-        units.setdefault(value.unit or column, {})[column] = offers.get((value.meaning, value.sql_type), {})
+def _adapt_totals(step: FirstStep, stored: StoredState, target: StepContents) -> Adaptation | None:
+    own_groups = {group for group in target.groups if any(value.needs_group(group) for value in target.values)}
+    if not set(target.groups) - own_groups <= set(stored.contents.groups):
+        return None
+    values = dict(zip(list_stored_columns(step.node), target.values, strict=True))
+    offers = {column: _find_offers(value, stored, target) for column, value in values.items()}
+    units = defaultdict[str, list[str]](list)
+    for column, value in values.items():
+        units[value.unit or column].append(column)
+    own_columns = frozenset(column for column, value in values.items() if value.meaning in own_groups)
     expressions: dict[str, str] = {}
     lacks: dict[str, Lack] = {}
-    for unit in units.values():
-        common = set.intersection(*map(set, unit.values()))
-        lack = min(common, key=lambda one: one.before_ms if one else 0, default=Lack(stored.horizon_ms, is_new=True))
-        expressions |= {column: name_stored(numbers[lack]) for column, numbers in unit.items() if common}
-        lacks |= dict.fromkeys(unit, lack) if lack else {}
-    return Adaptation(source, expressions, lacks, stored.complete_from)
+    for columns in units.values():
+        needed_groups = [group for group in own_columns if values[columns[0]].needs_group(values[group].meaning)]
+        lack = _choose_lack([offers[column] for column in columns], [offers[group] for group in needed_groups], stored)
+        if lack is None or not lack.is_new:
+            expressions |= {column: name_stored(offers[column][lack]) for column in columns}
+        if lack is not None:
+            lacks |= dict.fromkeys(columns, lack)
+    return Adaptation(stored.contents, expressions, lacks, stored.complete_from, own_columns)
 
 
-def _list_equal_meanings(meaning: str, source: StepContents) -> list[str]:
-    """A count of rows also counts the values of a required column, which may allow null by now."""
-    if not meaning.startswith("count(1)"):
-        return [meaning]
-    return [meaning, *(meaning.replace("1", print_field(name), 1) for name in source.required_fields)]
+def _find_offers(wanted: Value, stored: StoredState, target: StepContents) -> _Offers:
+    source = stored.contents
+    if source.has_other_groups(target) and not wanted.merge and wanted.meaning not in target.groups:
+        return {}
+    # A count of rows also counts the values of a required column, which may allow null by now.
+    meaning = assume_required(wanted.meaning, source.required_fields)
+    return {
+        stored.find_lack(number): number
+        for number, value in enumerate(source.values)
+        if value.sql_type == wanted.sql_type and assume_required(value.meaning, source.required_fields) == meaning
+    }
+
+
+def _choose_lack(of_values: Sequence[_Offers], of_groups: Sequence[_Offers], stored: StoredState) -> Lack | None:
+    """Return the least that the values of a unit can lack together. They must have no event whose own groups are unknown."""
+    all_expired = Lack(stored.horizon_ms, is_new=True)
+    if not all(of_groups):
+        return all_expired
+    grouped_from_ms = max((min(map(_find_start_ms, offers)) for offers in of_groups), default=0)
+    common_lacks = set.intersection(*map(set, of_values))
+    usable_lacks = [lack for lack in common_lacks if _find_start_ms(lack) >= grouped_from_ms]
+    return min(usable_lacks, key=_find_start_ms, default=all_expired)
+
+
+def _find_start_ms(lack: Lack | None) -> int:
+    return lack.before_ms if lack else 0

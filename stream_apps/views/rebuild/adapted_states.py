@@ -45,6 +45,10 @@ class _Adapter:
         self._runner = state.runner
         self._adaptation = adaptation
         self._workspace = workspace
+        contents = describe_contents(state.step)
+        assert contents is not None
+        self._contents = contents
+        self._values = dict(zip(list_stored_columns(self._node), contents.values, strict=True))
         self._stored_types = {name_stored(number): one.sql_type for number, one in enumerate(adaptation.source.values)}
         self._types = {**state.step.part.types, **self._stored_types, SOURCE_ID: "BIGINT"}
 
@@ -61,15 +65,11 @@ class _Adapter:
                 _feed(self._runner, events)
             return
         assert isinstance(node, Total)
-        neutral_values = self._list_neutral_values(node)
+        neutral_values = self._list_neutral_values()
         totals: Iterator[pa.Table] = (self._compute(rows, neutral_values) for rows in portions)
-        if len(source.groups) > len(node.groups):
-            contents = describe_contents(self._step)
-            assert contents is not None
-            values = zip(list_stored_columns(node), contents.values, strict=True)
-            totals = self._sum_up(
-                node, {column: Partial(one.merge, column) for column, one in values if one.merge}, totals
-            )
+        if source.has_other_groups(self._contents):
+            merges = {column: Partial(value.merge, column) for column, value in self._values.items() if value.merge}
+            totals = self._sum_up(node, merges, totals)
         self._adopt_totals(totals)
 
     def _read_stored(self, arrays: Arrays) -> Iterator[pa.Table]:
@@ -96,13 +96,11 @@ class _Adapter:
     def _select(self, select: Mapping[str, str], rows: pa.Table) -> pa.Table:
         return self._workspace.run(f"FROM __input0 SELECT {select_list(select, self._types)}", [rows], self._types)
 
-    def _list_neutral_values(self, node: Total) -> dict[str, str]:
+    def _list_neutral_values(self) -> dict[str, str]:
         """Return the partial results of no events."""
-        contents = describe_contents(self._step)
-        assert contents is not None
         return {
             column: "0" if value.meaning.startswith("count(") or value.meaning.endswith(_OF_ZEROS) else "NULL"
-            for column, value in zip(list_stored_columns(node), contents.values, strict=True)
+            for column, value in self._values.items()
         }
 
     def _sum_up(self, node: Total, partials: Mapping[str, Partial], portions: Iterator[pa.Table]) -> Iterator[pa.Table]:
@@ -120,7 +118,7 @@ class _Adapter:
         )
         runner = AccumulateRunner(total, self._types, self._workspace, NodeHomes(0, constant=0))
         _feed(runner, portions)
-        select = self._list_neutral_values(node) | {column: column for column in total.columns}
+        select = self._list_neutral_values() | {column: column for column in total.columns}
         for rows in cut_portions(runner.stores[0].scan()):
             yield self._select(select, rows)
 

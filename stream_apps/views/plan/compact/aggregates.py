@@ -25,6 +25,7 @@ from fluvial.stream_apps.views.plan.mergeable import (
     is_mergeable,
 )
 from fluvial.stream_apps.views.plan.nodes import ClockFilter, Map, Node, Recompute, is_number, is_time
+from fluvial.stream_apps.views.plan.own_counts import OWN_COUNT, print_own_filter
 from fluvial.stream_apps.views.plan.rules.distinct_counts import find_counted_column
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
@@ -122,14 +123,35 @@ def rewrite_aggregate(totals: EarlyTotals, call: Tree) -> Tree:
         return call
     if call["export_state"] or any(argument["name"] for argument in call["arguments"]):
         raise NotCompactError
-    formula = _AggregateRewriter(totals, call).print_formula()
+    builder = totals.values.builder
+    is_pick = function_of(call) in (*ORDERED_PICKS, *PICKS_BY_VALUE)
+    own_filter = _choose_own_filter(totals, call) if builder.variant == "separate" and not is_pick else ""
+    formula = _AggregateRewriter(totals, call, own_filter).print_formula()
+    builder.is_varied |= bool(own_filter)
+    read_totals = totals.find_read_totals(formula)
+    if own_filter or (len(read_totals) > 1 and not is_pick):
+        builder.combined_totals |= read_totals
     return parse_expression(f"CAST({formula} AS {totals.values.find_type(call)})")
+
+
+def _choose_own_filter(totals: EarlyTotals, call: Tree) -> str:
+    """Return the condition that gives an aggregate totals of its own; an empty text if it can share them. See `own_counts`."""
+    values = totals.values
+    earlier_requests = len(values.requested_groups)
+    trial_totals = EarlyTotals(values)
+    rewriter = _AggregateRewriter(trial_totals, call, "")
+    read_totals = trial_totals.find_read_totals(rewriter.print_formula())
+    requested_groups = dict.fromkeys(values.requested_groups[earlier_requests:])
+    own_groups = [column for column in requested_groups if column not in totals.key_columns]
+    if len(read_totals) <= 1 and not own_groups:
+        return ""
+    return print_own_filter(function_of(call), rewriter.list_event_values(), own_groups)
 
 
 class _AggregateRewriter:
     """Rewrites one call. Its ``FILTER`` is divided into a condition for the events, and one for the joined summaries."""
 
-    def __init__(self, totals: EarlyTotals, call: Tree) -> None:
+    def __init__(self, totals: EarlyTotals, call: Tree, own_filter: str) -> None:
         values = self._values = totals.values
         self._totals = totals
         self._call = call
@@ -137,9 +159,17 @@ class _AggregateRewriter:
         self._arguments = [values.expand(argument) for argument in arguments_of(call)]
         self._orders = [one | {"expression": values.expand(one["expression"])} for one in call["order_bys"]["orders"]]
         conditions = conjuncts_of(values.expand(call["filter"])) if call["filter"] else []
-        self._of_events = print_all(*(print_expression(one) for one in conditions if values.is_of_events(one)))
+        # That of a mean may read both sides, so ``own_filter`` replaces it.
+        conditions = [one for one in conditions if OWN_COUNT not in print_expression(one)]
+        of_events = (print_expression(one) for one in conditions if values.is_of_events(one))
+        self._of_events = print_all(*of_events, own_filter)
         of_summaries = (values.rewrite_value(one) for one in conditions if not values.is_of_events(one))
         self._of_summaries = print_all(*map(print_expression, of_summaries))
+
+    def list_event_values(self) -> list[str]:
+        """Return the parts of its arguments and of its filter that read only the events."""
+        parts = [print_expression(part) for part in find(self._arguments, self._values.is_of_events)]
+        return [*parts, self._of_events] if self._of_events else parts
 
     def print_formula(self) -> str:
         function = self._function

@@ -53,8 +53,8 @@ def compact_existence(builder: Builder, plan: Correlated) -> Correlated:
 
 def _aggregate_events(values: EventValues, path: EventPath, plan: Correlated) -> Correlated:
     steps = path.follow(values)
-    totals = EarlyTotals(values)
     conditions = [values.rewrite_condition(values.expand(condition)) for condition in plan.conditions]
+    totals = EarlyTotals(values)
     groups = {signature(group) for group in plan.query["group_expressions"]}
 
     def rewrite_part(part: Tree) -> Tree | None:

@@ -11,7 +11,7 @@ from fluvial.stream_apps.views.plan.expiry.first_steps import skip_maps
 from fluvial.stream_apps.views.plan.faults import Fault
 from fluvial.stream_apps.views.plan.groups import compute_arguments, print_group_by, recompute_groups
 from fluvial.stream_apps.views.plan.mergeable import is_mergeable
-from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Map, Node
+from fluvial.stream_apps.views.plan.nodes import DeltaJoin, Map, Node, columns_in
 from fluvial.stream_apps.views.plan.rules.summaries import can_be_read_again
 from fluvial.stream_apps.views.plan.rules.unused_columns import can_fail
 from fluvial.stream_apps.views.plan.syntax import (
@@ -73,11 +73,12 @@ def _plan_local_aggregate(builder: Builder, rows: Node, key: tuple[str, ...], ca
 class EarlyTotals:
     """Collects aggregates of the events. Each method returns an expression of the summaries, in parentheses.
 
-    A ``condition`` selects events, unless it is empty.
+    A ``condition`` selects events, unless it is empty. ``key_columns`` has the groups that exist before any aggregate.
     """
 
     def __init__(self, values: EventValues) -> None:
         self.values = values
+        self.key_columns = set(values.groups.values())
         # The column of each aggregate, by its SQL.
         self._columns = {"count(*)": values.event_count}
 
@@ -95,6 +96,10 @@ class EarlyTotals:
             sql_type = self.values.find_type(parse_expression(call))
             self._columns[call] = self.values.builder.new_column(sql_type, call)
         return f"({self.values.allow_missing(self._columns[call], of_one_event)})"
+
+    def find_read_totals(self, formula: str) -> set[str]:
+        """Return the columns of the aggregates that an expression of the summaries reads."""
+        return columns_in(formula).intersection(self._columns.values())
 
     def build(self) -> Node:
         """Return the summaries."""

@@ -62,6 +62,7 @@ class EventValues:
 
     Attributes:
         groups: by expression over the events, the column of the summaries that has its value.
+        requested_groups: the column of a group, for each time that an expression has needed it.
         event_count: the column with the number of events in a summary. It is null where an outer join has found none.
         can_be_missing: whether such a join precedes the expressions that are rewritten from now on.
     """
@@ -70,6 +71,7 @@ class EventValues:
         self.builder = builder
         self.events = events
         self.groups: dict[str, str] = {}
+        self.requested_groups: list[str] = []
         self.event_count = builder.new_column("BIGINT", "events")
         self.can_be_missing = False
         self._event_columns = set(events.columns)
@@ -182,6 +184,7 @@ class EventValues:
         text = print_expression(expression)
         if text not in self.groups:
             self.groups[text] = column_of(expression) or self.builder.new_column(self.find_type(expression), text)
+        self.requested_groups.append(self.groups[text])
         column = self.allow_missing(self.groups[text], text)
         return reference(column) if column.isidentifier() else parse_expression(column)
 

@@ -34,7 +34,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     Total,
     is_time,
 )
-from fluvial.stream_apps.views.plan.own_counts import OWN_COUNT
+from fluvial.stream_apps.views.plan.own_counts import OWN_COUNT, print_own_group
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.rules.folds import measure_bucket
 from fluvial.stream_apps.views.plan.syntax import parse_expression, print_expression
@@ -47,6 +47,8 @@ _COLUMN = re.compile(r"\b__c\d+")
 _OF_BOOLEANS = ("bool_and", "bool_or", "count_if", "countif")
 # Separates the meanings that a column has in the branches of a union.
 _BRANCH = "\n"
+# Precedes each condition of a partial result.
+_FILTER = " FILTER "
 
 
 class Value(NamedTuple):
@@ -61,6 +63,10 @@ class Value(NamedTuple):
     sql_type: str
     unit: str = ""
     merge: str = ""
+
+    def needs_group(self, meaning: str) -> bool:
+        """Return whether a group is an own group of its aggregate; see `own_counts`."""
+        return print_own_group(meaning) in self.unit
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +88,10 @@ class StepContents:
     values: tuple[Value, ...]
     field_types: Mapping[str, str]
     required_fields: tuple[str, ...]
+
+    def has_other_groups(self, target: Self) -> bool:
+        """Return whether several of its totals may belong to one group of another step."""
+        return not set(self.groups) <= set(target.groups)
 
     def to_json(self) -> str:
         """Return the stored form."""
@@ -243,12 +253,26 @@ def _describe_partial(node: Total, partial: Partial, branch: _Branch) -> tuple[s
     conditions = [partial.condition] if partial.condition else []
     if function in _OF_BOOLEANS:
         function, argument, conditions = "count", "1", [*conditions, argument]
-    elif function == "count" and argument in node.inputs[0].traits.not_null:
-        argument = "1"
     terms = {term for condition in conditions for term in _split_terms(branch.explain(condition))}
-    filters = sorted(term for term in terms if OWN_COUNT not in term)
-    meaning = f"{function}({branch.explain(argument)})" + (f" FILTER {' AND '.join(filters)}" if filters else "")
-    return meaning, branch.explain(partial.condition or "") if len(filters) < len(terms) else ""
+    own_filters = {term for term in terms if OWN_COUNT in term}
+    filters = terms - own_filters
+    argument = branch.explain(argument)
+    if function == "count":  # plans write count(x) in both ways
+        filters.add(_print_known(argument))
+        filters -= {_print_known(branch.explain(value)) for value in ("1", *node.inputs[0].traits.not_null)}
+        argument = "1"
+    return _FILTER.join([f"{function}({argument})", *sorted(filters)]), " ".join(sorted(own_filters))
+
+
+def _print_known(meaning: str) -> str:
+    return f"({meaning} IS NOT NULL)"
+
+
+def assume_required(meaning: str, fields: Sequence[str]) -> str:
+    """Return what a partial result means among events in which some fields are never null."""
+    for name in fields:
+        meaning = meaning.replace(_FILTER + _print_known(print_field(name)), "")
+    return meaning
 
 
 def _split_terms(condition: str) -> list[str]:

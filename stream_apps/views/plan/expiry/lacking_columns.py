@@ -49,11 +49,13 @@ class LackingColumns:
     """``origins`` has what some nodes lack. Each of these columns is in the input or in the output of its node.
 
     Attributes:
-        regroups: whether a lacking column decides which rows belong together. Expired events would then reach wrong rows.
+        groups: the lacking columns by which an aggregate groups rows.
+        keys: those that decide in any other node which rows belong together.
     """
 
     def __init__(self, part: PlannedView, origins: Mapping[Node, Lacks]) -> None:
-        self.regroups = False
+        self.groups: set[str] = set()
+        self.keys: set[str] = set()
         lacks: dict[Node, Lacks] = {}
         for node in part.nodes:
             own = origins.get(node, {})
@@ -78,7 +80,8 @@ class LackingColumns:
             expressions = _list_expressions(node)
             deciding = "" if node.kind in _AGGREGATING_KINDS else node.clauses
             scopes = (column for access in node.accesses for column in access.scope)
-            self.regroups |= read(*scopes, *getattr(node, "groups", ())) is not None
+            dividing_columns = self.groups if node.kind in _AGGREGATING_KINDS else self.keys
+            dividing_columns.update(inputs.keys() & {*scopes, *getattr(node, "groups", ())})
         lacks = {column: read(expressions.get(column, column), deciding) for column in node.columns}
         return {column: lack for column, lack in lacks.items() if lack is not None}
 

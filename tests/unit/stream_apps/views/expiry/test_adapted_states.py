@@ -22,10 +22,12 @@ from support.dataflows import shared_workspace
 TABLE = """
 CREATE TABLE readings (meter VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, power DOUBLE, wh BIGINT NOT NULL, ok BOOLEAN)
 WITH (key = 'meter', time = 't');
+CREATE TABLE meters (meter VARCHAR PRIMARY KEY, site VARCHAR, fee INTEGER);
 """
 START = datetime(2026, 1, 1, tzinfo=UTC)
 HOURLY = "SELECT meter, date_trunc('hour', t) AS hour, {} FROM readings GROUP BY ALL"
 TOTAL = "SELECT meter, {} FROM readings GROUP BY ALL"
+JOINED = "SELECT site, {} FROM readings JOIN meters USING (meter) GROUP BY ALL"
 STEPS = "SELECT meter, t, {} OVER (PARTITION BY meter ORDER BY t) FROM readings"
 LATEST = "SELECT meter, {} FROM readings QUALIFY row_number() OVER (PARTITION BY meter ORDER BY t DESC) = 1"
 
@@ -130,6 +132,29 @@ def test_a_mean_never_divides_a_partial_sum_by_a_whole_count():
     assert can_lack(separate, adaptation)
     assert sorted(row[2:] for row in list_results(state)) == [(0, None)] * 3
     assert sum(row[1] for row in list_results(state)) == 70
+
+
+@pytest.mark.parametrize(
+    ("kept", "added", "lacking_names"),
+    [
+        ("sum(power), count(DISTINCT ok)", "avg(power) AS new", set()),
+        ("avg(power * fee)", "max(power * fee) AS new", {"new"}),
+        ("sum(power), count(DISTINCT ok)", "sum(power - fee) AS new", {"new"}),
+        ("sum(wh * fee)", "count(DISTINCT ok) AS new", {"new"}),
+    ],
+)
+def test_an_aggregate_over_a_join_has_either_all_of_its_early_totals_or_none(kept, added, lacking_names):
+    [source] = list_first_steps(plan(JOINED.format(kept)).compact)
+    view = plan(JOINED.format(f"{kept}, {added}"))
+    [shared] = list_first_steps(view.compact)
+    [separate] = list_first_steps(view.variant_plans[0].compact)
+
+    _, of_shared = adapt(open_state(source), shared)
+    _, adaptation = adapt(open_state(source), separate)
+
+    assert of_shared is None or not of_shared.lacks or not can_lack(shared, of_shared)
+    assert can_lack(separate, adaptation)
+    assert LackingColumns(separate.part, {separate.node: adaptation.lacks}).by_name.keys() == lacking_names
 
 
 @pytest.mark.parametrize(
