@@ -46,6 +46,10 @@ class _ObstacleError(Exception):
     """Says why a view cannot be continued. Its text follows "because"."""
 
 
+class _ExpiryObstacleError(_ObstacleError):
+    """One that a rebuild does not remove, because that would continue the view's state."""
+
+
 class RunningViews:
     """The checkpoints of the views that some readers scan. Blocking; raises a `FluvialError` if a server does not answer.
 
@@ -134,7 +138,7 @@ class RunningViews:
         for states in (states for (topic, _), states in runners.items() if topic == last_topic):
             horizons, clock_ms = read_applied_times(states[view.name]) if states else ({}, 0)
             if (dropped_rows := find_dropped_rows(view, horizons, clock_ms)) is None:
-                raise _ObstacleError(f"no time tells which rows of {view.name} can still change")
+                raise _ExpiryObstacleError(f"no time tells which rows of {view.name} can still change")
             cutoffs = (*dropped_rows, *filter(None, [self._find_rebuild(view).frozen_rows]))
             if cutoffs and not self._histories.get(view.name, ViewHistory()).is_readable:
                 raise _ObstacleError(f"the table of {view.name} lacks rows")
@@ -235,5 +239,7 @@ def _require_same_inputs(view: PlannedView, states: Mapping[str, Arrays], chosen
 
 def _describe_obstacle(view: PlannedView, obstacle: _ObstacleError) -> str:
     effect = f"compute view {view.name} again, because"
+    if isinstance(obstacle, _ExpiryObstacleError):
+        return f"{effect} {obstacle}"
     names = ",".join(part.name for part in view.parts)
     return f"{effect} {obstacle}; with --rebuild {names}, they begin together and share their work"

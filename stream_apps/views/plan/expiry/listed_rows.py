@@ -3,7 +3,13 @@
 from collections.abc import Mapping
 
 from fluvial.stream_apps.views.plan.costs import name_stored_rows
-from fluvial.stream_apps.views.plan.expiry.bounds import Bounds, find_exact_source_bounds, find_next_value, map_bounds
+from fluvial.stream_apps.views.plan.expiry.bounds import (
+    Bounds,
+    find_exact_source_bounds,
+    find_least_value,
+    find_next_value,
+    map_bounds,
+)
 from fluvial.stream_apps.views.plan.expiry.completeness import name_old_rows
 from fluvial.stream_apps.views.plan.expiry.cutoffs import NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
@@ -24,10 +30,25 @@ def find_dropped_rows(view: PlannedView, horizons: Mapping[str, int], clock_ms: 
     listed = _find_listed(view, last, frontiers) if horizons else None
     if listed is None:
         return ()
-    frontier = frontiers.bounds[last]
+    frontier = _find_changing(view, last, frontiers)
     settled = {column: time for column, time in listed.items() if column in frontier and time <= frontier[column]}
     dropped_rows = name_old_rows(view, settled)
     return None if dropped_rows is None else (dropped_rows,)
+
+
+def _find_changing(view: PlannedView, node: Node, frontiers: Frontiers) -> Bounds:
+    """Return the frontier of a node, without the margin for `Access.spread`. Rows in it are computed again, but stay equal."""
+    if isinstance(node, Map):
+        return map_bounds(node, _find_changing(view, node.inputs[0], frontiers), view.types, find_least_value)
+    frontier = dict(frontiers.bounds[node])
+    if isinstance(node, Union):
+        branches = [_find_changing(view, source, frontiers) for source in node.inputs]
+        return {column: min(bounds[column] for bounds in branches) for column in frontier}
+    if isinstance(node, Recompute) and node in frontiers.cutoffs and not frontiers.cutoffs[node].frozen:
+        for access in node.accesses:
+            if access.position in frontier and access.before == Reach():
+                frontier[access.position] += access.spread
+    return frontier
 
 
 def _find_listed(view: PlannedView, node: Node, frontiers: Frontiers) -> Bounds | None:
@@ -55,11 +76,11 @@ def _find_stored(view: PlannedView, node: Recompute, frontiers: Frontiers) -> Bo
     times = [cutoff.time for cutoff in listed_stores if cutoff is not None]
     if not times:
         return None
-    frontier = frontiers.bounds[node]
+    frontier = _find_changing(view, node, frontiers)
     if isinstance(node, ClockFilter):
         return {column: time for column, time in frontier.items() if column == node.accesses[0].position}
     outputs = (output for link in list_links(node, view.types) for output in list_output_times(node, link))
-    exact_columns = [column for column, earlier, later in outputs if earlier == later == Reach()]
+    exact_columns = [column for column, _, later in outputs if later == Reach()]
     listed = {column: max(times) for column in exact_columns if frontier.get(column) == max(times)}
     # A window function within a bucket passes on single times, and a query rarely selects that bucket too.
     for bucket in list(listed) if node.kind in ("window", "ranking") else ():

@@ -38,3 +38,22 @@ def test_window_functions_drop_the_rows_before_their_oldest_bucket(call, bucket,
     dropped_rows = find_dropped_rows(view, {"e": to_ms("2026-06-13T08:00Z")}, to_ms("2026-06-20T08:00Z"))
 
     assert dropped_rows == (FrozenRows("t", to_ms(start)),)
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "e a JOIN e b ON {}",
+        "e a LEFT JOIN e b ON {}",
+        "e a ANTI JOIN e b ON {}",
+        "e a WHERE NOT EXISTS (FROM e b WHERE {})",
+    ],
+)
+def test_joins_within_an_interval_drop_the_rows_that_no_remaining_event_can_match(rows):
+    is_near = "a.site = b.site AND b.t > a.t AND b.t <= a.t + INTERVAL 1 DAY"
+    statement = f"CREATE MATERIALIZED VIEW v AS SELECT a.site, a.t FROM {rows.format(is_near)};"
+    [view] = Catalog([Declaration.from_sql(TABLE + statement)]).views
+
+    dropped_rows = find_dropped_rows(view, {"e": to_ms("2026-06-13T08:00Z")}, to_ms("2026-06-20T08:00Z"))
+
+    assert dropped_rows == (FrozenRows("t", to_ms("2026-06-12T08:00Z")),)
