@@ -6,9 +6,8 @@ Old rows that do not follow from these stay in Cassandra.
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from functools import cached_property
 
-from fluvial.diagnostics.counts import count_of
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.rebuild import ChangeError
@@ -22,12 +21,10 @@ from fluvial.stream_apps.views.plan.expiry.lacking_columns import Lack, LackingC
 from fluvial.stream_apps.views.plan.nodes import Node, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.traversal import list_nodes
+from fluvial.stream_apps.views.rebuild.edits.view_losses import RowRange, ViewLosses
 from fluvial.stream_apps.views.rebuild.expired_events import ExpiredEvents
 from fluvial.stream_apps.views.rebuild.view_history import ViewHistories, ViewHistory
 from fluvial.transport.deployment import APPLY_HINT, FrozenRows
-
-if TYPE_CHECKING:
-    from fluvial.stream_apps.views.rebuild.edits.view_losses import ViewLosses
 
 _LOST_SHARE = "the share of the expired events of"
 EXPIRED_EVENTS = (
@@ -87,6 +84,7 @@ class ExpiredInput:
         outcome = self._choose_outcome()
         self._bounds = outcome.completeness.bounds[view.nodes[-1]]
         self.lacks_events = outcome.lacks_events
+        self._freezes_open_rows = not self.lacks_events and outcome.completeness.lacks_open_rows()
         self.lacks = {} if self.lacks_events else outcome.lacks
         self.frozen_rows = self._settled_rows if self.lacks_events else outcome.completeness.find_incomplete_rows()
         if (kept := self._find_better_rows()) is not None:
@@ -203,7 +201,19 @@ class ExpiredInput:
 
     # --- descriptions
 
-    def list_effects(self, table: TableChange | None, counts: "ViewLosses | None" = None) -> list[str]:
+    @property
+    def counted_ranges(self) -> set[RowRange]:
+        """The rows whose numbers its descriptions may have."""
+        frozen = self.frozen_rows
+        return {RowRange(None, frozen), RowRange(self._settled_rows, frozen), RowRange(frozen, self._reached_rows)}
+
+    @cached_property
+    def _reached_rows(self) -> FrozenRows | None:
+        """Those that can have expired events, if a time tells them from the others."""
+        completeness = Completeness(self._view, self._horizons, {}, self._clock_ms)
+        return name_old_rows(self._view, completeness.bounds[self._view.nodes[-1]] or {})
+
+    def list_effects(self, table: TableChange | None, counts: ViewLosses | None = None) -> list[str]:
         """Return what happens. ``table`` is the change of the view's table, or None for a new view."""
         effects = [f"take {_describe_rows(rows)} from the table of view {name}" for name, rows in self.cutoffs.items()]
         if table is None:
@@ -213,7 +223,8 @@ class ExpiredInput:
             without = f", without {', '.join(nulls)}" if nulls else ""
             derived = [name for name in table.added if name not in nulls]
             without += f"; compute {', '.join(derived)} from their other columns" if derived else ""
-            effects.append(f"keep {_describe_rows(self.frozen_rows)}{_count(counts)} as they are{without}")
+            count = _count(counts, RowRange(None, self.frozen_rows))
+            effects.append(f"keep {_describe_rows(self.frozen_rows)}{count} as they are{without}")
         if added := [name for name in self.lacks if name in table.added]:
             events = self._describe_events(added)
             effects.append(f"compute {', '.join(added)} without the expired events of {events}, {self._locate(counts)}")
@@ -236,7 +247,7 @@ class ExpiredInput:
         """Like `list_effects`, for an undo."""
         return [f"take {_describe_rows(self.frozen_rows)} from the snapshot"] if self.frozen_rows else []
 
-    def list_losses(self, table: TableChange, counts: "ViewLosses | None" = None) -> dict[str, str]:
+    def list_losses(self, table: TableChange, counts: ViewLosses | None = None) -> dict[str, str]:
         """Return each loss of a rebuilt view, and what it needs unless it is accepted. Without that, a confirmation suffices."""
         losses = dict.fromkeys(self._list_missed_changes(), "")
         frozen = self.frozen_rows
@@ -249,23 +260,24 @@ class ExpiredInput:
             count = f": {counts.describe_frozen_rows()}" if counts else ""
             losses[f"{_describe_rows(frozen)}, whose events have expired{count}"] = self._need
         elif frozen is not None and self._has_changing_frozen_rows:
-            count = _count(counts, self._settled_rows)
-            losses[f"further changes of {_describe_rows(frozen)}{count}, by late events or joined rows"] = ""
+            count = _count(counts, RowRange(self._settled_rows, frozen))
+            changes = f"further changes of {_describe_rows(frozen)}{count}"
+            if self._freezes_open_rows:
+                losses[f"{changes}, even by punctual events"] = self._need
+            else:
+                losses[f"{changes}, by late events or joined rows"] = ""
         return losses
 
     def _describe_events(self, columns: Collection[str]) -> str:
         before_ms = max(self.lacks[name].before_ms for name in columns)
         return f"{' and '.join(self._horizons)} before {iso_from_ms(before_ms)}"
 
-    def _locate(self, counts: "ViewLosses | None") -> str:
+    def _locate(self, counts: ViewLosses | None) -> str:
         """Return which of the computed rows can have expired events."""
-        view = self._view
-        reached = name_old_rows(
-            view, Completeness(view, self._horizons, {}, self._clock_ms).bounds[view.nodes[-1]] or {}
-        )
+        reached = self._reached_rows
         rows = "the rows that it computes"
         if counts is not None:
-            rows = f"up to {count_of(counts.count_rows(self.frozen_rows, reached), 'row')}"
+            rows = f"up to {counts.describe_range(RowRange(self.frozen_rows, reached))}"
         return f"in {rows}" + (f" whose {reached.column} is before {iso_from_ms(reached.before_ms)}" if reached else "")
 
     def require_planned(self, change: Change) -> None:
@@ -277,8 +289,8 @@ class ExpiredInput:
             )
 
 
-def _count(counts: "ViewLosses | None", excluded: FrozenRows | None = None) -> str:
-    return f" ({count_of(counts.count_rows(excluded, counts.frozen_rows), 'row')})" if counts else ""
+def _count(counts: ViewLosses | None, rows: RowRange) -> str:
+    return f" ({counts.describe_range(rows)})" if counts else ""
 
 
 def _name_columns(names: Collection[str]) -> str:

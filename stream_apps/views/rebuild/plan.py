@@ -297,7 +297,9 @@ class ViewPlanner:
         else:
             losses += [f"what follows from {gap}" for gap in gaps]
         expired = ExpiredInput(self.view, [table.find_expired_events() for table in tables], histories, shared_names)
-        counts = ViewLosses(self._edit, expired.frozen_rows, self._sources.rows) if self._edit else None
+        counts = None
+        if self._edit is not None:
+            counts = ViewLosses(self._edit, expired.frozen_rows, expired.counted_ranges, self._sources.rows)
         if self._has_restored_rows:
             effects += expired.list_restored_rows()
         else:

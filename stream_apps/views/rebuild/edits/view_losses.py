@@ -1,9 +1,10 @@
 """Counts the rows and values in a view's table that its new columns, types or retention remove or alter."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -14,12 +15,16 @@ from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.rebuild.reach import now_ms
 from fluvial.operations.rebuild.stored_rows import StoredRows
 from fluvial.stream_apps.views.declare.renames import format_rename, guess_renames
-from fluvial.stream_apps.views.plan.nodes import is_time
 from fluvial.stream_apps.views.rebuild.edits.view_columns import ViewEdit
 from fluvial.stream_apps.views.results.rows import find_expired
 from fluvial.transport.deployment import FrozenRows
 
-_ROWS = "fluvial_rows"
+
+class RowRange(NamedTuple):
+    """The rows that are ``among`` some old ones, but ``after`` even older ones. None is no limit."""
+
+    after: FrozenRows | None
+    among: FrozenRows | None
 
 
 @dataclass(slots=True)
@@ -34,17 +39,17 @@ class _Counts:
     altered_values: Counter[str] = field(default_factory=Counter)
     # False if all rows count as frozen, because they lack the time that would tell.
     is_exact: bool = True
-    # For each part of the table: the distinct values of its time columns, and how many `_ROWS` have them.
-    times: list[pa.Table] = field(default_factory=list)
+    rows_between: Counter[RowRange] = field(default_factory=Counter)
 
 
 class ViewLosses:
     """Blocking: it reads the whole table once, if there is anything to count."""
 
-    def __init__(self, edit: ViewEdit, frozen: FrozenRows | None, stored: StoredRows) -> None:
+    def __init__(self, edit: ViewEdit, frozen: FrozenRows | None, ranges: Set[RowRange], stored: StoredRows) -> None:
         self._edit = edit
         self._layout = edit.view.layout
-        self.frozen_rows = frozen
+        self._frozen = frozen
+        self._ranges = ranges
         self._stored = stored
         self._now_ms = now_ms()
 
@@ -52,22 +57,15 @@ class ViewLosses:
         """Return how many rows the rebuild does not compute."""
         return self._describe_frozen(self._counts.frozen_rows)
 
-    def count_rows(self, after: FrozenRows | None, among: FrozenRows | None) -> int:
-        """Return how many rows are among some old ones, but not among even older ones. None is no limit."""
-        count = 0
-        for times in self._counts.times:
-            is_counted = np.ones(len(times), np.bool_)
-            if among is not None and (is_among := self._edit.find_frozen(times, among)) is not None:
-                is_counted &= is_among
-            if (is_older := self._edit.find_frozen(times, after)) is not None:
-                is_counted &= ~is_older
-            count += int(times[_ROWS].to_numpy()[is_counted].sum())
-        return count
+    def describe_range(self, rows: RowRange) -> str:
+        """Return how many rows are in one of its ``ranges``."""
+        assert rows in self._ranges
+        return count_of(self._counts.rows_between[rows], "row")
 
     def list_losses(self) -> Iterator[tuple[str, str]]:
         """Yield each loss, and what it needs unless it is accepted. With an empty text, a confirmation suffices."""
         yield from self._list_dropped_values()
-        for name in self._edit.retyped_names if self.frozen_rows and self._edit.converts_rows else ():
+        for name in self._edit.retyped_names if self._frozen and self._edit.converts_rows else ():
             if count := self._counts.altered_values[name]:
                 yield f"the exact value of {name} in {self._describe_frozen(count)}, which the new type alters", ""
         if self._shortens_retention:
@@ -120,9 +118,9 @@ class ViewLosses:
         return counts
 
     def _count_rows(self, values: pa.Table, counts: _Counts) -> None:
-        names = [name for name, sql_type in self._edit.renamed.columns if is_time(sql_type)]
-        counts.times.append(values.group_by(names).aggregate([([], "count_all")]).rename_columns({"count_all": _ROWS}))
-        is_frozen = self._edit.find_frozen(values, self.frozen_rows)
+        for rows in self._ranges:
+            counts.rows_between[rows] += self._count_range(values, rows)
+        is_frozen = self._edit.find_frozen(values, self._frozen)
         if is_frozen is None:
             counts.is_exact = False
             is_frozen = np.ones(len(values), np.bool_)
@@ -137,3 +135,11 @@ class ViewLosses:
             is_expired = find_expired(self._layout, values, self._now_ms)
             counts.expiring_rows += int(is_expired.sum())
             counts.expiring_frozen_rows += int((is_expired & is_frozen).sum())
+
+    def _count_range(self, values: pa.Table, rows: RowRange) -> int:
+        is_counted = np.ones(len(values), np.bool_)
+        if rows.among is not None and (is_among := self._edit.find_frozen(values, rows.among)) is not None:
+            is_counted &= is_among
+        if (is_older := self._edit.find_frozen(values, rows.after)) is not None:
+            is_counted &= ~is_older
+        return int(is_counted.sum())
