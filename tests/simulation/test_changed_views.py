@@ -37,6 +37,10 @@ def lacking(aggregate):
     return f"CASE WHEN {IS_OPEN} THEN {aggregate} {NEW} END"
 
 
+def unless_frozen(value):
+    return f"CASE WHEN id >= {OLD_ORDERS} THEN {value} END"
+
+
 def totals(groups, aggregates, rows="orders"):
     return f"SELECT {groups}, {aggregates} FROM {rows} GROUP BY ALL"
 
@@ -82,6 +86,15 @@ AGGREGATES |= {
     name: added("region", kept, new, f"(FROM orders WHERE id <> {number}) JOIN customers USING (customer)")
     for number, (name, (kept, new)) in enumerate(JOINED_AGGREGATES.items())
 }
+RUNNING = "SELECT customer, placed, {} FROM orders WINDOW w AS (PARTITION BY customer ORDER BY placed, id)"
+BALANCE = "sum(cents) OVER w AS balance"
+AGGREGATES["balances"] = (
+    RUNNING.format(BALANCE),
+    RUNNING.format(f"cents, avg(cents) OVER w AS mean, {BALANCE}, row_number() OVER w AS n"),
+    RUNNING.format(
+        f"{unless_frozen('cents')}, avg(cents) {NEW} OVER w, {BALANCE}, {unless_frozen('row_number() OVER w')}"
+    ),
+)
 READERS = {
     "hours": (totals(f"customer, {HOUR}", SUM),),
     "medians": (totals(f"shop, {HOUR}", "median(cents) AS middle"),),

@@ -3,7 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fluvial.stream_apps.checkpoints.frozen_states import rank_completeness
 from fluvial.stream_apps.views.plan.expiry.contents import (
@@ -20,8 +20,9 @@ from fluvial.stream_apps.views.plan.expiry.cutoffs import NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
 from fluvial.stream_apps.views.plan.expiry.lacking_columns import Lack, LackingColumns, Lacks, combine_lacks
-from fluvial.stream_apps.views.plan.nodes import Leaders, Total, columns_in, is_time
+from fluvial.stream_apps.views.plan.nodes import Leaders, RunningWindow, Total, columns_in, is_time
 from fluvial.stream_apps.views.plan.own_counts import shares_counts
+from fluvial.stream_apps.views.plan.rules.running_values import find_row_number, list_carried_columns
 
 _STORED = "__stored"
 # The numbers of the stored values with one meaning, by what they lack.
@@ -82,7 +83,10 @@ def plan_adaptation(step: FirstStep, stored: StoredState, former_names: Mapping[
         return None
     if source.has_events:
         return _adapt_events(step, stored, explain_inputs(step, former_names))
-    return None if target.has_events else _adapt_totals(step, stored, target)
+    adaptation = None if target.has_events else _adapt_totals(step, stored, target)
+    if adaptation is not None and isinstance(step.node, RunningWindow):
+        return _continue_running(step.node, replace(adaptation, complete_from=_find_complete_from(step, stored)))
+    return adaptation
 
 
 def can_lack(step: FirstStep, adaptation: Adaptation) -> bool:
@@ -117,13 +121,29 @@ def _adapt_events(step: FirstStep, stored: StoredState, inputs: Mapping[str, str
         if lack := combine_lacks(filter(None, map(stored.find_lack, numbers))):
             lacks[column] = lack
     node = step.node
-    if isinstance(node, Total) and not stores_events(node):
-        lacks = dict(_follow_partials(node, lacks))
-    # A state may keep the results of old buckets for other views, but not their events.
+    if isinstance(node, Total) and not stores_events(step):
+        lacks = dict(_follow_partials(node, list_stored_columns(step), lacks))
+    return Adaptation(stored.contents, expressions, lacks, _find_complete_from(step, stored))
+
+
+def _continue_running(node: RunningWindow, adaptation: Adaptation) -> Adaptation | None:
+    """The stored rows are not published again. So they only need their place, and the values that later rows continue."""
+    [access] = node.accesses
+    if not adaptation.lacks.keys().isdisjoint((*access.scope, access.position, find_row_number(node))):
+        return None
+    lacks = {}
+    for column in node.select:
+        if lack := combine_lacks(filter(None, map(adaptation.lacks.get, list_carried_columns(node, column)))):
+            lacks[column] = lack
+    return replace(adaptation, lacks=lacks)
+
+
+def _find_complete_from(step: FirstStep, stored: StoredState) -> int | None:
+    """A state may keep the results of old buckets for other views, but not their events."""
+    node = step.node
     cutoffs = Frontiers(step.plan, {step.scan.table: stored.horizon_ms}, 0).cutoffs.get(node, NodeCutoffs(()))
     dropped_before = None if cutoffs.output is None or isinstance(node, Leaders) else cutoffs.output.time
-    complete_from = max(stored.complete_from, dropped_before, key=rank_completeness)
-    return Adaptation(stored.contents, expressions, lacks, complete_from)
+    return max(stored.complete_from, dropped_before, key=rank_completeness)
 
 
 def _express(meaning: str, values: Sequence[Value]) -> str | None:
@@ -137,8 +157,8 @@ def _express(meaning: str, values: Sequence[Value]) -> str | None:
     return None if FIELD in meaning or "\n" in meaning else meaning
 
 
-def _follow_partials(node: Total, inputs: Lacks) -> Iterator[tuple[str, Lack]]:
-    for column in list_stored_columns(node):
+def _follow_partials(node: Total, columns: Sequence[str], inputs: Lacks) -> Iterator[tuple[str, Lack]]:
+    for column in columns:
         partials = (
             node.partials[one] for one in columns_in(column, node.select.get(column, "")) if one in node.partials
         )
@@ -151,7 +171,7 @@ def _adapt_totals(step: FirstStep, stored: StoredState, target: StepContents) ->
     own_groups = {group for group in target.groups if any(value.needs_group(group) for value in target.values)}
     if not set(target.groups) - own_groups <= set(stored.contents.groups):
         return None
-    values = dict(zip(list_stored_columns(step.node), target.values, strict=True))
+    values = dict(zip(list_stored_columns(step), target.values, strict=True))
     offers = {column: _find_offers(value, stored, target) for column, value in values.items()}
     units = defaultdict[str, list[str]](list)
     for column, value in values.items():

@@ -17,7 +17,7 @@ from fluvial.stream_apps.views.nodes.ranking import SOURCE_ID
 from fluvial.stream_apps.views.nodes.runner import NodeRunner, RefreshContext
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
 from fluvial.stream_apps.views.plan.expiry.contents import describe_contents, explain_inputs, list_stored_columns
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Accumulate, Fold, Leaders, Partial, Total
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Accumulate, Fold, Leaders, Partial, RunningWindow, Total
 from fluvial.stream_apps.views.rebuild.adaptations import Adaptation, name_stored
 from fluvial.stream_apps.views.storage.changes import with_columns
 from fluvial.stream_apps.views.storage.portions import cut_portions
@@ -35,7 +35,7 @@ def adapt_state(state: FrozenState, adaptation: Adaptation, arrays: Arrays, work
     state.complete_from = adaptation.complete_from
     state.began_late = BEGAN_LATE in arrays
     lacks = adaptation.lacks
-    state.lacking_before = [lacks[one].before_ms if one in lacks else 0 for one in list_stored_columns(state.step.node)]
+    state.lacking_before = [lacks[one].before_ms if one in lacks else 0 for one in list_stored_columns(state.step)]
 
 
 class _Adapter:
@@ -48,7 +48,7 @@ class _Adapter:
         contents = describe_contents(state.step)
         assert contents is not None
         self._contents = contents
-        self._values = dict(zip(list_stored_columns(self._node), contents.values, strict=True))
+        self._values = dict(zip(list_stored_columns(state.step), contents.values, strict=True))
         self._stored_types = {name_stored(number): one.sql_type for number, one in enumerate(adaptation.source.values)}
         self._types = {**state.step.part.types, **self._stored_types, SOURCE_ID: "BIGINT"}
 
@@ -64,6 +64,12 @@ class _Adapter:
             else:
                 _feed(self._runner, events)
             return
+        if isinstance(node, RunningWindow):
+            output = self._runner.stores[-1]
+            defaults = {column: column for column in KEY_COLUMNS} | dict.fromkeys(self._values, "NULL")
+            for rows in portions:
+                output.write(self._compute(rows, defaults).select(output.schema.names))
+            return
         assert isinstance(node, Total)
         neutral_values = self._list_neutral_values()
         totals: Iterator[pa.Table] = (self._compute(rows, neutral_values) for rows in portions)
@@ -77,10 +83,12 @@ class _Adapter:
         is_top = isinstance(self._node, Leaders)
         names = [*KEY_COLUMNS, *([SOURCE_ID] if is_top else []), *self._stored_types]
         store = Store(self._workspace, self._workspace.schema_of(names, self._types), is_by_time=False)
-        # An empty store has no arrays. A `Fold` has its totals in the second one.
+        # An empty store has no arrays. Events are in the first one, and totals in the last.
         prefixes = {match[0] for name in arrays if (match := _STORE.match(name))}
-        for prefix in (one for one in prefixes if one.endswith("0") or not self._adaptation.source.has_events):
-            store.restore(part_of(prefix, arrays))
+        if self._adaptation.source.has_events:
+            prefixes = {prefix for prefix in prefixes if prefix.endswith("0")}
+        if prefixes:
+            store.restore(part_of(max(prefixes), arrays))
         for rows in cut_portions(store.scan()):
             yield with_columns(rows, {ID: rows[SOURCE_ID]}) if is_top else rows
 

@@ -14,12 +14,11 @@ from functools import lru_cache
 from typing import Any, NamedTuple, Self
 
 from fluvial.formats.quoting import quote_text
+from fluvial.stream_apps.views.plan.expiry.cutoffs import NodeCutoffs
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep
+from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
 from fluvial.stream_apps.views.plan.mergeable import VARIANCES
 from fluvial.stream_apps.views.plan.nodes import (
-    IS_STALE,
-    POSITION,
-    SCOPE,
     Accumulate,
     Fold,
     KeptEvents,
@@ -37,6 +36,7 @@ from fluvial.stream_apps.views.plan.nodes import (
 from fluvial.stream_apps.views.plan.own_counts import OWN_COUNT, print_own_group
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.rules.folds import measure_bucket
+from fluvial.stream_apps.views.plan.rules.running_values import EARLIER, list_carried_columns
 from fluvial.stream_apps.views.plan.syntax import parse_expression, print_expression
 from fluvial.stream_apps.views.plan.totals import BASIC_FUNCTIONS
 from fluvial.stream_apps.views.plan.traversal import list_nodes
@@ -49,6 +49,7 @@ _OF_BOOLEANS = ("bool_and", "bool_or", "count_if", "countif")
 _BRANCH = "\n"
 # Precedes each condition of a partial result.
 _FILTER = " FILTER "
+_ANY_HORIZON_MS = 1_700_000_000_000
 
 
 class Value(NamedTuple):
@@ -74,7 +75,7 @@ class StepContents:
     """What a step stores.
 
     Attributes:
-        has_events: whether it has single events. Otherwise it has one row of partial results for each group.
+        has_events: whether it has single events. Otherwise it has the partial results of each group, or its last running totals.
         selection: which events it has. For an aggregate, that only depends on filters.
         groups: the meanings of an aggregate's groups.
         values: its columns, after those of the sort key.
@@ -117,23 +118,27 @@ class _Branch(NamedTuple):
 
 def describe_contents(step: FirstStep, former_names: Mapping[str, str] = {}) -> StepContents | None:
     """Return None for a step whose state only an equal step can use. The table's columns may have had other names."""
-    return _describe_contents(step.part, step.node, tuple(former_names.items()))
+    return _describe_contents(step, tuple(former_names.items()))
 
 
-def stores_events(node: Node) -> bool:
-    """Return whether a step stores single events."""
-    return not isinstance(node, Accumulate | Fold | Reduce)
+def stores_events(step: FirstStep) -> bool:
+    """Return whether a step stores single events. Running totals only do so within a time bucket."""
+    if isinstance(step.node, RunningWindow):
+        frontiers = Frontiers(step.plan, {step.scan.table: _ANY_HORIZON_MS}, 0)
+        cutoff = frontiers.cutoffs.get(step.node, NodeCutoffs(())).output
+        return cutoff is None or not cutoff.kept_rows
+    return not isinstance(step.node, Accumulate | Fold | Reduce)
 
 
-def list_stored_columns(node: Recompute) -> list[str]:
+def list_stored_columns(step: FirstStep) -> list[str]:
     """Return the columns that `StepContents.values` describes."""
-    if stores_events(node):
+    node = step.node
+    if stores_events(step):
         ranks = node.columns if isinstance(node, Leaders) else ()
         return list(dict.fromkeys([*node.inputs[0].columns, *ranks]))
-    assert isinstance(node, Total)
     if isinstance(node, Accumulate):
         return [*node.groups, *node.partials]
-    return [column for column in node.select if column not in (SCOPE, POSITION, IS_STALE)]
+    return [column for column in node.select if _COLUMN.fullmatch(column)]
 
 
 def explain_inputs(step: FirstStep, former_names: Mapping[str, str]) -> Mapping[str, str]:
@@ -146,15 +151,17 @@ def explain_inputs(step: FirstStep, former_names: Mapping[str, str]) -> Mapping[
 
 
 @lru_cache(1024)
-def _describe_contents(part: PlannedView, node: Recompute, renames: tuple[tuple[str, str], ...]) -> StepContents | None:
-    if isinstance(node, RunningWindow):
-        return None
+def _describe_contents(step: FirstStep, renames: tuple[tuple[str, str], ...]) -> StepContents | None:
+    part = step.part
+    node = step.node
     former_names = dict(renames)
     branches = _trace_inputs(part, node, former_names)
-    columns = list_stored_columns(node)
-    if stores_events(node):
+    columns = list_stored_columns(step)
+    if stores_events(step):
         [branch] = branches
         values = [Value(branch.meanings.get(column, "rank"), part.types[column]) for column in columns]
+    elif isinstance(node, RunningWindow):
+        values = [_describe_running_value(part, node, column, branches[0]) for column in columns]
     else:
         assert isinstance(node, Total)
         values = [_describe_total(part, node, column, branches) for column in columns]
@@ -171,7 +178,7 @@ def _describe_contents(part: PlannedView, node: Recompute, renames: tuple[tuple[
     scans = [one for one in list_nodes(node) if isinstance(one, Scan)]
     fields = {former_names.get(name, name): (scan, column) for scan in scans for column, name in scan.fields.items()}
     return StepContents(
-        stores_events(node),
+        stores_events(step),
         _BRANCH.join(selections),
         tuple(_BRANCH.join(branch.explain(column) for branch in branches) for column in groups),
         tuple(values),
@@ -227,6 +234,15 @@ def _unify_bucket(part: PlannedView, expression: str) -> str:
 
 def _print_bucket(width_us: int, time: str) -> str:
     return f"time_bucket(to_microseconds({width_us}), {time})"
+
+
+def _describe_running_value(part: PlannedView, node: RunningWindow, column: str, branch: _Branch) -> Value:
+    """The sum and the count of a mean are a unit."""
+    carried = {result: list_carried_columns(node, result) for result in node.calls}
+    means = [node.calls[result] for result, columns in carried.items() if column in columns and len(columns) > 1]
+    # Only the columns from which the next row continues must be right in the stored rows. So no other may stand for them.
+    definition = node.calls.get(column, node.select[column].replace(column + EARLIER, "previous"))
+    return Value(branch.explain(definition), part.types[column], branch.explain("".join(means)))
 
 
 def _describe_total(part: PlannedView, node: Total, column: str, branches: Sequence[_Branch]) -> Value:

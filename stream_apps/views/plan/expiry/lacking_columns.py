@@ -79,6 +79,8 @@ class LackingColumns:
         elif isinstance(node, Recompute):
             expressions = _list_expressions(node)
             deciding = "" if node.kind in _AGGREGATING_KINDS else node.clauses
+            if isinstance(node, RunningWindow):  # its other clauses only fetch the preceding row
+                deciding = node.qualify
             scopes = (column for access in node.accesses for column in access.scope)
             dividing_columns = self.groups if node.kind in _AGGREGATING_KINDS else self.keys
             dividing_columns.update(inputs.keys() & {*scopes, *getattr(node, "groups", ())})

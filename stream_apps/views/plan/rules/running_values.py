@@ -30,6 +30,8 @@ _MERGES = {
 }
 _ALIASES = {"count_star": "count", "avg": "sum", "mean": "sum"}
 _RANKS = ("row_number", "rank")
+# Follows the name of a carried column, for its value in the preceding row.
+EARLIER = "_earlier"
 
 
 def carry_running_values(builder: Builder, node: Node) -> Node:
@@ -48,6 +50,16 @@ def carry_running_values(builder: Builder, node: Node) -> Node:
     select = {**node.select, **results, **planner.carried}
     window = RunningWindow(**vars(node), calls={column: node.select[column] for column in calls})
     return replace(window, select=select, clauses=planner.print_clauses())
+
+
+def list_carried_columns(node: RunningWindow, column: str) -> list[str]:
+    """Return the columns of the preceding row from which a column continues."""
+    return [other for other in node.select if other + EARLIER in node.select[column]]
+
+
+def find_row_number(node: RunningWindow) -> str:
+    """Return the carried column that tells the last one of the preceding rows."""
+    return next(column for column in node.select if column in list_carried_columns(node, column))
 
 
 def _is_running(builder: Builder, source: Node, call: Tree) -> bool:
@@ -81,7 +93,7 @@ class _RunningPlanner:
         """Return the expression that replaces a call."""
         function: str = call["function_name"]
         if function in _RANKS:
-            return _MERGES["count"].format(earlier=f"{self._row_number}_earlier", own=print_expression(call))
+            return _MERGES["count"].format(earlier=f"{self._row_number}{EARLIER}", own=print_expression(call))
         if function in ("avg", "mean"):
             total = self.add(_with_function(call, "sum"))
             count = self.add(_with_function(call, "count"))
@@ -91,13 +103,13 @@ class _RunningPlanner:
 
     def print_clauses(self) -> str:
         """Return a ``FROM`` that gives each row the values of the last preceding row of its scope."""
-        values = (f"arg_max_null({column}, {self._row_number}) AS {column}_earlier" for column in self.carried)
+        values = (f"arg_max_null({column}, {self._row_number}) AS {column}{EARLIER}" for column in self.carried)
         earlier = f"SELECT {SCOPE} AS earlier_scope, {', '.join(values)} FROM __input1 GROUP BY {SCOPE}"
         return f"FROM __input0 LEFT JOIN ({earlier}) ON {SCOPE} = earlier_scope"
 
     def _carry(self, call: Tree, merge: str) -> str:
         [(column, own)] = self._builder.new_columns([self._source], [print_expression(call)], "FROM __input0").items()
-        self.carried[column] = _MERGES[merge].format(earlier=f"{column}_earlier", own=own)
+        self.carried[column] = _MERGES[merge].format(earlier=f"{column}{EARLIER}", own=own)
         return column
 
 

@@ -29,6 +29,7 @@ HOURLY = "SELECT meter, date_trunc('hour', t) AS hour, {} FROM readings GROUP BY
 TOTAL = "SELECT meter, {} FROM readings GROUP BY ALL"
 JOINED = "SELECT site, {} FROM readings JOIN meters USING (meter) GROUP BY ALL"
 STEPS = "SELECT meter, t, {} OVER (PARTITION BY meter ORDER BY t) FROM readings"
+RUNNING = "SELECT meter, t, {} FROM readings WINDOW w AS (PARTITION BY meter{} ORDER BY t)"
 LATEST = "SELECT meter, {} FROM readings QUALIFY row_number() OVER (PARTITION BY meter ORDER BY t DESC) = 1"
 
 
@@ -80,6 +81,11 @@ def list_results(state):
         (HOURLY.format("median(power)"), HOURLY.format("sum(power)"), ""),
         (TOTAL.format("count(*), count(DISTINCT wh)"), TOTAL.format("count(*)"), ""),
         (LATEST.format("power, wh"), LATEST.format("wh"), ""),
+        (
+            RUNNING.format("max(power) OVER w, sum(wh) OVER w", ", t::DATE"),
+            RUNNING.format("sum(wh) OVER w", ", t::DATE"),
+            "",
+        ),
         (STEPS.format("lag(power)"), STEPS.format("power - lag(power)"), ""),
         (
             TOTAL.format("median(power), max(wh)"),
@@ -108,6 +114,11 @@ def test_a_state_with_all_that_a_step_needs_gives_its_exact_state(before, after,
         ),
         (TOTAL.format("count(*) AS n"), TOTAL.format("count(*) AS n") + " HAVING max(wh) > 5", {"meter", "n"}),
         (LATEST.format("power"), LATEST.format("power, wh"), {"wh"}),
+        (
+            RUNNING.format("sum(wh) OVER w", ""),
+            RUNNING.format("wh, sum(wh) OVER w, rank() OVER w, avg(wh) OVER w AS mean", ""),
+            {"mean"},
+        ),
     ],
 )
 def test_only_the_columns_that_read_a_new_value_lack_events(before, after, names):
