@@ -16,6 +16,8 @@ from fluvial.stream_apps.views.erase.tables import SubjectView
 from fluvial.stream_apps.views.messages.result_records import publish_deletions
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
+from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
+from fluvial.stream_apps.views.plan.expiry.orphans import plan_orphan_search
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
 from fluvial.stream_apps.views.plan.nodes import KeptEvents, Recompute
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -74,7 +76,12 @@ def list_frozen_remains(view: PlannedView, field: str, horizons: Mapping[str, in
             "you drop the view. Without these events, it cannot be taken out",
         )
     erased = {step.node for step in steps}
+    frontiers = Frontiers(view, horizons, int(1000 * time.time()))
     for node, bounds in completeness.bounds.items():
+        search = plan_orphan_search(node, field, frontiers)
+        # A search by time misses the expired part of a bucket that is still open.
+        if search is not None and search.frontier is None:
+            continue
         has_id = any(
             field == part.describe_column(column)
             for part in view.parts

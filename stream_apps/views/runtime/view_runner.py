@@ -332,6 +332,7 @@ class ViewRunner:
                 if isinstance(records.erasure, DeletionMark):
                     self.input.receive_deletion(removals, update.table, int(flow.records.timestamp[row]))
                 else:
+                    self.expiry.erase_orphans(records.erasure, time_of(self.input.finished_epoch))
                     self.input.receive_erasure(removals, update.table)
             if update.before_expiry is not None:
                 self.expiry.freeze(update.before_expiry, records.horizon_ms, flow.report_progress)
