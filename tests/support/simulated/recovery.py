@@ -72,6 +72,7 @@ class Recovery(CommandLineDeployment):
         self._orders: list[dict[str, Any]] = []
         self._traffic = asyncio.Lock()
         self.killed_restores = 0
+        self._max_kill_seconds = 15.0
 
     async def operate(self) -> None:
         await self._send_orders(20, OLD_DAYS + RECENT_DAYS)
@@ -229,12 +230,15 @@ class Recovery(CommandLineDeployment):
 
         def restore() -> None:
             if not attempts:
-                self.loop.call_later(self._choices.uniform(0, 15), current_process().kill, context=NO_PROCESS)
+                seconds = self._choices.uniform(0, self._max_kill_seconds)
+                self.loop.call_later(seconds, current_process().kill, context=NO_PROCESS)
             attempts.append(current_process())
             storage.restore(source, snapshot, yes=True)
 
         output = await self._run(restore)
         self.killed_restores += len(attempts) > 1
+        if not self.killed_restores:  # it has ended before its kill
+            self._max_kill_seconds /= 5
         self._delete_files(BACKUP.lstrip("/"))  # the next one may be of another deployment
         return output
 
