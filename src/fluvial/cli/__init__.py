@@ -7,6 +7,7 @@ modules without dependencies; commands import everything else when they run, so 
 
 import logging
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import wraps
 from importlib import import_module
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from fluvial import __version__
+from fluvial import __version__, own_process
 from fluvial.cli.console import print_error
 from fluvial.cli.forced_exit import schedule_exit
 from fluvial.cli.garbage import postpone_collections
@@ -202,6 +203,7 @@ def main(arguments: list[str] | None = None) -> None:
     if own_command in COMMANDS_WITH_LITTLE_GARBAGE:
         postpone_collections()
     if own_command:
+        own_process.started_ns = time.time_ns()
         hanging_call_listeners.append(schedule_exit)
     name = arguments[0] if arguments else own_command
     if name in ("worker", "run", "copier", "sink", "apply", "erase"):

@@ -23,6 +23,7 @@ from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.function_calls import UNKNOWN_FUNCTION_HINT, define_functions
 from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.literals import check_literals
+from fluvial.stream_apps.views.plan.plan_cache import load_or_compute
 from fluvial.stream_apps.views.plan.refusals import explain_outside_state
 from fluvial.stream_apps.views.plan.syntax import PLANNING_BYTES, Tree
 
@@ -69,14 +70,18 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
         tuple((other.name, other.select) for other in upstream),
         view.functions,
     )
-    if (bound := _valid_queries.get(inputs)) is None:
+
+    def bind() -> _BoundQuery:
         with install_functions(_database()).cursor() as cursor:
             define_functions(cursor, view.functions)
             for table in tables:
                 create_stand_in(cursor, table.name, table.columns)
             for other in upstream:
                 cursor.execute(f"CREATE TEMP VIEW {quote_name(other.name)} AS {other.select}")
-            bound = bind_query(view, cursor, missing_hints)
+            return bind_query(view, cursor, missing_hints)
+
+    if (bound := _valid_queries.get(inputs)) is None:
+        bound = bind() if view.functions else load_or_compute(bind, inputs)
         if len(_valid_queries) >= MAX_VALID_QUERIES:
             _valid_queries.clear()
         _valid_queries[inputs] = bound

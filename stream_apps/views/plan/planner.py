@@ -25,6 +25,7 @@ from fluvial.stream_apps.views.plan.lossy_types import inline_lossy_columns, is_
 from fluvial.stream_apps.views.plan.names import Field, Relation
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Scan, ViewScan, is_time
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
+from fluvial.stream_apps.views.plan.plan_cache import load_or_compute
 from fluvial.stream_apps.views.plan.planned import PlannedView, Variant
 from fluvial.stream_apps.views.plan.pruning import prune_columns
 from fluvial.stream_apps.views.plan.queries import QueryPlanner, Readable
@@ -58,6 +59,23 @@ from fluvial.stream_apps.views.plan.windows import plan_windows
 from fluvial.stream_apps.views.results.layout import NULL_TYPE
 
 MAX_STEPS = 10_000
+
+
+def load_or_plan_view(
+    view: View,
+    tables: Sequence[SqlTable],
+    earlier: Sequence[View],
+    result_topic: str,
+    materialized: Sequence[PlannedView],
+) -> PlannedView:
+    """Like `plan_view`, but from the cache if possible. ``materialized`` must be the plain plans of ``earlier`` views."""
+    plan = partial(plan_view, view, tables, earlier, result_topic, materialized)
+    if view.functions:  # planning defines them in DuckDB, and their code is not among the inputs
+        return plan()
+    inputs = (view, tables, earlier, result_topic, [other.name for other in materialized])
+    other_plans = [version for other in materialized for version in (*other.versions, other.compact)]
+    # The copy has none of the cached properties.
+    return load_or_compute(lambda: replace(plan()), inputs, [view, *tables, *earlier, *other_plans])
 
 
 def plan_view(

@@ -39,6 +39,7 @@ LAYERS = (
         "diagnostics",
         "errors",
         "operations.packages",
+        "own_process",
         "paths",
         "process_share",
         "processes",

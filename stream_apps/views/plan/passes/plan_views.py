@@ -65,7 +65,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
     from fluvial.stream_apps.views.plan.complexity import refusing_oversized
     from fluvial.stream_apps.views.plan.order_advice import describe_unstored_order
     from fluvial.stream_apps.views.plan.partition_sizes import describe_partition_risks
-    from fluvial.stream_apps.views.plan.planner import plan_view
+    from fluvial.stream_apps.views.plan.planner import load_or_plan_view, plan_view
     from fluvial.stream_apps.views.plan.reading_hints import describe_lost_order
     from fluvial.stream_apps.views.plan.rereads import describe_slow_steps
     from fluvial.stream_apps.views.plan.syntax import PlanTooLargeError
@@ -82,7 +82,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
             resolved = resolver.resolve(by_name[name])
             materialized = [plan(other.name) for other in resolved.upstream if other.name in by_name]
             view = replace(resolved.view, on_expiry=on_expiry)
-            return plan_view(view, resolved.tables, resolved.upstream, result_topic, materialized)
+            return load_or_plan_view(view, resolved.tables, resolved.upstream, result_topic, materialized)
 
     def list_readers(name: str) -> list[str]:
         readers = []
