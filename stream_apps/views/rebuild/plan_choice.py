@@ -41,4 +41,5 @@ def choose_plan(
     if table is not None:
         earlier = reversed(view.deployable_plans[:-1])
         plans += [plan for plan in earlier if any(events.list_continued_steps(plan) for events in expired)]
-    return min(plans, key=rank)
+    # A variant does more work, so it must lose less than the compact plan too.
+    return min(plans, key=lambda plan: (rank(plan), plan is not view and plan is not view.compact))
