@@ -93,6 +93,8 @@ def list_frozen_remains(view: PlannedView, field: str, horizons: Mapping[str, in
         if has_id and bounds is not None and isinstance(node, Recompute) and node not in erased:
             yield Remaining(
                 f"rows that follow from its expired events, in the state of {view.name}",
-                f"they expire (see `fluvial explain {view.name}`), or you run `fluvial apply --rebuild {view.name}`",
+                # Without that option, the rebuild could continue this very state.
+                f"they expire (see `fluvial explain {view.name}`), or you run `fluvial apply --rebuild {view.name}` "
+                "with --incomplete; see with `fluvial plan` what other keys lose by that",
             )
             return

@@ -101,4 +101,4 @@ def test_checkpoint_has_the_pending_erasure(monkeypatch):
 def test_rebuild_is_advised_for_totals_after_a_shuffle(field, needs_rebuild):
     [view] = plan_views({"v": f"SELECT {field}, {THIS_MONTH} AS a FROM sales GROUP BY 1"}).views
     remains = list(list_frozen_remains(view, field, {"sales": int(1000 * START.timestamp())}))
-    assert ("--rebuild" in str(remains)) == needs_rebuild
+    assert ("--rebuild v` with --incomplete" in str(remains)) == needs_rebuild
