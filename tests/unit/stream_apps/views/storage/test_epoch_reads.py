@@ -59,9 +59,11 @@ VIEWS = {
     "excepted": "SELECT post FROM posts EXCEPT SELECT post FROM visits",
     "intersected": "SELECT post FROM posts INTERSECT SELECT post FROM visits",
     "function_call": "SELECT post, shout(author) AS author FROM posts UNION ALL SELECT 'none', 'NOBODY'",
+    "kept_events": "SELECT post, min(stars) AS worst FROM likes GROUP BY post",
     "whole_query": """WITH RECURSIVE halves(n) AS (
         SELECT max(stars) FROM popular_likes UNION ALL SELECT n // 2 FROM halves WHERE n > 0) SELECT n FROM halves""",
 }
+OPTIONS = {"kept_events": "WITH (on_expiry = 'keep')"}
 POPULAR_LIKES = "CREATE MATERIALIZED VIEW popular_likes AS SELECT id, stars FROM likes WHERE post = 'popular'"
 # The result of these depends on all likes of a post.
 WHOLE_SCOPE_VIEWS = {"medians", "daily_medians", "subquery", "ranks", "whole_query"}
@@ -81,7 +83,7 @@ def shout(text: str) -> str:
 @cache
 def plan_deployment():
     tables = [f"CREATE TABLE {name} {definition}" for name, definition in TABLES.items()]
-    views = [f"CREATE MATERIALIZED VIEW {name} AS {query}" for name, query in VIEWS.items()]
+    views = [f"CREATE MATERIALIZED VIEW {name} {OPTIONS.get(name, '')} AS {query}" for name, query in VIEWS.items()]
     sql = ";\n".join([*tables, POPULAR_LIKES, *views])
     return Deployment(Catalog([fluvial.Declaration.from_sql(sql, functions=[shout])]))
 
