@@ -43,6 +43,7 @@ CREATE TABLE meters (meter VARCHAR PRIMARY KEY, amperes BIGINT NOT NULL DEFAULT 
 CREATE MATERIALIZED VIEW totals AS SELECT unit, count(*) AS n, sum(power) AS power FROM readings GROUP BY unit;
 CREATE MATERIALIZED VIEW daily AS SELECT meter, date_trunc('day', t) AS began, median(power) AS power FROM readings GROUP BY ALL;
 CREATE MATERIALIZED VIEW idle AS SELECT meter, t FROM readings WHERE power = 0;
+CREATE MATERIALIZED VIEW idle_days AS SELECT meter, t::DATE AS day FROM readings WHERE power = 0;
 CREATE MATERIALIZED VIEW fuses AS SELECT label_fuse(amperes) AS fuse, count(*) AS n FROM meters GROUP BY ALL;
 """
 FUNCTIONS = """
@@ -145,9 +146,9 @@ def assert_newer_checkpoint_stops_both(views, run_old):
     [worker_log] = views.commands.folder.glob("fluvial-worker-*.log")
     assert "written by a newer release" in worker_log.read_text()
 
-    # 0.4 stops even earlier at a rebuilt view with state, whose plan it does not know.
+    # 0.4 stops even earlier at a rebuilt view with state or with microseconds in its ids, whose plan it does not know.
     assert "totals has changed" in run_old("run", "--until-caught-up", "--pipelines", "totals", code=1)
-    for command in (["apply", "--yes"], ["run", "--until-caught-up", "--pipelines", "idle"]):
+    for command in (["apply", "--yes"], ["run", "--until-caught-up", "--pipelines", "idle_days"]):
         assert "written by a newer release" in views.commands.run(*command, code=1).err
         assert "not enough values to unpack" in run_old(*command, code=1)
     last_values = {record.key: record.value for record in read_topic(kafka, topic, {0: (0, None)})}
