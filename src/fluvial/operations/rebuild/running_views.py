@@ -177,7 +177,7 @@ class RunningViews:
         return snapshot["components"][TABLE_PREFIX + table] if snapshot else None
 
     def _find_table(self, view: PlannedView, table: str, number: int, component: _Component) -> Arrays:
-        """Return the rows of a table at the offset of a view. A view that is behind has a copy."""
+        """Return the rows of a table at the offset of a view. A view that is behind, or has just caught up, has a copy."""
         if (stored := self._load_table(view, table, number)) is None:
             raise _ObstacleError(f"table {table} has no checkpoint")
         history = TableHistory.from_json(stored["history"])
@@ -185,7 +185,7 @@ class RunningViews:
         if SHARES in component:
             if offset == stored["next_offset"]:
                 return dict(stored["arrays"])
-        elif offset < stored["next_offset"] and _is_plain_copy(component, history):
+        elif offset <= stored["next_offset"] and _is_plain_copy(component, history):
             plan = self._plans[view.topics[table]]
             generations = view_generations([plan], self._deployment)
             erased = read_skipped_by_views(self._settings.kafka, [plan.origin_topic], generations)
