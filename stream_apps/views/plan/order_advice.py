@@ -23,12 +23,12 @@ def describe_unstored_order(view: PlannedView) -> Iterator[str]:
     view = view.original
     if view.declared.order or view.declared.alert:
         return
-    wanted = find_order_by(parse_query(view.declared.select), list(view.output_by_name))
-    if not wanted or _only_chooses_rows(view):
+    sort_items = find_order_by(parse_query(view.declared.select), list(view.output_by_name))
+    if not sort_items or _only_chooses_rows(view):
         return
-    key = _choose_key(view, wanted)
+    key = _choose_key(view, sort_items)
     order_by_column: dict[str, SortKey] = {}
-    for item in wanted:
+    for item in sort_items:
         order_by_column.setdefault(item.column, item)
     order = [item for item in order_by_column.values() if item.column not in key][:MAX_ORDER_COLUMNS]
     if order and not _identifies_row(view, key) and not _is_stored(view, key, order):

@@ -164,8 +164,8 @@ class AuditedTable:
             return recomputed.sample.would_hold(tuple(named[name] for name in self._pipeline.key))
         shared = [name for name in self._pipeline.key if name in named]
         places = [self._pipeline.key.index(name) for name in shared]
-        wanted = tuple(named[name] for name in shared)
-        return any(tuple(key[i] for i in places) == wanted for key in recomputed.sample.keys)
+        shared_values = tuple(named[name] for name in shared)
+        return any(tuple(key[i] for i in places) == shared_values for key in recomputed.sample.keys)
 
 
 @dataclass(frozen=True, slots=True)

@@ -499,7 +499,7 @@ def assemble(state: ClusterState, names: Collection[str], directory: Path, repor
     processes = [state.servers[name].process for name in names]
     starts_any = not all(process and is_alive(process) for process in processes)
     # Verifying the jars reads all of them, and `fluvial up` is repeated after each edit.
-    found = resolve([*kafka, *cassandra], report) if starts_any else []
+    jar_paths = resolve([*kafka, *cassandra], report) if starts_any else []
     ports = {name: server.ports for name, server in state.servers.items()}
     security = None
     if state.spec.secure:
@@ -507,9 +507,9 @@ def assemble(state: ClusterState, names: Collection[str], directory: Path, repor
         security.create()
     servers: list[Server] = []
     if kafka:
-        servers += _brokers(state, ports, directory, java, tuple(found[: len(kafka)]), security)
+        servers += _brokers(state, ports, directory, java, tuple(jar_paths[: len(kafka)]), security)
     if cassandra:
-        servers += _nodes(state, ports, directory, java, tuple(found[len(kafka) :]), security)
+        servers += _nodes(state, ports, directory, java, tuple(jar_paths[len(kafka) :]), security)
     if security is not None and "tokens" in groups:
         servers.append(TokenServer(ports["tokens"]["http"], security))
     if "registry" in groups:
