@@ -34,6 +34,7 @@ from confluent_kafka.admin import (
 
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.settings import KafkaSettings
+from fluvial.transport.client_pool import CLIENT_POOL
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.group_members import GroupDescription, request_description
 from fluvial.transport.offsets import PartitionId, list_offsets
@@ -115,7 +116,7 @@ def partitions_of(counts: Mapping[str, int]) -> list[PartitionId]:
     return [(topic, partition) for topic, count in counts.items() for partition in range(count)]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class KafkaAdmin:
     """Requests that change nothing. They block, and raise `KafkaRequestError`. Provisioning uses ``client`` directly."""
 
@@ -129,7 +130,10 @@ class KafkaAdmin:
     def connect(cls, kafka: KafkaSettings, timeout_seconds: float = ANSWER_SECONDS) -> Self:
         """Return a client that connects in the background. It logs nothing, because its failures are raised."""
         with kafka_errors("use the [kafka] settings"):
-            return cls(admin_client(kafka, {"log_level": 0}), kafka.brokers, timeout_seconds, kafka)
+            lease = CLIENT_POOL.lease((cls, kafka), lambda: admin_client(kafka, {"log_level": 0}))
+        admin = cls(lease.client, kafka.brokers, timeout_seconds, kafka)
+        lease.release_with(admin)
+        return admin
 
     def metadata(self) -> ClusterMetadata:
         """Return the brokers, and the topics that the user may see."""

@@ -17,6 +17,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, KafkaRequestError, kafka_errors, partitions_of
+from fluvial.transport.client_pool import CLIENT_POOL
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.polling import growing_pauses
@@ -183,7 +184,11 @@ class CommittedOffsets:
         self._group = group
         # A commit waits for its coordinator as long as a session would last.
         options = {"group.id": group, "enable.auto.commit": False, "session.timeout.ms": 6_000, "log_level": 2}
-        self._consumer = Consumer(librdkafka_config(kafka) | options)
+        lease = CLIENT_POOL.lease(
+            (CommittedOffsets, kafka, group), lambda: Consumer(librdkafka_config(kafka) | options)
+        )
+        self._consumer = lease.client
+        self._release = lease.release_with(self)
 
     def read(self, places: Iterable[PartitionId], timeout_seconds: float) -> dict[PartitionId, int]:
         """Return the committed offset of each (topic, partition) that has one; see `read_commits`."""
@@ -217,5 +222,6 @@ class CommittedOffsets:
         return [answer for answer in answers if answer.offset >= 0]
 
     def close(self) -> None:
-        """Close the connections."""
-        self._consumer.close()
+        """Give up the connections."""
+        self._consumer = None
+        self._release()

@@ -28,6 +28,12 @@ _LEADER_ERRORS = (
     KafkaError._TRANSPORT,
     KafkaError._TIMED_OUT,
 )
+# These may come from a cache that is older than the topic or the partition.
+_CACHED_ERRORS = (
+    KafkaError._UNKNOWN_TOPIC,
+    KafkaError._UNKNOWN_PARTITION,
+    KafkaError._NOENT,
+)
 
 
 def list_offsets(
@@ -46,12 +52,14 @@ def list_offsets(
     def request_seconds() -> float:
         return max(min(deadline - time.monotonic(), attempt_seconds), LEAST_REQUEST_SECONDS)
 
+    retried_codes: tuple[int, ...] = _LEADER_ERRORS + _CACHED_ERRORS
     while True:
         try:
             return _ask_leaders(admin, specs, request_seconds(), isolation)
         except KafkaException as e:
-            if e.args[0].code() not in _LEADER_ERRORS:
+            if e.args[0].code() not in retried_codes:
                 raise
+            retried_codes = _LEADER_ERRORS
             # Also when no time is left, so that the next call finds the new leaders.
             _refresh_leaders(admin, {topic for topic, _ in specs}, request_seconds())
             if time.monotonic() + RETRY_SECONDS >= deadline:

@@ -11,6 +11,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaRequestError
+from fluvial.transport.client_pool import CLIENT_POOL, Lease
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.messages import PlainRecord
 from fluvial.transport.offsets import PartitionId
@@ -63,7 +64,8 @@ class RecordReader:
     def __init__(self, kafka: KafkaSettings, options: ReadOptions) -> None:
         self._kafka = kafka
         self._options = options
-        self._consumer: Any = None
+        self._lease: Lease | None = None
+        self._is_assigned = False
 
     def read_range(self, topic: str, ranges: OffsetRanges) -> Iterator[tuple[int, PlainRecord]]:
         """Yield records with their partitions, in offset order per partition.
@@ -86,10 +88,14 @@ class RecordReader:
             yield place, record
 
     def close(self) -> None:
-        """Close the connections."""
-        if self._consumer is not None:
-            self._consumer.close()
-            self._consumer = None
+        """Give up the connections. After a failed or abandoned read, they are closed."""
+        if self._lease is None:
+            return
+        if self._is_assigned:
+            self._lease.client.close()
+        else:
+            self._lease.release()
+        self._lease = None
 
     def _consume(self, unfinished: dict[PartitionId, int]) -> Iterator[tuple[PartitionId, PlainRecord]]:
         """Yield the records of each partition from its offset, until it ends or the caller removes it from the dict."""
@@ -97,12 +103,13 @@ class RecordReader:
             return
         topics = sorted({topic for topic, _ in unfinished})
         action = f"read {', '.join(topics)}"
-        self._connect(topics)
-        self._consumer.assign([TopicPartition(*place, offset) for place, offset in unfinished.items()])
+        consumer = self._connect(topics)
+        self._is_assigned = True
+        consumer.assign([TopicPartition(*place, offset) for place, offset in unfinished.items()])
         silent_seconds = 0.0
         while unfinished:
             polled_at = time.monotonic()
-            messages = self._consumer.consume(RECORDS_PER_POLL, timeout=POLL_SECONDS)
+            messages = consumer.consume(RECORDS_PER_POLL, timeout=POLL_SECONDS)
             silent_seconds += min(time.monotonic() - polled_at, MAX_POLL_SECONDS)
             for message in messages:
                 place = message.topic(), message.partition()
@@ -119,16 +126,20 @@ class RecordReader:
                     f"cannot {action}: no answer for {self._options.silence_seconds:.0f} s",
                     hint="check Kafka with `fluvial status`",
                 )
-        self._consumer.unassign()
+        consumer.unassign()
+        self._is_assigned = False
 
-    def _connect(self, topics: list[str]) -> None:
-        if self._consumer is None:
+    def _connect(self, topics: list[str]) -> Any:
+        if self._lease is None:
             config = {**librdkafka_config(self._kafka), **_CONSUMER_OPTIONS, **self._options.fetches}
-            self._consumer = Consumer(config | {"group.id": self._kafka.id(self._options.group)})
-            return
+            config["group.id"] = self._kafka.id(self._options.group)
+            self._lease = CLIENT_POOL.lease(frozenset(config.items()), lambda: Consumer(config))
+            if not self._lease.is_reused:
+                return self._lease.client
         with suppress(KafkaException):  # it only saves time
             for topic in topics:
-                self._consumer.list_topics(topic, timeout=LEADER_LOOKUP_SECONDS)
+                self._lease.client.list_topics(topic, timeout=LEADER_LOOKUP_SECONDS)
+        return self._lease.client
 
 
 def _as_record(message: Any) -> PlainRecord:
