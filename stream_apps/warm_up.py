@@ -103,8 +103,14 @@ def _sample_writers(catalog: Catalog) -> TopicEncoders:
 def warm_up(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSettings) -> None:
     """Process some generated records of each topic. No server is contacted. Blocking."""
     with announced_compilation(log.info):
-        _warm_up_plans(catalog, plans, settings)
+        _warm_up_plans(catalog, {topic: _keep_first_view(plan) for topic, plan in plans.items()}, settings)
         compile_partitioner()
+
+
+def _keep_first_view(plan: TopicPlan) -> TopicPlan:
+    """Views have the same kernels, so opening the others would only take time."""
+    other_names = {view.name for view in plan.views[1:]}
+    return dataclasses.replace(plan, steps=tuple(step for step in plan.steps if step.name not in other_names))
 
 
 @contextmanager

@@ -10,7 +10,7 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.formats.quoting import part_text
-from fluvial.operations.provision.tables import ensure_table
+from fluvial.operations.provision.tables import TableDefinitions, ensure_table
 from fluvial.plan.graph import Catalog
 from fluvial.serving.query import QueryError, TimeRange, describe_table, plan, read, read_latest, read_pages, series
 from fluvial.serving.sql import Database, StatementError, TooMuchToReadError
@@ -83,7 +83,8 @@ def session(cassandra, reference, catalog):
             # As after an upgrade, some tables get their hints from `fluvial init`.
             is_upgraded = view.name in ("top", "hours")
             store_view(session, reference, view.layout, "" if is_upgraded else spec.hints)
-            assert ensure_table(session, session.keyspace, spec).state == ("altered" if is_upgraded else "verified")
+            tables = TableDefinitions(session, session.keyspace)
+            assert ensure_table(session, tables, spec).state == ("altered" if is_upgraded else "verified")
         list(rebuild_series(cassandra.model_copy(update={"keyspace": session.keyspace})))
         yield session
 

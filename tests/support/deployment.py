@@ -19,7 +19,13 @@ from fluvial.formats.columnar.records import RowError
 from fluvial.operations.audit.ledger import LedgerLine, read_ledger
 from fluvial.operations.dead_letters.inspection import records_of
 from fluvial.operations.dead_letters.letters import RecordId, StoredDeadLetter
-from fluvial.operations.provision.tables import ensure_keyspace, ensure_table, migrations_in, statements
+from fluvial.operations.provision.tables import (
+    TableDefinitions,
+    ensure_keyspace,
+    ensure_table,
+    migrations_in,
+    statements,
+)
 from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, ensure_topics, topic_specs
 from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.run.lifecycle import run_apps
@@ -259,7 +265,11 @@ def _created_tables(settings: Settings, catalog: Catalog) -> Iterator[None]:
         try:
             session.set_keyspace(keyspace)
             for p in catalog.pipelines:
-                ensure_table(session, keyspace, table_spec(p, catalog.schema_of(p.result_topic)))
+                ensure_table(
+                    session,
+                    TableDefinitions(session, keyspace, p.name),
+                    table_spec(p, catalog.schema_of(p.result_topic)),
+                )
             for migration in migrations_in(SCHEMA_DIR, "tests"):
                 for statement in statements(migration.text) if "replays" in migration.name else ():
                     session.execute(statement, timeout=60)

@@ -19,7 +19,7 @@ from fluvial.operations.provision.alterations import alter_table, replace_schema
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.table_subjects import register_as_latest, withdraw_incompatible_versions
 from fluvial.operations.provision.tables import DDL_SECONDS
-from fluvial.operations.provision.topics import delete_topics, ensure_topics, topic_specs
+from fluvial.operations.provision.topics import create_missing_topics, delete_topics, topic_specs
 from fluvial.operations.rebuild import UnfinishedError
 from fluvial.operations.rebuild.changes import ChangePlan, Refill
 from fluvial.operations.rebuild.deployed import (
@@ -36,6 +36,7 @@ from fluvial.operations.rebuild.rebuilds import RebuildPlanner
 from fluvial.operations.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
 from fluvial.operations.resize.cleanup import delete_other_divisions
 from fluvial.operations.snapshots.erasures import spread_erasure_number
+from fluvial.operations.snapshots.schema_ids import list_settled_topics, read_recorded_schemas
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
 from fluvial.run.recopying import Recopying, keep_copy
@@ -185,7 +186,10 @@ class Application:
             self._save_tables()
             return
         pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, PlannedPipeline)]
-        self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, [*steps, *tables, *views]))
+        progress = RebuildProgress(self._settings, self._deployment, [*steps, *tables, *views])
+        # Pipelines read their own rows, so they need their sink at the same time. After a loss, all tables need marks.
+        written_views = [] if self._catalog.pipelines or tables or self._plan.refills else [view.name for view in views]
+        self._services.wait_for_workers(progress, written_views=written_views)
         replays = {step.name: self._replays_to_repeat(step, pipeline) for step, pipeline in pipelines}
         needs_rows = {step.name for step, pipeline in pipelines if replays[step.name] and needs_written_rows(pipeline)}
         # The other replays come first, so that readers never see the rows that they replace.
@@ -281,7 +285,7 @@ class Application:
         from fluvial.run.table_seeding import store_seeds
 
         s = self._settings
-        ensure_topics(self._admin, topic_specs(self._catalog, s.kafka, s.worker.group))  # they may be lost
+        create_missing_topics(self._admin, topic_specs(self._catalog, s.kafka, s.worker.group))  # they may be lost
         with lease_files(s):
             if self._plan.continuations and self._plan.replayed_views is None:
                 self._plan = add_present_views(s, self._catalog, self._plan, self._report)
@@ -371,7 +375,8 @@ class Application:
         """Return when no service works on the paused or removed steps any more, apart from live former views."""
         s = self._settings
         topic = s.kafka.topic(deployment_topic(s.worker.group))
-        ensure_topics(self._admin, [t for t in topic_specs(self._catalog, s.kafka, s.worker.group) if t.name == topic])
+        specs = topic_specs(self._catalog, s.kafka, s.worker.group)
+        create_missing_topics(self._admin, [spec for spec in specs if spec.name == topic])
         self._deployment = replace(self._deployment, is_altering=True)
         self._announce_and_wait()
         for copy in self._new_copies.values():
@@ -480,7 +485,11 @@ class Application:
                     if table.name in self._plan.undone_tables:
                         withdraw_incompatible_versions(registry, f"{table.topic}-value", schema)
                     register_as_latest(registry, f"{table.topic}-value", schema)
-        for finding in provision(s.kafka, s.registry, s.cassandra, s.worker.group, self._catalog).findings:
+        settled_topics = set[str]()
+        if altered and self._plan.unchanged and s.storage.url:
+            settled_topics = list_settled_topics(self._catalog, self._plan.unchanged, read_recorded_schemas(s))
+        report = provision(s.kafka, s.registry, s.cassandra, s.worker.group, self._catalog, settled_topics)
+        for finding in report.findings:
             if finding.kind != "table" or finding.name not in (*altered, *self._list_held_views()):
                 self._applied.notes += [
                     f"{finding.kind} {finding.name}: {d.setting} is {d.found}, declared {d.declared}; to fix: {d.hint}"

@@ -13,6 +13,7 @@ from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.diagnostics.traces import traced
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.monitoring.health import ReadinessCheck, monitored
+from fluvial.operations.rebuild.services import settings_with_only
 from fluvial.plan.graph import Catalog
 from fluvial.process_share import read_process_share
 from fluvial.producers.ticks import Ticker
@@ -95,19 +96,26 @@ async def _run_together(
 
 
 async def run_until_caught_up(
-    settings: Settings, catalog: Catalog, report: ReportProgress = no_report, from_available: AcceptedGaps | None = None
+    settings: Settings,
+    catalog: Catalog,
+    report: ReportProgress = no_report,
+    from_available: AcceptedGaps | None = None,
+    *,
+    written_views: Sequence[str] = (),
 ) -> bool:
     """Run worker and sink until all records in the topics are processed and repaired; open windows become early rows.
 
     No ticker runs, so only the copies of external topics advance to the current time. ``from_available`` as in
     `run_together`. Return False if a signal stopped the run before that.
 
+    With ``written_views``, the sink leaves the rows of all others in Kafka.
+
     Raises:
         MissingOffsetsError: Kafka has deleted records that some views or pipelines need. The others have caught up.
         FluvialError: one of them failed.
     """
     has_caught_up, error = await run_without_overtaken(
-        settings, catalog, lambda remaining: _run_bounded(remaining, catalog, report, from_available)
+        settings, catalog, lambda remaining: _run_bounded(remaining, catalog, report, from_available, written_views)
     )
     if has_caught_up and error is not None:
         raise error
@@ -115,13 +123,17 @@ async def run_until_caught_up(
 
 
 async def _run_bounded(
-    settings: Settings, catalog: Catalog, report: ReportProgress, from_available: AcceptedGaps | None
+    settings: Settings,
+    catalog: Catalog,
+    report: ReportProgress,
+    from_available: AcceptedGaps | None,
+    written_views: Sequence[str],
 ) -> bool:
     progress = GroupProgress(settings.kafka)
     report(ProgressStep("worker", "starting; without `fluvial compile`, the first start takes up to a minute"))
     async with (
         open_copiers(settings, catalog, from_available) as copiers,
-        _worker_and_sink(settings, catalog, from_available) as (worker, sink),
+        _worker_and_sink(settings, catalog, from_available, written_views=written_views) as (worker, sink),
         monitored(
             settings.watch, "run", _ready(worker, sink, copiers), *service_metrics(worker, sink), copiers.collect
         ),
@@ -154,12 +166,13 @@ async def _worker_and_sink(
     catalog: Catalog,
     from_available: AcceptedGaps | None,
     follow: FollowRevisions = ignore_revisions,
+    written_views: Sequence[str] = (),
 ) -> AsyncIterator[tuple[Worker, WatchedSink]]:
     async with traced(settings.traces, "run") as tracing:
         with Registry(settings.registry) as registry, ExitStack() as clients:
             with building_worker(settings, catalog, registry, from_available, tracing) as worker:
                 sink = build_sink(
-                    settings,
+                    settings_with_only(settings, written_views) if written_views else settings,
                     catalog,
                     registry,
                     from_available,

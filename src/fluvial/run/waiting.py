@@ -5,18 +5,18 @@ import time
 from collections.abc import Callable, Mapping, Sequence, Set
 from functools import cached_property, partial
 
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.formats.avro.registry import Registry
 from fluvial.operations.rebuild import UnfinishedError
 from fluvial.operations.rebuild.progress import Backlog, RebuildProgress
+from fluvial.operations.rebuild.services import settings_with_only
 from fluvial.plan.graph import Catalog
 from fluvial.run.added_partitions import has_waiting_workers
 from fluvial.run.lifecycle import run_apps
-from fluvial.run.sink import build_sink
-from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
-from fluvial.stream_apps.tasks.checkpoint_writer import PROGRESS_SECONDS
 from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.deployment import read_deployment
 from fluvial.transport.gaps import MissingOffsetsError
 from fluvial.transport.groups import GroupProgress, Patience
 from fluvial.transport.polling import growing_pauses
@@ -102,8 +102,14 @@ class Services:
         if members:
             self._report(ProgressStep("services", "ready: they follow the change"))
 
-    def wait_for_workers(self, progress: RebuildProgress, title: str = "rebuild") -> None:
-        """Return when a rebuild has caught up."""
+    def wait_for_workers(
+        self, progress: RebuildProgress, title: str = "rebuild", written_views: Sequence[str] = ()
+    ) -> None:
+        """Return when a rebuild has caught up.
+
+        If this process does the work, its sink begins with only the ``written_views``, if any are named. The tables of the
+        others are only opened afterwards, and only if they have new rows.
+        """
         stall, absent_until = _Stall(), time.monotonic() + (START_SECONDS if self._had_workers else 0.0)
         outdated, patience_seconds = _Stall(), self._outdated_patience_seconds
         pauses = growing_pauses(POLL_SECONDS)
@@ -116,7 +122,9 @@ class Services:
                         hint=f"start all workers and sinks with the current declarations; {_AGAIN}",
                     )
             elif time.monotonic() >= absent_until:
-                asyncio.run(self._run_workers(partial(self._poll, progress, _Stall())))
+                asyncio.run(self._run_workers(partial(self._poll, progress, _Stall()), written_views))
+                if written_views:
+                    self._write_remaining_rows()
                 if not self._has_workers():
                     return
             activity = f"{backlog.repairs:,} repairs to go" if backlog.done == backlog.total else "records"
@@ -141,6 +149,8 @@ class Services:
             return not await self._progress.wait_for_sink(self._settings.sink.group, topics, patience, self._report)
 
         async def run_sink() -> bool:
+            from fluvial.run.sink import build_sink  # loads Faust
+
             with Registry(self._settings.registry) as registry:
                 sink = build_sink(self._select_writers(topics), self._catalog, registry)
                 waiting = asyncio.create_task(wait(STUCK_SECONDS))
@@ -162,8 +172,17 @@ class Services:
         names = {view.result_topic: view.name for view in self._catalog.views}
         if not names.keys() >= set(topics):
             return self._settings
-        worker = self._settings.worker.model_copy(update={"pipelines": ",".join(names[topic] for topic in topics)})
-        return self._settings.model_copy(update={"worker": worker})
+        return settings_with_only(self._settings, [names[topic] for topic in topics])
+
+    def _write_remaining_rows(self) -> None:
+        settings = self._settings
+        deployment = read_deployment(settings)
+        views = self._catalog.select_views(settings.worker.pipelines)
+        topics = [view.result_topic for view in views if not deployment.is_held(view.name)]
+        if any(view.declared.alert for view in views):
+            topics.append(settings.kafka.topic(ALERTS_TOPIC))
+        if unwritten_topics := {at.topic for at in self._progress.positions(settings.sink.group, topics) if at.lag}:
+            self.wait_for_sinks(sorted(unwritten_topics))
 
     def _has_workers(self) -> bool:
         return bool(self._admin.describe_group(self._settings.worker.group).members)
@@ -184,8 +203,13 @@ class Services:
                 break
         return backlog
 
-    async def _run_workers(self, find_backlog: Callable[[], Backlog | None]) -> None:
-        run = asyncio.create_task(run_until_caught_up(self._settings, self._catalog, self._report))
+    async def _run_workers(self, find_backlog: Callable[[], Backlog | None], written_views: Sequence[str] = ()) -> None:
+        from fluvial.run.together import run_until_caught_up  # these load Faust
+        from fluvial.stream_apps.tasks.checkpoint_writer import PROGRESS_SECONDS
+
+        run = asyncio.create_task(
+            run_until_caught_up(self._settings, self._catalog, self._report, written_views=written_views)
+        )
         try:
             while not run.done() and await asyncio.to_thread(find_backlog) is not None:
                 await asyncio.wait([run], timeout=PROGRESS_SECONDS)

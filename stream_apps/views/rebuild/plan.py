@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from fluvial.formats.avro.sql_types import IGNORES_UNKNOWN_FIELDS, SQL_TABLE, SQL_TYPE
-from fluvial.operations.provision.alterations import TableChange, compare_table
+from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.provision.retention import find_short_retentions
 from fluvial.operations.provision.table_subjects import is_latest, list_later_versions
 from fluvial.operations.provision.topics import required_retentions
@@ -85,7 +85,7 @@ class ViewPlanner:
         self._last = sources.deployed.deployment.rebuilds.get(view.name, Rebuild("", 0, "done"))
         self._generation = sources.deployed.deployment.generation(view.name)
         spec = sources.catalog.results[view.name].spec
-        self._table = compare_table(sources.rows.session, sources.settings.cassandra.keyspace, spec, self._generation)
+        self._table = sources.rows.compare_table(spec, self._generation)
         self._edit = ViewEdit.find(view, sources.rows)
         self._lost_table = lost_table
         #: Set by `choose_continuation`, or else why it has none.

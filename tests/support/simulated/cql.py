@@ -280,7 +280,12 @@ def _parse_comment(options: str) -> str:
 
 def _describe_column(spec: TableSpec, name: str) -> Row:
     order = dict(spec.clustering)
-    row = {"column_name": name, "type": spec.columns[name], "clustering_order": order.get(name, "none")}
+    row = {
+        "table_name": spec.name,
+        "column_name": name,
+        "type": spec.columns[name],
+        "clustering_order": order.get(name, "none"),
+    }
     if name in spec.partition_key:
         return row | {"kind": "partition_key", "position": spec.partition_key.index(name)}
     if name in order:

@@ -108,7 +108,7 @@ def make_session(**fields):
 
 
 def read_layout(text):
-    stored_table(make_session(comment=f"Rows of a view: {text}"), "keyspace", "sales")
+    stored_table(make_session(table_name="sales", comment=f"Rows of a view: {text}"), "keyspace", "sales")
 
 
 def read_manifest(values, arrays):

@@ -28,7 +28,7 @@ from fluvial.operations.monitoring.servers import (
 from fluvial.operations.provision import Finding, SettingDifference
 from fluvial.operations.provision.deployment import declared_migrations
 from fluvial.operations.provision.retention import find_short_retentions
-from fluvial.operations.provision.tables import ensure_keyspace, missing_tables, verify_table
+from fluvial.operations.provision.tables import TableDefinitions, ensure_keyspace, missing_tables, verify_table
 from fluvial.operations.provision.topics import ensure_topics, required_retentions, topic_specs
 from fluvial.operations.snapshots.records import read_last_backup
 from fluvial.plan.graph import Catalog
@@ -432,7 +432,8 @@ def _cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
         present = [p for p in catalog.pipelines if p.table.name not in missing]
         specs = [catalog.results[p.name].spec for p in present]
         specs += [catalog.results[view.name].spec for view in catalog.views]
-        found = [ensure_keyspace(session, settings.cassandra), *(verify_table(session, keyspace, s) for s in specs)]
+        tables = TableDefinitions(session, keyspace)
+        found = [ensure_keyspace(session, settings.cassandra), *(verify_table(tables, s) for s in specs)]
         yield from _findings("tables", found)
         yield from check_readability(session, settings, catalog)
         hidden = {place.strip() for place in settings.gateway.pseudonyms.split(",")}

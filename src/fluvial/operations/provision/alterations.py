@@ -37,9 +37,10 @@ class TableChange:
         return bool(self.added or self.dropped or self.replaced_because)
 
 
-def compare_table(session: CqlSession, keyspace: str, spec: TableSpec, generation: int) -> TableChange:
-    """Return what a table needs for rows of this generation or a higher one. Blocking."""
-    stored = stored_table(session, keyspace, spec.name)
+def compare_table(
+    session: CqlSession, keyspace: str, stored: TableSpec | None, spec: TableSpec, generation: int
+) -> TableChange:
+    """Return what a stored table needs for rows of this generation or a higher one. Blocking."""
     if stored is None:
         return TableChange(is_missing=True)
     if (stored.partition_key, stored.clustering) != (spec.partition_key, spec.clustering):
@@ -47,7 +48,8 @@ def compare_table(session: CqlSession, keyspace: str, spec: TableSpec, generatio
     added = {name: kind for name, kind in spec.columns.items() if name not in stored.columns}
     types = dict(stored.columns)
     query = "SELECT column_name, type, toUnixTimestamp(dropped_time) AS ms FROM system_schema.dropped_columns"
-    for row in session.execute(f"{query} WHERE keyspace_name = %s AND table_name = %s", (keyspace, spec.name)):
+    query += " WHERE keyspace_name = %s AND table_name = %s"
+    for row in session.execute(query, (keyspace, spec.name)) if added else ():
         if row.column_name in added:
             types[row.column_name] = row.type
             # Cassandra hides all cells with a write timestamp before the drop, and those of fluvial are not times.
@@ -67,7 +69,9 @@ def alter_table(session: CqlSession, keyspace: str, spec: TableSpec, generation:
     Raises:
         ProvisioningError: Cassandra rejects a statement.
     """
-    change, table = compare_table(session, keyspace, spec, generation), protect_name(spec.name)
+    stored = stored_table(session, keyspace, spec.name)
+    change = compare_table(session, keyspace, stored, spec, generation)
+    table = protect_name(spec.name)
     statements = [f"DROP TABLE {table}"] if change.replaced_because else []
     statements += [create_statement(spec)] if change.replaced_because or change.is_missing else []
     statements += [f"ALTER TABLE {table} ADD {protect_name(name)} {kind}" for name, kind in change.added.items()]
@@ -76,7 +80,6 @@ def alter_table(session: CqlSession, keyspace: str, spec: TableSpec, generation:
     statements += [
         f"ALTER TABLE {table} DROP {protect_name(name)} USING TIMESTAMP {before_generation}" for name in change.dropped
     ]
-    stored = stored_table(session, keyspace, spec.name)
     if stored is not None and not change.replaced_because and spec.note not in stored.note:
         comment = protect_value(spec.own_comment if spec.owns_comment else f"{stored.note} {spec.note}".strip())
         statements.append(f"ALTER TABLE {table} WITH comment = {comment}")

@@ -1,5 +1,6 @@
 """Create missing topics, subjects, keyspaces and tables, and verify existing ones."""
 
+from collections.abc import Collection
 from pathlib import Path
 
 from fluvial.declare.topics import Topic
@@ -12,6 +13,7 @@ from fluvial.operations.provision.table_subjects import list_endangered_columns
 from fluvial.operations.provision.tables import (
     CqlSession,
     Migration,
+    TableDefinitions,
     apply_migrations,
     created_tables,
     ensure_keyspace,
@@ -36,11 +38,14 @@ def provision(
     cassandra: CassandraSettings,
     worker_group: str,
     catalog: Catalog,
+    settled_topics: Collection[str] = (),
 ) -> ProvisioningReport:
     """Create everything that the declared pipelines need; report what was created, is correct or differs.
 
     Repeatable; existing objects are not changed, except by `raise_retentions` and `ensure_table`. Run it from one place at
     a time, because Cassandra does not order concurrent schema changes.
+
+    The declared schemas of ``settled_topics`` are known to have been registered. Their subjects only have to exist.
 
     Raises:
         ProvisioningError: Kafka is unavailable, or a server rejects a request.
@@ -58,7 +63,10 @@ def provision(
     ]
     findings += sources
     with Registry(registry) as client:
-        findings += [_subject(client, admin, topic) for topic in catalog.topics]
+        subjects = set(client.subjects() if settled_topics else ())
+        for topic in catalog.topics:
+            if topic.name not in settled_topics or topic.subject not in subjects:
+                findings.append(_subject(client, admin, topic))
     with cassandra_errors(), connected(cassandra, "write") as session:
         findings += _tables(session, cassandra, catalog)
     return ProvisioningReport(tuple(findings))
@@ -124,8 +132,9 @@ def _tables(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog)
     # Tables with CQL files are only verified: whoever maintains the files changes the tables.
     own = created_tables(declared_migrations(catalog))
     specs = [result.spec for result in catalog.select_results()]
+    tables = TableDefinitions(session, cassandra.keyspace)
     return findings + [
-        (verify_table if spec.name in own else ensure_table)(session, cassandra.keyspace, spec) for spec in specs
+        verify_table(tables, spec) if spec.name in own else ensure_table(session, tables, spec) for spec in specs
     ]
 
 

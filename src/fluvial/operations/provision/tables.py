@@ -5,6 +5,7 @@ The ``.cql`` files of a directory are applied once each, by name; their checksum
 
 import hashlib
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -232,18 +233,54 @@ def create_statement(spec: TableSpec) -> str:
     )
 
 
-def ensure_table(session: CqlSession, keyspace: str, spec: TableSpec) -> Finding:
+class TableDefinitions:
+    """The tables of a keyspace, or ``only`` one, as Cassandra has them now. Any number takes two queries."""
+
+    def __init__(self, session: CqlSession, keyspace: str, only: str | None = None) -> None:
+        condition = "keyspace_name = %s AND table_name = %s" if only else "keyspace_name = %s"
+        values = (keyspace, only) if only else (keyspace,)
+
+        def select(columns: str, table: str) -> Any:
+            query = f"SELECT table_name, {columns} FROM system_schema.{table} WHERE {condition}"  # noqa: S608 (no values)
+            return session.execute(query, values, timeout=DDL_SECONDS)
+
+        self._columns: dict[str, dict[str, Any]] = defaultdict(dict)
+        for row in select("column_name, type, kind, position, clustering_order", "columns"):
+            self._columns[row.table_name][row.column_name] = row
+        self._options = {row.table_name: row for row in select("comment, compaction", "tables")}
+
+    def find(self, table: str) -> TableSpec | None:
+        """Return a table with its whole comment as the note; None if it is missing."""
+        if table not in self._columns or table not in self._options:
+            return None
+        columns = self._columns[table]
+        comment = self._options[table].comment
+        ViewLayout.from_comment(comment)  # refuses the table of a newer release, which `apply` would alter or drop
+        return TableSpec(
+            table,
+            {name: row.type for name, row in columns.items()},
+            _ordered(columns, "partition_key"),
+            tuple((name, columns[name].clustering_order) for name in _ordered(columns, "clustering")),
+            comment,
+        )
+
+    def name_compaction(self, table: str) -> str:
+        """Return the strategy of an existing table, without its package."""
+        return str(dict(self._options[table].compaction).get("class", "")).rpartition(".")[-1]
+
+
+def ensure_table(session: CqlSession, tables: TableDefinitions, spec: TableSpec) -> Finding:
     """Create a table from its declaration if it is missing. Otherwise compare it, and update the hints in its comment.
 
     Raises:
         ProvisioningError: Cassandra rejects the statement.
     """
-    stored = stored_table(session, keyspace, spec.name)
+    stored = tables.find(spec.name)
     if stored is None:
         finding = Finding("table", spec.name, "created")
         statement = create_statement(spec)
     else:
-        finding = verify_table(session, keyspace, spec)
+        finding = verify_table(tables, spec)
         if finding.state == "differs" or not spec.owns_comment or stored.note == spec.own_comment:
             return finding
         finding = Finding(
@@ -261,26 +298,12 @@ def ensure_table(session: CqlSession, keyspace: str, spec: TableSpec) -> Finding
 
 def stored_table(session: CqlSession, keyspace: str, table: str) -> TableSpec | None:
     """Return a table as Cassandra has it, with its whole comment as the note; None if it is missing."""
-    condition, values = "WHERE keyspace_name = %s AND table_name = %s", (keyspace, table)
-    query = f"SELECT column_name, type, kind, position, clustering_order FROM system_schema.columns {condition}"  # noqa: S608
-    columns = {row.column_name: row for row in session.execute(query, values, timeout=DDL_SECONDS)}
-    if not columns:
-        return None
-    query = f"SELECT comment FROM system_schema.tables {condition}"  # noqa: S608 — no values in it
-    comment = session.execute(query, values, timeout=DDL_SECONDS).one().comment
-    ViewLayout.from_comment(comment)  # refuses the table of a newer release, which `apply` would alter or drop
-    return TableSpec(
-        table,
-        {name: row.type for name, row in columns.items()},
-        _ordered(columns, "partition_key"),
-        tuple((name, columns[name].clustering_order) for name in _ordered(columns, "clustering")),
-        comment,
-    )
+    return TableDefinitions(session, keyspace, only=table).find(table)
 
 
-def verify_table(session: CqlSession, keyspace: str, spec: TableSpec) -> Finding:
+def verify_table(tables: TableDefinitions, spec: TableSpec) -> Finding:
     """Compare a table with what the pipeline's rows need."""
-    stored = stored_table(session, keyspace, spec.name)
+    stored = tables.find(spec.name)
     if stored is None:
         hint = "run `fluvial init` to create it"
         return compared_finding("table", spec.name, [SettingDifference("table", "missing", _shown(spec.columns), hint)])
@@ -295,7 +318,7 @@ def verify_table(session: CqlSession, keyspace: str, spec: TableSpec) -> Finding
     if stored.clustering != spec.clustering:
         orders = _order(stored.clustering), _order(spec.clustering)
         differences.append(SettingDifference("clustering", *orders, APPLY_HINT))
-    differences += _compaction(session, keyspace, spec.name)
+    differences += _check_compaction(tables.name_compaction(spec.name))
     if spec.note not in stored.note:
         hint = "readers would limit its quantiles to columns of other values: ALTER TABLE … WITH comment"
         differences.append(
@@ -304,13 +327,7 @@ def verify_table(session: CqlSession, keyspace: str, spec: TableSpec) -> Finding
     return compared_finding("table", spec.name, differences)
 
 
-def _compaction(session: CqlSession, keyspace: str, table: str) -> list[SettingDifference]:
-    row = session.execute(
-        "SELECT compaction FROM system_schema.tables WHERE keyspace_name = %s AND table_name = %s",
-        (keyspace, table),
-        timeout=DDL_SECONDS,
-    ).one()
-    strategy = dict(row.compaction).get("class", "").rsplit(".", 1)[-1]
+def _check_compaction(strategy: str) -> list[SettingDifference]:
     if strategy != "TimeWindowCompactionStrategy":
         return []
     hint = "it groups rows by write timestamps, which are offsets here: ALTER TABLE … WITH compaction"

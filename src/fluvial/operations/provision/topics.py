@@ -203,6 +203,13 @@ def ensure_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_second
     return [findings[s.name] for s in specs]
 
 
+def create_missing_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: float = 30.0) -> None:
+    """Like `ensure_topics`, without reading the settings of the existing ones."""
+    existing = _existing(admin, set(), timeout_seconds)
+    if missing := [spec for spec in specs if spec.name not in existing]:
+        ensure_topics(admin, missing, timeout_seconds)
+
+
 def delete_topics(admin: AdminClient, names: Sequence[str], timeout_seconds: float = 30.0) -> None:
     """Delete those of the topics that exist, and wait until the brokers no longer list them.
 

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -11,7 +11,7 @@ from fluvial.errors import StorageUnavailableError
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.division import is_task_topic
 from fluvial.formats.parsing.timestamps import iso_from_ms
-from fluvial.operations.provision.alterations import TableChange, compare_table
+from fluvial.operations.provision.alterations import TableChange
 from fluvial.operations.rebuild.changes import Change, ChangePlan, PlanOptions, table_effects
 from fluvial.operations.rebuild.compare import (
     has_state,
@@ -28,7 +28,7 @@ from fluvial.operations.rebuild.reach import Cut, horizon_of, now_ms
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner, widest
 from fluvial.operations.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
 from fluvial.operations.resize.planning import ResizePlanner
-from fluvial.operations.stores.losses import find_losses
+from fluvial.operations.stores.losses import StoreCheck
 from fluvial.operations.stores.saved_views import SavedViews
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
@@ -161,7 +161,9 @@ class _ChangePlanner:
         self._copies: list[CopyChange] = []
         self._new_copies: dict[str, NewCopy] = {}
         self._saved_views = SavedViews(settings, views, self._deployed.manifests.values())
-        self._store_losses = self._saved_views.add_losses(find_losses(settings, catalog))
+        with closing(StoreCheck(settings, catalog, self._deployment, rows.session, registry)) as check:
+            losses = check.find_losses()
+        self._store_losses = self._saved_views.add_losses(losses)
         self._lost_tables = dict(self._examine_lost_tables())
         self._views = {
             view.name: ViewPlanner(view, self._sources, self._rebuilds, options, self._lost_tables.get(view.name))
@@ -598,7 +600,7 @@ class _ChangePlanner:
     def _compare_table(self, pipeline: PlannedPipeline) -> TableChange:
         spec = table_spec(pipeline, self._catalog.schema_of(pipeline.result_topic))
         generation = self._deployment.generation(pipeline.name)
-        return compare_table(self._rows.session, self._settings.cassandra.keyspace, spec, generation)
+        return self._rows.compare_table(spec, generation)
 
     def _summary(self, pipeline: PlannedPipeline) -> TableSummary | None:
         if pipeline.name not in self._summaries:

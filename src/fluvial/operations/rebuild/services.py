@@ -100,8 +100,13 @@ def settings_without(settings: Settings, catalog: Catalog, owners: Collection[st
     excluded = {*owners, *(step.name for step in steps.values() if not set(owners).isdisjoint(step.upstream))}
     excluded |= {view.name for view in catalog.select_views(selection) if view.tables.keys() - set(tables)}
     names = [one.name for one in catalog.select_results(selection) if one.name not in excluded] + tables
+    return settings_with_only(settings, names) if names else None
+
+
+def settings_with_only(settings: Settings, names: Collection[str]) -> Settings:
+    """Return settings that select some tables, views or pipelines: at least one."""
     worker = settings.worker.model_copy(update={"pipelines": ",".join(names)})
-    return settings.model_copy(update={"worker": worker}) if names else None
+    return settings.model_copy(update={"worker": worker})
 
 
 async def wait_for_revision(settings: Settings, revision: int) -> str:

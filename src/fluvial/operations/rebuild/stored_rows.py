@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -9,7 +10,9 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.records import EARLIEST_MS, I64
 from fluvial.formats.parsing.timestamps import ms_from_datetime
-from fluvial.operations.provision.tables import stored_table
+from fluvial.operations.provision.alterations import TableChange, compare_table
+from fluvial.operations.provision.tables import TableDefinitions
+from fluvial.plan.results import TableSpec
 from fluvial.serving.query import describe_tables
 from fluvial.serving.query.key_ranges import KeyRange
 from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
@@ -72,8 +75,16 @@ class StoredRows:
 
     def has_columns(self, name: str, columns: Iterable[str]) -> bool:
         """Return whether a table has all of some columns. Its layout is the last thing that an alteration changes."""
-        table = stored_table(self.session, self._keyspace, name)
+        table = self._definitions.find(name)
         return table is not None and all(column in table.columns for column in columns)
+
+    def compare_table(self, spec: TableSpec, generation: int) -> TableChange:
+        """Return what a table needs for rows of this generation or a higher one."""
+        return compare_table(self.session, self._keyspace, self._definitions.find(spec.name), spec, generation)
+
+    @cached_property
+    def _definitions(self) -> TableDefinitions:
+        return TableDefinitions(self.session, self._keyspace)
 
     def scan_view(self, name: str, columns: Iterable[str] = ()) -> Iterator[pa.Table]:
         """Yield the primary keys, versions and some columns of a view's rows; see `scan_versions`."""

@@ -22,6 +22,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import open_worker_records
 
 log = logging.getLogger(__name__)
@@ -58,10 +59,16 @@ def read_recorded_schemas(settings: Settings) -> dict[str, TopicSchemas]:
     if not record:
         return {}
     topics = json.loads(zlib.decompress(b64decode(record["topics"])))
-    logs = read_logs(settings, topics)
+    admin = KafkaAdmin.connect(settings.kafka)
+    existing_topics = sorted(admin.find_partition_counts(topics))
+    ids = admin.topic_ids(existing_topics)
     for fields in topics.values():
         fields["schemas"] = {int(schema_id): schema for schema_id, schema in fields["schemas"].items()}
-    return {topic: TopicSchemas(**topics[topic]) for topic in logs if logs[topic].topic_id == topics[topic]["topic_id"]}
+    return {
+        topic: TopicSchemas(**topics[topic])
+        for topic in existing_topics
+        if ids.get(topic, "") == topics[topic]["topic_id"]
+    }
 
 
 def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged_views: Collection[str] = ()) -> None:
@@ -70,17 +77,17 @@ def record_schemas(settings: Settings, catalog: Catalog | None = None, unchanged
         return
     with Housekeeping(log, "a lost registry could not be given its newest schemas again").attempt():
         recorded = read_recorded_schemas(settings)
-        if list_unreadable_topics(settings, recorded):  # the record of a lost registry must outlive its successor
-            return
         topics = [topic.name for topic in read_deployed_catalog(settings, catalog).topics] if catalog else []
-        settled_topics = _list_settled_topics(catalog, unchanged_views, recorded) if catalog else set()
+        settled_topics = list_settled_topics(catalog, unchanged_views, recorded) if catalog else set()
         present = dict(_read_present_schemas(settings, sorted({*topics, *recorded} - settled_topics), recorded))
-        if any(topic not in recorded or recorded[topic].is_outdated_by(one) for topic, one in present.items()):
+        has_news = any(topic not in recorded or recorded[topic].is_outdated_by(one) for topic, one in present.items())
+        # The record of a lost registry must outlive its successor.
+        if has_news and not list_unreadable_topics(settings, recorded):
             text = json.dumps({topic: asdict(one) for topic, one in (recorded | present).items()})
             open_worker_records(settings).write({_KEY: {"topics": b64encode(zlib.compress(text.encode())).decode()}})
 
 
-def _list_settled_topics(catalog: Catalog, views: Collection[str], recorded: Mapping[str, TopicSchemas]) -> set[str]:
+def list_settled_topics(catalog: Catalog, views: Collection[str], recorded: Mapping[str, TopicSchemas]) -> set[str]:
     """Return the topics of some views whose declared schemas were recorded within a day. Nobody writes others there."""
     result_topics = {view.result_topic for view in catalog.views if view.name in views}
     day_ago_ms = time.time_ns() // 1_000_000 - DAY_MS
@@ -106,11 +113,14 @@ def _read_present_schemas(
 
 def list_unreadable_topics(settings: Settings, recorded: Mapping[str, TopicSchemas]) -> list[str]:
     """Return the topics whose schemas the registry has lost. Until a deployment has had records, ids do not matter."""
-    if not recorded or not any(any(topic_log.end_offsets) for topic_log in read_logs(settings, recorded).values()):
+    if not recorded:
         return []
     with Registry(settings.registry) as registry:
         is_empty = not registry.subjects()
-        return sorted(topic for topic, one in recorded.items() if is_empty or not _has_newest_schema(registry, one))
+        topics = sorted(topic for topic, one in recorded.items() if is_empty or not _has_newest_schema(registry, one))
+    if topics and any(any(topic_log.end_offsets) for topic_log in read_logs(settings, recorded).values()):
+        return topics
+    return []
 
 
 def require_recorded_schemas(settings: Settings) -> None:

@@ -2,11 +2,9 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
 
 from fluvial.settings import Settings
-from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.groups import GroupProgress
+from fluvial.transport.admin import KafkaAdmin, partitions_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,11 +22,16 @@ def read_logs(settings: Settings, topics: Iterable[str]) -> dict[str, Log]:
     Raises:
         TransportError: Kafka does not answer.
     """
-    positions: dict[str, list[Any]] = {}
-    for position in GroupProgress(settings.kafka).positions(settings.worker.group, topics):
-        positions.setdefault(position.topic, []).append(position)
-    ids = KafkaAdmin.connect(settings.kafka).topic_ids(positions)
+    admin = KafkaAdmin.connect(settings.kafka)
+    counts = {topic: count for topic, count in sorted(admin.find_partition_counts(set(topics)).items()) if count}
+    firsts = admin.first_offsets(partitions_of(counts))
+    ends = admin.end_offsets(partitions_of(counts))
+    ids = admin.topic_ids(counts)
     return {
-        topic: Log(ids.get(topic, ""), tuple(p.begin for p in partitions), tuple(p.end for p in partitions))
-        for topic, partitions in positions.items()
+        topic: Log(
+            ids.get(topic, ""),
+            tuple(firsts[topic, partition] for partition in range(count)),
+            tuple(ends[topic, partition] for partition in range(count)),
+        )
+        for topic, count in counts.items()
     }
