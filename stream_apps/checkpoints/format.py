@@ -123,7 +123,8 @@ def pack_manifest(m: Manifest) -> bytes:
 def require_known_manifest(data: bytes, location: str) -> None:
     """Raise `UnknownFormatError` for the manifest of a newer release. A damaged one passes."""
     try:
-        _read_body(data, location)
+        if (text := _read_body(data, location)).startswith(b"{"):
+            CHECKPOINT.parse(text, location)
     except UnknownFormatError:
         raise
     except CheckpointError:
@@ -131,7 +132,7 @@ def require_known_manifest(data: bytes, location: str) -> None:
 
 
 def _read_body(data: bytes, location: str) -> bytes:
-    """Return the JSON text of an undamaged manifest in a known format."""
+    """Return the JSON text of an undamaged manifest with a known header."""
     if len(data) < _HEAD.size:
         raise CheckpointError("a checkpoint's manifest is truncated", hint=_HINT)
     magic, version, body_digest = _HEAD.unpack_from(data)
@@ -142,10 +143,7 @@ def _read_body(data: bytes, location: str) -> bytes:
     body = data[_HEAD.size :]
     if hashlib.blake2b(body, digest_size=16).digest() != body_digest:
         raise CheckpointError("a checkpoint's manifest is damaged: wrong digest", hint=_HINT)
-    text = bytes(cramjam.zstd.decompress(body))
-    if text.startswith(b"{"):
-        CHECKPOINT.parse(text, location)
-    return text
+    return bytes(cramjam.zstd.decompress(body))
 
 
 def unpack_manifest(data: bytes, location: str = "the checkpoint topic") -> Manifest:
@@ -156,6 +154,8 @@ def unpack_manifest(data: bytes, location: str = "the checkpoint topic") -> Mani
         CheckpointError: it is damaged.
     """
     document = json.loads(_read_body(data, location))
+    if isinstance(document, dict):
+        CHECKPOINT.require_known(document, location)
     next_offset, values, components = document["manifest"] if isinstance(document, dict) else document
     if "topic" in values:
         values["topic"] = values["topic"].removesuffix(_TABLES_NOTICE)

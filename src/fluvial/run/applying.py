@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics import failpoints
@@ -41,10 +42,8 @@ from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
 from fluvial.run.recopying import Recopying, keep_copy
 from fluvial.run.seeding import Seeding
-from fluvial.run.sink import build_sink
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
-from fluvial.sinks.app import Sink
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.storage.cassandra.names import protect_name
 from fluvial.storage.log.bounds import read_logs
@@ -56,7 +55,6 @@ from fluvial.stream_apps.pipelines.rebuild.old_rows import OldRows
 from fluvial.stream_apps.pipelines.rebuild.replays import EarlierReplay, needs_written_rows, replays_to_repeat
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, plan_steps
 from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
-from fluvial.stream_apps.pipelines.replay.run import ReplayRun
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, TableStep
 from fluvial.stream_apps.views.rebuild.live_changes import can_reload, list_live_former_views
@@ -64,6 +62,9 @@ from fluvial.stream_apps.views.rebuild.own_shuffles import delete_own_shuffles
 from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import RebuildInput, Status, deployment_topic, read_deployment, store_deployment
 from fluvial.transport.groups import GroupProgress
+
+if TYPE_CHECKING:
+    from fluvial.sinks.app import Sink
 
 
 @dataclass(slots=True)
@@ -520,6 +521,8 @@ class Application:
         self._announce()
 
     async def _write_corrected_rows(self, pipelines: Sequence[PlannedPipeline]) -> None:
+        from fluvial.run.sink import build_sink  # loads Faust
+
         s, catalog = self._settings, self._catalog
         with (
             Registry(s.registry) as registry,
@@ -529,7 +532,7 @@ class Application:
                 self._report(ProgressStep("corrected rows", f"writing those of {pipeline.name}"))
                 await self._write_ahead(pipeline, Decoder(catalog.schema_of(pipeline.result_topic), registry), sink)
 
-    async def _write_ahead(self, pipeline: PlannedPipeline, decoder: Decoder, sink: Sink) -> None:
+    async def _write_ahead(self, pipeline: PlannedPipeline, decoder: Decoder, sink: "Sink") -> None:
         s, topic = self._settings, pipeline.result_topic
         async with TopicSource(s.kafka, topic) as source:
             for at in await asyncio.to_thread(GroupProgress(s.kafka).positions, s.sink.group, [topic]):
@@ -571,6 +574,8 @@ class Application:
             self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, readers))
 
     def _replay(self, step: Step, replay: EarlierReplay, archive: str | None) -> None:
+        from fluvial.stream_apps.pipelines.replay.run import ReplayRun  # slow to import
+
         if not self._deployment.is_held(step.name):  # it compares its rows with the table's
             self._wait_for_sinks()
         self._report(ProgressStep("replay", f"{step.name} from {iso_from_ms(replay.begin)}"))

@@ -19,7 +19,7 @@ from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import ChangePlan
 from fluvial.operations.rebuild.replayed_views import select_plans
 from fluvial.plan.graph import Catalog
-from fluvial.run.worker import topic_encoders
+from fluvial.run.encoders import topic_encoders
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.storage.log.sources import TopicSource

@@ -32,8 +32,9 @@ from fluvial.operations.resize.switching import TOPICS, LostSeedError, States, i
 from fluvial.operations.snapshots.schema_ids import record_schemas
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
+from fluvial.run.encoders import topic_encoders
 from fluvial.run.waiting import Services
-from fluvial.run.worker import build_factory, topic_encoders
+from fluvial.run.worker import build_factory
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import lease_files, open_checkpoints_for_writing
 from fluvial.stream_apps.stage_factory import StageFactory

@@ -12,7 +12,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.operations.rebuild.deployed import Deployed
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
-from fluvial.run.worker import topic_encoders
+from fluvial.run.encoders import topic_encoders
 from fluvial.settings import Settings
 from fluvial.storage.log.sources import ArchiveSource, archived_ranges
 from fluvial.stream_apps.checkpoints.keys import NEWEST_MS, StateId, checkpoint_topic

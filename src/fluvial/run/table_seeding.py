@@ -23,7 +23,7 @@ from fluvial.operations.rebuild.running_views import RunningViews
 from fluvial.operations.snapshots.erasures import read_folder_erasure
 from fluvial.plan.graph import Catalog
 from fluvial.run.continuing import ContinuedViews
-from fluvial.run.worker import topic_encoders
+from fluvial.run.encoders import topic_encoders
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.keys import StateId

@@ -8,14 +8,11 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
 
-from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.diagnostics.logs import set_up_logging
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.errors import FluvialError
 from fluvial.formats.avro.decoder import Decoder
-from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.registry import Registry
-from fluvial.formats.avro.schema import DatumWriter, load_schema
 from fluvial.operations.monitoring.health import monitored
 from fluvial.operations.monitoring.servers import require
 from fluvial.operations.provision.retention import raise_retentions
@@ -23,6 +20,7 @@ from fluvial.operations.provision.topics import required_retentions
 from fluvial.operations.rebuild.services import require_deployed
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
+from fluvial.run.encoders import topic_encoders
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.memory import reuse_batch_memory
 from fluvial.run.overtaken import run_without_overtaken
@@ -285,28 +283,6 @@ def _find_split_keys(settings: Settings, catalog: Catalog) -> list[SplitWarning]
         )
         for split in find_split_topics(settings, catalog)
     ]
-
-
-def topic_encoders(
-    plans: dict[str, TopicPlan], rekeyed: set[str], catalog: Catalog, registry: Registry
-) -> TopicEncoders:
-    """Return the encoders of all that these plans publish.
-
-    Raises:
-        SchemaError: a schema is not registered.
-    """
-    schemas = {t: catalog.schema_of(t) for t in rekeyed.union(*(plan.output_topics for plan in plans.values()))}
-    alerts = catalog.kafka.topic(ALERTS_TOPIC)
-    late = load_schema("fluvial.LateEvent")
-    if any(step.owner in catalog.alert_sources.values() for plan in plans.values() for step in plan.steps):
-        schemas[alerts] = load_schema(ALERT)
-    for plan in plans.values():
-        if plan.join or plan.pipelines:
-            schemas[plan.late_topic] = late
-    encoders = {topic: Encoder(s, registry.schema_id(f"{topic}-value", s)) for topic, s in schemas.items()}
-    dead = load_schema("fluvial.DeadLetter")
-    any_topic = next(iter(plans.values())).dead_letter_topic
-    return TopicEncoders(encoders, DatumWriter(dead, registry.schema_id(f"{any_topic}-value", dead)), alerts)
 
 
 @cache

@@ -16,7 +16,6 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
-import httpx
 from aiokafka.abc import AbstractTokenProvider
 from aiokafka.errors import KafkaConnectionError
 
@@ -133,6 +132,8 @@ def client_credentials(settings: KafkaSettings | RegistrySettings, section: str)
     form = {"grant_type": "client_credentials"} | ({"scope": settings.oauth_scope} if settings.oauth_scope else {})
 
     def request() -> Token:
+        import httpx  # slow to import
+
         # The secret may have been replaced since the last token.
         auth = httpx.BasicAuth(client, settings.secret("oauth_client_secret") or "")
         try:
@@ -155,6 +156,8 @@ def client_credentials(settings: KafkaSettings | RegistrySettings, section: str)
 
 def _trusted(ca: str | None) -> ssl.SSLContext:
     """Trust public CAs and the server's own: companies often use theirs for the token endpoint, too."""
+    import httpx
+
     context = httpx.create_ssl_context()
     if ca is not None:
         context.load_verify_locations(ca)

@@ -13,6 +13,7 @@ from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.declare.definitions import Location
 from fluvial.stream_apps.views.declare.habits import QUERY_HABITS, TYPE_HABITS, find_habit
 from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
+from fluvial.stream_apps.views.declare.plan_cache import load_or_compute
 from fluvial.stream_apps.views.declare.tokens import Token, tokenize
 
 _DEEP_LIST = re.compile(r"(\[[\s\d]*\]\s*){100}")
@@ -34,6 +35,10 @@ class BuiltIn(NamedTuple):
 @cache
 def list_built_ins() -> list[BuiltIn]:
     """Return DuckDB's catalogue of functions. Each query of it builds all of it again."""
+    return load_or_compute(_query_built_ins, "built-in functions")
+
+
+def _query_built_ins() -> list[BuiltIn]:
     with _database().cursor() as cursor:
         cursor.execute(
             "SELECT function_name, function_type, (stability = 'VOLATILE') IS true, "

@@ -16,6 +16,7 @@ from fluvial.stream_apps.views.declare.functions import restore_names
 from fluvial.stream_apps.views.declare.habits import NAME_HABITS, QUERY_HABITS, match_habit
 from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
 from fluvial.stream_apps.views.declare.options import find_column
+from fluvial.stream_apps.views.declare.plan_cache import load_or_compute
 from fluvial.stream_apps.views.declare.tokens import tokenize
 from fluvial.stream_apps.views.plan.clock import CLOCK_WORDS
 from fluvial.stream_apps.views.plan.constants import check_constant_sizes, check_constants
@@ -23,7 +24,6 @@ from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.function_calls import UNKNOWN_FUNCTION_HINT, define_functions
 from fluvial.stream_apps.views.plan.function_registry import install_functions
 from fluvial.stream_apps.views.plan.literals import check_literals
-from fluvial.stream_apps.views.plan.plan_cache import load_or_compute
 from fluvial.stream_apps.views.plan.refusals import explain_outside_state
 from fluvial.stream_apps.views.plan.syntax import PLANNING_BYTES, Tree
 

@@ -337,7 +337,7 @@ class PlannedView:
         """Whether it has epochs from its first record on. A plan of version 1 may have begun in 0.3, which had none."""
         return self.version >= 2
 
-    @property
+    @cached_property
     def route(self) -> list[str]:
         """The topics in the order in which changes pass them. The shuffle topic recurs for each exchange of the longest way."""
         exchanges: dict[Node, int] = {}

@@ -6,6 +6,7 @@ from functools import partial
 
 from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
+from fluvial.stream_apps.views.declare.plan_cache import load_or_compute
 from fluvial.stream_apps.views.plan.alerts import plan_alert
 from fluvial.stream_apps.views.plan.builder import Builder, exchange
 from fluvial.stream_apps.views.plan.checked_totals import check_totals
@@ -25,7 +26,6 @@ from fluvial.stream_apps.views.plan.lossy_types import inline_lossy_columns, is_
 from fluvial.stream_apps.views.plan.names import Field, Relation
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, Scan, ViewScan, is_time
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError
-from fluvial.stream_apps.views.plan.plan_cache import load_or_compute
 from fluvial.stream_apps.views.plan.planned import PlannedView, Variant
 from fluvial.stream_apps.views.plan.pruning import prune_columns
 from fluvial.stream_apps.views.plan.queries import QueryPlanner, Readable

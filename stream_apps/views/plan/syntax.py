@@ -9,7 +9,7 @@ from typing import Any
 import duckdb
 
 from fluvial.formats.quoting import quote_text
-from fluvial.stream_apps.views.declare.grammar import list_built_ins
+from fluvial.stream_apps.views.declare.grammar import list_built_ins, serialize_syntax
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.function_registry import install_functions
 
@@ -80,8 +80,7 @@ def parse_type(sql_type: str) -> Any:
 @lru_cache(1024)
 def parse_query(query: str) -> Tree:
     """Return the tree of one valid query. Trees are shared: never change one."""
-    serialized = fetch_value(f"json_serialize_sql({quote_text(query)})")
-    parsed = json.loads(serialized, object_hook=_normalize_case)
+    parsed = json.loads(serialize_syntax(query), object_hook=_normalize_case)
     if parsed["error"]:
         raise duckdb.ParserException(parsed["error_message"])
     tree: Tree = parsed["statements"][0]["node"]

@@ -7,11 +7,9 @@ from threading import Lock
 from typing import Any
 from uuid import UUID
 
-from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
-from confluent_kafka.schema_registry.error import SchemaRegistryError
-
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import SchemaError, SettingsError
+from fluvial.formats.avro.registry_import import Schema, SchemaRegistryClient, SchemaRegistryError
 from fluvial.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
 from fluvial.settings import RegistrySettings
 

@@ -20,6 +20,7 @@ from fluvial.operations.stores.marks import (
     WrittenMark,
     has_marks_table,
     has_table,
+    read_all_marks,
     read_marks,
     write_marks,
 )
@@ -33,9 +34,10 @@ from fluvial.storage.cassandra.names import protect_name
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.stream_apps.views.results.layout import ROW_ID
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
 from fluvial.transport.groups import CommittedOffsets
+from fluvial.transport.offsets import PartitionId
 from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
 
 # A broker that has just lost the leadership of a partition may still answer with its old end.
@@ -146,6 +148,9 @@ class StoreCheck:
         # A backup of the keyspace brings back older marks, which fit its rows.
         self._last_written: dict[str, WrittenMark] = {}
         self._marks: dict[str, Marks] = {}
+        # Of the result topics in the running check.
+        self._committed_offsets: dict[PartitionId, int] = {}
+        self._first_offsets: dict[PartitionId, int] = {}
 
     @property
     def is_provisioned(self) -> bool:
@@ -191,6 +196,10 @@ class StoreCheck:
             topics = {p.name: (*self._inputs(p), p.result_topic) for p in pipelines}
             current = mark_topics(self._admin, {topic for own in topics.values() for topic in own})
             losses = self._source_losses(stored, current)
+            result_topics = [p.result_topic for p in pipelines if p.result_topic in current]
+            places = partitions_of({topic: len(current[topic].ends) for topic in result_topics})
+            self._committed_offsets = self._committed.read(places, TIMEOUT_SECONDS)
+            self._first_offsets = self._admin.first_offsets(places)
             for pipeline in pipelines:
                 marks = stored.get(pipeline.name) or Marks(self._deployment.generation(pipeline.name), {})
                 own = [loss for loss in losses if loss.pipeline == pipeline.name]
@@ -239,8 +248,8 @@ class StoreCheck:
     def _read_marks(self, pipelines: Sequence[ResultTable]) -> dict[str, Marks]:
         """Return the marks by pipeline, except those that a higher generation has outdated."""
         names = [pipeline.name for pipeline in pipelines] if self.is_provisioned else []
-        stored = {name: read_marks(self._session, self._keyspace, name) for name in names}
-        return {name: m for name, m in stored.items() if m and m.generation >= self._deployment.generation(name)}
+        stored = read_all_marks(self._session, self._keyspace, names) if names else {}
+        return {name: m for name, m in stored.items() if m.generation >= self._deployment.generation(name)}
 
     def _inputs(self, pipeline: ResultTable) -> list[str]:
         return [*pipeline.source_topics, self._checkpoint_topic]
@@ -300,8 +309,7 @@ class StoreCheck:
         """Return the first mark whose rows are missing, or else the newest one."""
         topic, partitions = pipeline.result_topic, len(current.ends)
         earlier = [m for m in (marks.written, self._last_written.get(pipeline.name)) if m and m.topic_id == current.id]
-        committed = self._committed.read([(topic, p) for p in range(partitions)], TIMEOUT_SECONDS)
-        offsets = tuple(committed.get((topic, p), 0) for p in range(partitions))
+        offsets = tuple(self._committed_offsets.get((topic, p), 0) for p in range(partitions))
         before = dict(enumerate(earlier[-1].offsets)) if earlier else {}
         advance, partition = max((offset - before.get(p, 0), p) for p, offset in enumerate(offsets))
         candidates = list(dict.fromkeys(earlier))
@@ -310,13 +318,19 @@ class StoreCheck:
             return None
         if topic not in self._decoders:
             self._decoders[topic] = Decoder(self._catalog.schema_of(topic), self._registry)
+        tolerated_share = 0.0 if any(mark.is_lost for mark in candidates) else LOST_SHARE
         sampler = RowSampler(
-            self._settings, self._session, self._reader, self._decoders[topic], pipeline, marks.generation
+            self._settings,
+            self._session,
+            self._reader,
+            self._decoders[topic],
+            pipeline,
+            marks.generation,
+            tolerated_share,
         )
-        firsts = first_offsets(self._admin, topic, partitions)
         for mark in candidates:
             end = min(mark.offsets[mark.partition], current.ends[mark.partition])
-            share = sampler.missing_share(mark.partition, firsts[mark.partition], end)
+            share = sampler.missing_share(mark.partition, self._first_offsets[topic, mark.partition], end)
             # A loss is only over when all rows are seen to be back.
             is_lost = share != 0 if mark.is_lost else share is not None and share > LOST_SHARE
             if is_lost or (share is None and not marks.topics and self._is_in_new_keyspace(pipeline)):

@@ -2,7 +2,7 @@
 
 import dataclasses
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
 
@@ -73,10 +73,23 @@ def has_table(session: Any, keyspace: str, table: str) -> bool:
 
 def read_marks(session: Any, keyspace: str, pipeline: str) -> Marks | None:
     """Return the marks of a pipeline's highest generation. Blocking."""
+    row = session.execute(_prepare_select(session, keyspace), (pipeline,)).one()
+    return None if row is None else _parse_marks(row)
+
+
+def read_all_marks(session: Any, keyspace: str, pipelines: Sequence[str]) -> dict[str, Marks]:
+    """Return the `read_marks` of those pipelines that have any. The queries run at the same time. Blocking."""
+    statement = _prepare_select(session, keyspace)
+    answers = {pipeline: session.execute_async(statement, (pipeline,)) for pipeline in pipelines}
+    return {pipeline: _parse_marks(row) for pipeline, answer in answers.items() for row in answer.result()}
+
+
+def _prepare_select(session: Any, keyspace: str) -> Any:
     query = f"SELECT generation, topics, written FROM {_table(keyspace)} WHERE pipeline = ? LIMIT 1"  # noqa: S608
-    row = session.execute(prepare_cached(session, query), (pipeline,)).one()
-    if row is None:
-        return None
+    return prepare_cached(session, query)
+
+
+def _parse_marks(row: Any) -> Marks:
     topics = {name: _parse_mark(TopicMark, mark) for name, mark in json.loads(row.topics).items()}
     written = json.loads(row.written)
     return Marks(row.generation, topics, written and _parse_mark(WrittenMark, written))

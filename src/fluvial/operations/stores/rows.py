@@ -1,5 +1,6 @@
 """Look up a sample of the rows that sinks have committed: the oldest and the newest ones in a partition of a result topic."""
 
+import math
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -42,6 +43,8 @@ class RowSampler:
     decoder: Decoder
     result: ResultTable
     generation: int
+    #: A share up to this may be reported as 0, which takes fewer queries.
+    tolerated_share: float = 0.0
     # By partition and range of offsets: the marks of one check often have the same oldest rows.
     _shares: dict[tuple[int, int, int], float | None] = field(default_factory=dict)
 
@@ -120,13 +123,20 @@ class RowSampler:
 
     def _look_up(self, rows: Sequence[_Row]) -> float | None:
         """Return the share of the rows that are missing or outdated; None if there are none."""
+        if not rows:
+            return None
+        decisive_count = math.ceil(len(rows) * (1 - self.tolerated_share))
+        if missing := self._count_missing(rows[:decisive_count]):
+            missing += self._count_missing(rows[decisive_count:])
+        return missing / len(rows)
+
+    def _count_missing(self, rows: Sequence[_Row]) -> int:
         table = f"{protect_name(self.settings.cassandra.keyspace)}.{protect_name(self.result.name)}"
         where = " AND ".join(f"{protect_name(name)} = ?" for name in self._key_columns)
         version = self.result.version_cql
         statement = prepare_cached(self.session, f"SELECT {version} FROM {table} WHERE {where}")  # noqa: S608
         answers = [self.session.execute_async(statement, row.primary_key) for row in rows]
         stored = [answer.result().one() for answer in answers]
-        missing = sum(
+        return sum(
             one is None or self.result.read_version(one) < row.version for row, one in zip(rows, stored, strict=True)
         )
-        return missing / len(rows) if rows else None

@@ -7,7 +7,8 @@ import pytest
 
 from fluvial import Declaration, own_process, testing
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.plan import binding, plan_cache, planner
+from fluvial.stream_apps.views.declare import plan_cache
+from fluvial.stream_apps.views.plan import binding, planner
 from support.application_events import read_application
 
 pytestmark = pytest.mark.slow

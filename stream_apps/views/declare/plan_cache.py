@@ -14,7 +14,7 @@ import os
 import pickle
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import cache
@@ -23,7 +23,7 @@ from typing import TypeVar, cast
 
 import duckdb
 
-from fluvial import own_process
+from fluvial import __version__, own_process
 from fluvial.errors import FluvialError
 from fluvial.paths import private_folder
 from fluvial.stream_apps.views.declare.definitions import Location
@@ -103,18 +103,24 @@ def _describe(value: object) -> object:
     return value
 
 
+def _list_sources() -> Iterator[str]:
+    # In a checkout, four folders of the package are links.
+    for folder, subfolders, names in os.walk(Path(own_process.__file__).parent, followlinks=True):
+        subfolders[:] = [name for name in subfolders if name != "__pycache__"]
+        yield from (f"{folder}/{name}" for name in names if name.endswith(".py"))
+
+
 @cache
 def _digest_code(started_ns: int) -> bytes | None:
     """Return None if a file has changed since the start of the process, which may have loaded its former code."""
-    digest = hashlib.sha256(f"{sys.version} {duckdb.__version__}".encode())
-    # In a checkout, four folders of the package are links.
-    tree = os.walk(Path(own_process.__file__).parent, followlinks=True)
-    for path in sorted(f"{folder}/{name}" for folder, _, names in tree for name in names if name.endswith(".py")):
-        source = Path(path)
+    digest = hashlib.sha256(f"{sys.version} {__version__} {duckdb.__version__}".encode())
+    for path in sorted(_list_sources()):
         try:
-            digest.update(source.read_bytes())
-            if started_ns < source.stat().st_ctime_ns <= time.time_ns():
-                return None
+            status = os.stat(path)
         except OSError:
             return None
+        if started_ns < status.st_ctime_ns <= time.time_ns():
+            return None
+        # No program can change a file and keep its ctime.
+        digest.update(f"{path!a} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}".encode())
     return digest.digest()
