@@ -20,7 +20,7 @@ from fluvial.producers.files.column_names import TIME_NAME
 from fluvial.producers.files.csv_rows import split_rows
 from fluvial.producers.files.derived_columns import times_of_day
 from fluvial.producers.files.input_files import InputFile
-from fluvial.producers.files.row_names import ROW_NAMES_NOTE, has_row_names
+from fluvial.producers.files.row_names import MISPLACED_HEADING_HINT, ROW_NAMES_NOTE, has_row_names
 from fluvial.producers.files.source_files import NOT_UTF8, ImportFileError, comparable_name
 from fluvial.producers.files.stacked_names import find_name_rows
 from fluvial.producers.files.text_files import encoding_hint
@@ -151,7 +151,29 @@ def infer_layout(
     )
     if annotated:
         return layout
-    return _with_stacked_names(layout, best, 0 if header_line is None else best.header, default)
+    layout = _with_stacked_names(layout, best, 0 if header_line is None else best.header, default)
+    if layout.skipped == best.header + 1 and not layout.name_rows and _may_be_shifted(best):
+        raise ImportFileError(
+            f"{path}: the header ends with a delimiter, and it is unclear whether the first or the last column has no name",
+            hint=MISPLACED_HEADING_HINT,
+        )
+    return layout
+
+
+def _may_be_shifted(reading: _Reading) -> bool:
+    """Whether rows may begin with names of their own, although a delimiter at the end makes the header as wide as they are."""
+    names = reading.cells(reading.header)
+    count = names.index("") if "" in names else 0
+    if not count or any(names[count:]):
+        return False
+    rows = [cells for cells in map(reading.cells, range(reading.header + 1, len(reading.rows))) if len(cells) > count]
+    has_one_more_column = any(row[count] for row in rows) and not any(any(row[count + 1 :]) for row in rows)
+    has_unique_names = len({row[0] for row in rows} - {""}) == len(rows)
+    if not has_one_more_column or not has_unique_names:
+        return False
+    # Only the first time can tell: after a shift, a later one may stand below the name of another.
+    time_cell = next((cell for name, cell in zip(names, rows[0], strict=False) if TIME_NAME.search(name)), "")
+    return not (_DATE.fullmatch(time_cell) or _YEAR_OR_CLOCK.search(time_cell))
 
 
 def _with_stacked_names(layout: CsvLayout, reading: _Reading, top: int, expected_delimiter: str) -> CsvLayout:

@@ -10,6 +10,10 @@ ROW_NAMES_HINT = (
     "if each line begins with a row name, as from R, add a name for it at the start of the header, "
     "or save with row.names = FALSE"
 )
+MISPLACED_HEADING_HINT = (
+    "if each line begins with a row name, as from R, move that delimiter to the start of the header; "
+    "otherwise add a name after it"
+)
 _FIRST_QUOTED_CELL = re.compile(rb'"([^"]+)"')
 _SPACED_NAMES = re.compile(rb'"[^"\r\n]+"( "[^"\r\n]+")+[\r\n]')
 

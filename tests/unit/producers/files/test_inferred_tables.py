@@ -267,3 +267,23 @@ def test_first_view_has_groups_of_several_rows_and_the_only_measure(tmp_path, au
 def test_time_shows_row_names_without_quotes(tmp_path) -> None:
     path = write_lines(tmp_path, "date;celsius", "1;2026-03-01 10:00;20,5", "2;2026-03-01 11:00;21,5")
     assert infer_and_import(path)[1].values("celsius") == [20.5, 21.5]
+
+
+@pytest.mark.parametrize(
+    ("names", "rows"),
+    [
+        ("state;celsius", ["1;on;20.5", "2;off;21.5"]),
+        ("state;celsius", ["1;on;20.5;", "2;off;21.5;"]),
+        ("gears;celsius", ["Fiat 128;4;20.5", "Valiant;3;21.5"]),
+        ("date;celsius", ["1;2026-03-01 10:00;20.5", "2;2026-03-01 11:00;21.5"]),
+    ],
+)
+def test_delimiter_after_the_header_does_not_hide_row_names(tmp_path, names, rows) -> None:
+    with pytest.raises(ImportFileError, match="move that delimiter to the start"):
+        infer_lines(tmp_path, f"{names};", *rows)
+    assert infer_and_import(write_lines(tmp_path, f";{names}", *rows))[1].values("celsius") == [20.5, 21.5]
+
+
+def test_time_shows_that_the_last_column_has_no_name(tmp_path) -> None:
+    path = write_lines(tmp_path, "date;celsius;", "2026-03-01 10:00;20.5;ok", "2026-03-01 11:00;21.5;ok")
+    assert infer_and_import(path)[1].values("celsius") == [20.5, 21.5]
