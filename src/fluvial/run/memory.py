@@ -6,14 +6,18 @@ import os
 import platform
 import sys
 import threading
+import time
+from collections.abc import Callable
 
 from fluvial.run.lifecycle import owns_process
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h
 # The greatest threshold that glibc accepts.
 LARGEST_HEAP_BLOCK = 32 << 20
-# The next batches take their pages again, so this must be rare.
+# The next batches take their pages again, so this must be rare in relation to the work. It is CPU time.
 TRIM_SECONDS = 10.0
+# A process that has little to do, or shares its core with others, still trims after so many times as long.
+MAX_TRIM_INTERVALS = 6
 
 
 def reuse_batch_memory() -> None:
@@ -43,9 +47,18 @@ def _trim_heap_regularly() -> None:
     batches keep moving to new pages between them. Within an hour, most of a worker's memory would be free, but resident.
     """
     trim_heap = ctypes.CDLL(None).malloc_trim
-    never_set = threading.Event()
-    while not never_set.wait(TRIM_SECONDS):
+    while True:
+        wait_for_trim(threading.Event().wait, time.process_time)
         trim_heap(ctypes.c_size_t(0))
+
+
+def wait_for_trim(sleep: Callable[[float], object], cpu_clock: Callable[[], float]) -> None:
+    """Return when the heap should be trimmed again."""
+    due_at = cpu_clock() + TRIM_SECONDS
+    for _ in range(MAX_TRIM_INTERVALS):
+        sleep(TRIM_SECONDS)
+        if cpu_clock() >= due_at:
+            return
 
 
 def _share_heap_with_arrow() -> None:

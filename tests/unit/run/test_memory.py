@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from fluvial.run.memory import wait_for_trim
+
 PROGRAM = """
 import ctypes
 import sys
@@ -80,3 +82,10 @@ while process.memory_info().rss > resident_before + (50 << 20):
 @pytest.mark.slow
 def test_free_memory_inside_the_heap_is_returned() -> None:
     assert subprocess.run([sys.executable, "-c", FRAGMENTING_PROGRAM], timeout=120, check=False).returncode == 0
+
+
+@pytest.mark.parametrize(("cores", "seconds"), [(1.5, 10), (0.25, 40), (0.0, 60)])
+def test_heap_is_trimmed_in_proportion_to_the_work(cores, seconds):
+    pauses = []
+    wait_for_trim(pauses.append, lambda: cores * sum(pauses))
+    assert sum(pauses) == seconds
