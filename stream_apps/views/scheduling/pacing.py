@@ -37,7 +37,7 @@ class _Pace:
     started_at: float = -math.inf
     finished_at: float | None = -math.inf
     retry_seconds: float = FIRST_RETRY_SECONDS
-    # An epoch is not lost while its partitions keep refreshing.
+    # An epoch is not lost while its partitions keep refreshing, or have a backlog.
     refreshes: int = 0
     advanced_at: float = -math.inf
     # When the view was last seen to be more or less than a bystander.
@@ -71,7 +71,7 @@ class EpochPacer:
 
     def list_barriers(
         self,
-        stages: Iterable[PartitionStage],
+        stages: Collection[PartitionStage],
         request: Flush,
         earliest_ms: int = 0,
         waiting_views: Collection[str] = (),
@@ -90,6 +90,9 @@ class EpochPacer:
         for progress in list_progress(stages):
             if progress.has_barriers and progress.view.name not in waiting_views:
                 by_view[progress.view.name, progress.generations[progress.view.name]].append(progress)
+        for progress in list_progress(stage for stage in stages if stage.is_backlog):
+            # Its barrier is behind that backlog. Each further one would cost every pair of tasks a record.
+            self._paces[progress.view.name, progress.generations[progress.view.name]].advanced_at = request.now
         due = {
             view: own
             for view, own in by_view.items()

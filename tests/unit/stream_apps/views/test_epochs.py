@@ -139,6 +139,14 @@ def test_lost_barrier_is_replaced_ever_less_often(books):
     assert [second for second in range(200) if books.ask_pacer(second)] == [0, 4, 12, 28, 60, 120, 180]
 
 
+def test_barrier_behind_a_backlog_is_rarely_replaced(books):
+    books._stages["orders", 0].unread_offsets = 1_000
+    assert [second for second in range(100) if books.ask_pacer(second)] == [0, 60]
+
+    books._stages["orders", 0].unread_offsets = 0
+    assert [second for second in range(100, 110) if books.ask_pacer(second)] == [103]
+
+
 @pytest.mark.parametrize(("partitions", "pause"), [([0, 1, 2], 0.0), ([1, 2], pacing.FOLLOWER_SECONDS)])
 def test_next_barrier_follows_the_end_of_an_epoch_if_there_are_changes(books, partitions, pause):
     books._append_copies(books.ask_pacer(0.0))
