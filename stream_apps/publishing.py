@@ -1,4 +1,4 @@
-"""Publish the encoded output of stages."""
+"""The publishers of a worker."""
 
 from collections.abc import AsyncIterator, Sequence, Set
 from contextlib import asynccontextmanager
@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from fluvial.diagnostics.traces import TraceSpan
 from fluvial.stream_apps.extensions import PublisherLimits
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords
+from fluvial.stream_apps.output import publish_output
 from fluvial.stream_apps.worker_context import WorkerContext
 from fluvial.transport.app import BatchApp
 from fluvial.transport.publisher import (
@@ -14,7 +15,6 @@ from fluvial.transport.publisher import (
     MAX_IN_FLIGHT_RECORDS,
     Delivery,
     Publisher,
-    publish_traced,
 )
 
 # librdkafka sends a request per partition. With many partitions, rows wait longer, so that requests are not tiny.
@@ -69,19 +69,6 @@ class Publishers:
             await self._main.flush()
             if unused_topics:
                 self._main.forget_topics()
-
-
-async def publish_output(
-    output: Sequence[EncodedColumns | EncodedRecords], publisher: Publisher, span: TraceSpan | None = None
-) -> list[Delivery]:
-    """Publish records; the returned deliveries complete when Kafka has acknowledged them. ``span`` goes into a header."""
-    deliveries = []
-    for part in output:
-        if isinstance(part, EncodedColumns):
-            deliveries += await publish_traced(publisher, part.topic, part.keys, part.values, span)
-        else:
-            deliveries.append(await publisher.publish_records(part.topic, part.records))
-    return deliveries
 
 
 @asynccontextmanager

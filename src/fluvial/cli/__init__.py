@@ -18,6 +18,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from fluvial import __version__, own_process
 from fluvial.cli.console import print_error
+from fluvial.cli.dataclass_cache import cache_dataclass_methods
 from fluvial.cli.forced_exit import schedule_exit
 from fluvial.cli.garbage import postpone_collections
 from fluvial.cli.options import is_file_name
@@ -202,9 +203,10 @@ def main(arguments: list[str] | None = None) -> None:
     """Run one command and exit: 0 on success, 1 on failure, 2 for invalid arguments, 130 on Ctrl-C."""
     own_command = sys.argv[1] if arguments is None and sys.argv[1:] else ""
     if own_command in COMMANDS_WITH_LITTLE_GARBAGE:
-        postpone_collections()
+        postpone_collections(own_command)
     if own_command:
         own_process.started_ns = time.time_ns()
+        cache_dataclass_methods()
         hanging_call_listeners.append(schedule_exit)
     name = arguments[0] if arguments else own_command
     if name in ("worker", "run", "copier", "sink", "apply", "erase"):

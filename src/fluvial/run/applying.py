@@ -41,7 +41,6 @@ from fluvial.operations.snapshots.schema_ids import list_settled_topics, read_re
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
 from fluvial.run.recopying import Recopying, keep_copy
-from fluvial.run.seeding import Seeding
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import cassandra_errors, connected
@@ -499,6 +498,8 @@ class Application:
 
     def _read_archives(self, names: Iterable[str]) -> None:
         if topics := self._archived_topics(names):
+            from fluvial.run.seeding import Seeding  # slow to import
+
             deployed = read_deployed(self._settings, topics)
             with Registry(self._settings.registry) as registry:
                 for topic in topics:

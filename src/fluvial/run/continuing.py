@@ -26,7 +26,7 @@ from fluvial.storage.log.sources import TopicSource
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.publishing import publish_output
+from fluvial.stream_apps.output import publish_output
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.views.deployment.table_reader import TablePartition

@@ -20,9 +20,9 @@ from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.output import publish_output
 from fluvial.stream_apps.pipelines.lookups.loading import load_started_lookups
 from fluvial.stream_apps.pipelines.plan.steps import JoinInputStep
-from fluvial.stream_apps.publishing import publish_output
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory

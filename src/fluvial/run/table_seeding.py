@@ -31,7 +31,7 @@ from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import Arrays, StageOutput
-from fluvial.stream_apps.publishing import publish_output
+from fluvial.stream_apps.output import publish_output
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory

@@ -27,6 +27,7 @@ releases the lock when the process dies, and the next one of that group on this 
 import asyncio
 import contextlib
 import fcntl
+import inspect
 import logging
 import os
 import re
@@ -44,6 +45,7 @@ import faust
 from faust.assignor import PartitionAssignor
 from faust.tables import TableManager
 from faust.types import TP
+from faust.utils import venusian
 from mode.utils import imports as mode_imports
 from yarl import URL
 
@@ -437,6 +439,8 @@ def batch_app(
         MissingOffsetsError: ends the running app: the log lacks the offset to read next.
         TransportError: ends the running app: a partition is stalled, or a drain took too long.
     """
+    # Faust's decorators ask for the module of this file, for which `inspect` would resolve the paths of all modules.
+    inspect.modulesbyfile[venusian.__file__] = venusian.__name__
     servers = bootstrap_servers(kafka)
     app = BatchApp(
         group,

@@ -128,8 +128,18 @@ class GroupProgress:
         description = self._admin.describe_group(group)
         if description.state != "stable":
             return set(description.members)
-        topics = {topic for places in description.assignments.values() for topic, _ in places}
-        outdated_places = {(at.topic, at.partition) for at in self.positions(group, topics) if at.revision != revision}
+        assigned_places = {place for places in description.assignments.values() for place in places}
+        try:
+            commits = self._read_commits(group, sorted(assigned_places))
+        except KafkaRequestError as error:
+            if error.code not in _TRANSIENT:
+                raise
+            return set(description.members)
+        outdated_places = {place for place, (_, metadata) in commits.items() if split_revision(metadata)[1] != revision}
+        # A deleted topic can get no commit.
+        if uncommitted_topics := {topic for (topic, _), (offset, _) in commits.items() if offset < 0}:
+            deleted_topics = uncommitted_topics - self._admin.find_partition_counts(uncommitted_topics).keys()
+            outdated_places = {place for place in outdated_places if place[0] not in deleted_topics}
         return {member for member, places in description.assignments.items() if places & outdated_places}
 
     async def wait_for_sink(
@@ -163,14 +173,17 @@ class GroupProgress:
     async def _has_members(self, group: str) -> bool:
         return bool((await asyncio.to_thread(self._admin.describe_group, group)).members)
 
+    def _read_commits(self, group: str, places: Sequence[PartitionId]) -> dict[PartitionId, tuple[int, str]]:
+        if group not in self._committed:
+            self._committed[group] = CommittedOffsets(self._kafka, group)
+        return dict.fromkeys(places, (-1, "")) | self._committed[group].read_commits(places, self._timeout_seconds)
+
     def _read_positions(self, group: str, topics: list[str]) -> list[GroupPosition]:
         counts = self._admin.find_partition_counts(topics)
         places = partitions_of({topic: counts.get(topic, 0) for topic in topics})
         firsts = self._admin.first_offsets(places)
         ends = self._admin.end_offsets(places)
-        if group not in self._committed:
-            self._committed[group] = CommittedOffsets(self._kafka, group)
-        commits = dict.fromkeys(places, (-1, "")) | self._committed[group].read_commits(places, self._timeout_seconds)
+        commits = self._read_commits(group, places)
         return [
             GroupPosition(*place, offset, firsts[place], ends[place], *split_revision(metadata))
             for place, (offset, metadata) in commits.items()

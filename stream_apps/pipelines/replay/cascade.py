@@ -12,11 +12,11 @@ from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.encoding import TopicEncoders
+from fluvial.stream_apps.output import publish_output
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.repair.corrections import CorrectionEncoder, Encoded
 from fluvial.stream_apps.pipelines.repair.protocol import Correction
 from fluvial.stream_apps.pipelines.replay.ranges import ALL_PARTITIONS
-from fluvial.stream_apps.publishing import publish_output
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.publisher import Publisher

@@ -1,6 +1,7 @@
 """`fluvial apply` tells outdated workers from the checkpoints that they have left behind."""
 
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from fluvial.run import waiting
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.group_members import GroupDescription
+from fluvial.transport.groups import GroupPosition
 
 LEFT_OUT = Backlog("hours", "hours", done=0, total=40, is_outdated=True)
 
@@ -57,3 +59,18 @@ def test_workers_that_stay_outdated_are_reported(clock, restarts_them, most_seco
         wait_for_workers(lambda: LEFT_OUT, restarts_them=restarts_them)
 
     assert clock.seconds <= most_seconds
+
+
+def test_rebuild_without_services_also_writes_the_new_rows_of_other_views(clock, monkeypatch):
+    ends = {"edited": 1, "behind": 1, "current": 0}
+    views = [SimpleNamespace(name=name, result_topic=name, declared=Mock(alert=None)) for name in ends]
+    monkeypatch.setattr(waiting, "read_deployment", lambda _: Mock(is_held=lambda name: name == "edited"))
+    monkeypatch.setattr(waiting.Services, "_has_workers", lambda _: False)
+    services = waiting.Services(Settings(), Mock(select_views=lambda _: views), Mock())
+    services._progress = Mock(positions=lambda _, topics: [GroupPosition(one, 0, 0, 0, ends[one]) for one in topics])
+    services._run_workers = AsyncMock()
+    services.wait_for_sinks = Mock()
+
+    services.wait_for_workers(SimpleNamespace(poll=lambda: LEFT_OUT), written_views=["edited"])
+
+    services.wait_for_sinks.assert_called_once_with(["behind"])

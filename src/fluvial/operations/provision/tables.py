@@ -79,10 +79,14 @@ def created_tables(migrations: Iterable[Migration]) -> frozenset[str]:
 
 def missing_tables(session: CqlSession, keyspace: str, migrations: Iterable[Migration]) -> frozenset[str]:
     """Return the tables that migrations create and do not drop, but that the keyspace does not have."""
+    return created_tables(migrations) - _list_tables(session, keyspace)
+
+
+def _list_tables(session: CqlSession, keyspace: str) -> set[str]:
     rows = session.execute(
         "SELECT table_name FROM system_schema.tables WHERE keyspace_name = %s", (keyspace,), timeout=DDL_SECONDS
     )
-    return created_tables(migrations) - {row.table_name for row in rows}
+    return {row.table_name for row in rows}
 
 
 def apply_migrations(session: CqlSession, keyspace: str, migrations: tuple[Migration, ...]) -> list[Finding]:
@@ -94,8 +98,10 @@ def apply_migrations(session: CqlSession, keyspace: str, migrations: tuple[Migra
     Raises:
         ProvisioningError: Cassandra rejects a statement.
     """
-    session.execute(RECORD_TABLE, timeout=DDL_SECONDS)
-    missing = missing_tables(session, keyspace, migrations)
+    existing = _list_tables(session, keyspace)
+    if "schema_migrations" not in existing:  # even without an effect, the statement waits for all other schema changes
+        session.execute(RECORD_TABLE, timeout=DDL_SECONDS)
+    missing = created_tables(migrations) - existing
     findings = []
     for scope in dict.fromkeys(m.scope for m in migrations):
         rows = session.execute(

@@ -18,7 +18,8 @@ from fluvial.stream_apps.checkpoints.opening import open_checkpoints
 from fluvial.stream_apps.checkpoints.reading import CheckpointFollower
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput
-from fluvial.stream_apps.publishing import publish_output, wait_for_deliveries
+from fluvial.stream_apps.output import publish_output
+from fluvial.stream_apps.publishing import wait_for_deliveries
 from fluvial.stream_apps.rebuilds import select_sql_components
 from fluvial.stream_apps.seals import SEAL, SEAL_HEADER, find_seal
 from fluvial.stream_apps.stage import PartitionStage

@@ -13,7 +13,8 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.opening import open_checkpoints_for_writing
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, contested_error
-from fluvial.stream_apps.publishing import publish_output, wait_for_deliveries
+from fluvial.stream_apps.output import publish_output
+from fluvial.stream_apps.publishing import wait_for_deliveries
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.transport.deployment import DeploymentRecord, Rebuild, RebuildInput
