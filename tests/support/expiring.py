@@ -69,9 +69,10 @@ class ExpiringCluster(Cluster):
         return self.run()
 
     def erase(self, column, value, table=None):
+        mark = ErasureMark.of(column, [value], ["readings"] if table in (None, "readings") else [])
         for place, stage in self._stages.items():
             if stage.plan.tables and table in (None, place[0]):
-                record = ErasureMark.of(column, [value]).as_record(stage.plan, stage.partition)
+                record = mark.as_record(stage.plan, stage.partition)
                 self._append(place, record.key, None, record.headers)
 
     def rebuild(self, kept_steps):

@@ -148,8 +148,9 @@ class Resizable:
     def erase(self, name, column, value):
         """No expired event and no replaced version may have the value."""
         self.records[name] = [row for row in self.records[name] if row.get(column) != value]
+        mark = ErasureMark.of(column, [value], [name] if self.catalog.tables[name].retention_ms else [])
         for stage in self.list_table_stages(name):
-            self.send_mark(stage, ErasureMark.of(column, [value]))
+            self.send_mark(stage, mark)
 
     def delete(self, name, column, value):
         """Like `erase`, with the marks of a DELETE that names events by their values."""

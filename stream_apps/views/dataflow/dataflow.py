@@ -2,6 +2,7 @@
 
 Erased rows flow on as ordinary removals, which correct every derived row. But a store keeps a removed row until its segments are
 merged. So a *purge* follows the removals from node to node, and compacts the stores of each one as soon as it is not dirty.
+Expired events have no removals: see `erasures`.
 """
 
 from collections import defaultdict
@@ -14,15 +15,20 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.spare_thread import read_cpu_seconds, run_both
 from fluvial.stream_apps.usage import Usage
 from fluvial.stream_apps.views.dataflow.checkpoint import StoredLimits, decode_node, encode_node
+from fluvial.stream_apps.views.dataflow.erasures import Erasures, PendingErasure
 from fluvial.stream_apps.views.dataflow.inbox import TABLE, Inbox
+from fluvial.stream_apps.views.dataflow.orphans import drop_before_frontier, remove_orphans
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.factory import open_runner
 from fluvial.stream_apps.views.nodes.homes import Homes, derive_node_homes
 from fluvial.stream_apps.views.nodes.runner import NodeRunner, RefreshContext, Rows, Status
+from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
+from fluvial.stream_apps.views.plan.expiry.orphans import plan_orphan_removal
 from fluvial.stream_apps.views.plan.nodes import HOME, ID, SIGN, Exchange, Node, Scan, ViewScan
 from fluvial.stream_apps.views.plan.placement import keeps_ids
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -48,6 +54,8 @@ PASSES_PER_REFRESH = 8
 OUTPUT_BYTES = 8 << 20
 # Returns the rows that a `ViewScan` has passed on, by its number: `ID`, `SIGN` and its columns in order, under any names.
 ReadScanned = Callable[[int], Iterable[pa.Table]]
+# Returns rows of a channel, as the inbox passes them to its node.
+_ReadChannel = Callable[[int], Iterable[pa.Table]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +67,7 @@ class RefreshRequest:
     table: StoredTable | None = None  # as of the last received change,
     is_table_ahead: bool = False  # unless it has changes that still wait
     halves_subqueries: bool = False  # see `FailureIsolator.run`
+    find_frontiers: Callable[[], Frontiers] | None = None  # those of the last finished epoch, for erasures
 
 
 @dataclass(slots=True)
@@ -68,12 +77,14 @@ class Refreshed:
     Attributes:
         exchanged: the changes to send, by the number of their exchange.
         purged: the exchanges whose receivers must purge their stores after these changes.
+        survivors: those to send after these changes, by exchange and mark.
         last_changes: those of the last node. An id has at most one removal and then one addition.
     """
 
     exchanged: dict[int, pa.Table] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
     purged: list[int] = field(default_factory=list)
+    survivors: dict[int, dict[ErasureMark, pa.Table | None]] = field(default_factory=dict)
     last_changes: pa.Table | None = None
 
 
@@ -126,6 +137,7 @@ class Dataflow:
         self.inbox = Inbox(view, place, self.runners, workspace, table)
         self.reads_table = bool(self._scans)
         self._pending_purges: set[int] = set()  # the nodes that purges have reached
+        self.erasures = Erasures(view, self.runners)
         self.memory_mb = INITIAL_MEMORY_MB
         self.untracked_oversized = 0
         self._usage = defaultdict[int, Usage](Usage)
@@ -186,7 +198,14 @@ class Dataflow:
         # Joined rows are larger than their records, but later nodes often reduce them again.
         while self.status.is_behind and _can_add_passes(passes, 1):
             passes.append(self._run_pass({}, request))
+        for erasure in self.erasures.pending:
+            while self._can_read_survivors(erasure, request) and (due_nodes := erasure.list_due_sweeps()):
+                passes.append(self._sweep(erasure, due_nodes[0], request))
         refreshed = _chain_passes(passes)
+        for erasure in self.erasures.pending:
+            erasure.follow_output(refreshed.last_changes)
+            if self._can_read_survivors(erasure, request):
+                self._send_survivors(erasure, request, refreshed)
         refreshed.failures = self._add_keys(refreshed.failures, request.table, arrived.get(TABLE))
         if self.has_pending_purge:
             refreshed.purged = self._advance_purges()
@@ -247,7 +266,7 @@ class Dataflow:
         return isinstance(node, Scan | ViewScan) or (keeps_ids(node) and bool(self.runners[number].home_columns))
 
     def _can_wait(self, request: RefreshRequest, node: Node) -> bool:
-        if self._pending_purges or self.status.needs_table:
+        if self.has_pending_purge or self.status.needs_table:
             return False
         unfinished = {*self._list_dirty_nodes(), *request.open_channels}
         if TABLE in unfinished:
@@ -287,6 +306,63 @@ class Dataflow:
                 break
         return [replace(one, values={**keys.get(one.table_row_id, {}), **one.values}) for one in failures]
 
+    # --- orphans
+
+    def _can_read_survivors(self, erasure: PendingErasure, request: RefreshRequest) -> bool:
+        """Return whether no change is on its way from one node to another."""
+        has_work = bool(self.inbox.changes) or self.status.is_dirty or self.is_backfilling
+        return not has_work and not (request.is_table_ahead and erasure.needs_table)
+
+    def _sweep(self, erasure: PendingErasure, number: int, request: RefreshRequest) -> Refreshed:
+        """Let a node remove its orphans, and pass the consequences on."""
+        assert request.find_frontiers is not None
+        frontiers = request.find_frontiers()
+        node = self._view.nodes[number]
+        edges = self._edges[number]
+        erasure.unswept.remove(number)
+        if (removal := plan_orphan_removal(node, erasure.id_columns, frontiers)) is None:
+            return Refreshed()
+        survivors = [self._read_survivors(erasure, source, request.table) for source in edges.sources]
+        survivors = [None if rows is None else _drop_homes(rows) for rows in survivors]
+        context = RefreshContext(
+            is_backlog=False,
+            halves_subqueries=False,
+            table=request.table,
+            failures=[],
+            can_wait=lambda _: False,
+            read_input=partial(self._read_input, request),
+        )
+        output = remove_orphans(self.runners[number].unwrap(), removal, erasure.mark, survivors, context)
+        self.update_statuses([number])
+        self._pending_purges.add(number)
+        refreshed = Refreshed()
+        if output is not None and len(output := drop_before_frontier(output, frontiers.bounds[node])):
+            refreshed = self._run_pass({number: output}, request)
+            refreshed.exchanged |= {one: identify_sent(self._view.exchanges[one], output) for one in edges.exchanges}
+        refreshed.failures += context.failures
+        return refreshed
+
+    def _send_survivors(self, erasure: PendingErasure, request: RefreshRequest, refreshed: Refreshed) -> None:
+        for number in erasure.list_due_senders():
+            erasure.unsent.remove(number)
+            rows = self._read_survivors(erasure, number, request.table)
+            for exchange in self._edges[number].exchanges:
+                sent_rows = None if rows is None else identify_sent(self._view.exchanges[exchange], rows)
+                refreshed.survivors.setdefault(exchange, {})[erasure.mark] = sent_rows
+            if number == len(self._view.nodes) - 1:
+                erasure.hold_output(rows)
+
+    def _read_survivors(self, erasure: PendingErasure, number: int, table: StoredTable | None) -> pa.Table | None:
+        def read_channel(channel: int) -> Iterable[pa.Table]:
+            if channel != TABLE:
+                return erasure.read_channel(channel)
+            assert table is not None
+            mark = erasure.mark
+            return (take_rows(rows, mark.find_rows(rows, [mark.column])) for rows in table.scan())
+
+        has_id = bool(erasure.id_columns[self._view.nodes[number]])
+        return erasure.collect(number, self._read_node(number, read_channel)) if has_id else None
+
     # --- reading rows again
 
     def read_output(self, table: StoredTable | None, read_scanned: ReadScanned) -> Iterator[pa.Table]:
@@ -296,30 +372,35 @@ class Dataflow:
         received. The files may decide the order of the rows, and where their portions end.
         """
         last = len(self._view.nodes) - 1
-        return self._read_node(last, table, read_scanned) if last in self.runners else iter(())
+        read_channel = partial(self._read_channel, table, read_scanned)
+        return self._read_node(last, read_channel) if last in self.runners else iter(())
 
     def _read_input(self, request: RefreshRequest, node: Node) -> Rows | None:
         [source] = node.inputs
         unfinished = self._list_dirty_nodes().union(self._scans if request.is_table_ahead else ())
         if not unfinished.isdisjoint(map(self._view.nodes.index, trace_output(source))):
             return None
-        return map(_drop_homes, self._read_node(self._view.nodes.index(source), request.table, None))
+        read_channel = partial(self._read_channel, request.table, None)
+        return map(_drop_homes, self._read_node(self._view.nodes.index(source), read_channel))
 
-    def _read_node(self, number: int, table: StoredTable | None, read_scanned: ReadScanned | None) -> Rows:
+    def _read_channel(self, table: StoredTable | None, read_scanned: ReadScanned | None, channel: int) -> Rows:
+        if channel == TABLE:
+            assert table is not None
+            return table.scan()
+        node = self._view.nodes[channel]
+        assert not node.inputs, "the rows of an exchange are not stored"
+        assert read_scanned is not None
+        names = [ID, SIGN, *node.columns, *self.list_home_columns(channel)]
+        return (rows.rename_columns(names) for rows in read_scanned(channel))
+
+    def _read_node(self, number: int, read_channel: _ReadChannel) -> Rows:
         """Return all rows that a node has passed on."""
 
         def read_source(source: int) -> Rows:
-            if source == TABLE:
-                assert table is not None
-                yield from table.scan()
-            elif source == number:
-                node = self._view.nodes[number]
-                assert not node.inputs, "the rows of an exchange are not stored"
-                assert read_scanned is not None
-                names = [ID, SIGN, *node.columns, *self.list_home_columns(number)]
-                yield from (rows.rename_columns(names) for rows in read_scanned(number))
+            if source in (TABLE, number):
+                yield from read_channel(source)
             else:
-                portions = self._read_node(source, table, read_scanned)
+                portions = self._read_node(source, read_channel)
                 yield from portions if self._takes_homes(number) else map(_drop_homes, portions)
 
         inputs = list(map(read_source, self._edges[number].sources))
@@ -353,11 +434,17 @@ class Dataflow:
     @property
     def has_pending_purge(self) -> bool:
         """Whether a store may still have an erased id."""
-        return bool(self._pending_purges)
+        return bool(self._pending_purges or (self.erasures.pending and self.erasures.list_due_nodes()))
+
+    @property
+    def needs_table(self) -> bool:
+        """Whether it waits until it has got all changes of the table, in order to read that again."""
+        pending = self.erasures.pending
+        return self.status.needs_table or (bool(pending) and any(erasure.needs_table for erasure in pending))
 
     def list_busy_nodes(self) -> set[int]:
         """Return the numbers of the nodes to which the last refresh has left work."""
-        return self._list_unfinished_nodes() | self._pending_purges
+        return self._list_unfinished_nodes() | self._pending_purges | self.erasures.list_due_nodes()
 
     def _list_unfinished_nodes(self) -> set[int]:
         return self._list_dirty_nodes().union(self._scans if self.inbox.has_table_rows else ())
@@ -391,12 +478,14 @@ class Dataflow:
         state: State = {"limits": np.array(StoredLimits(self.memory_mb, self.untracked_oversized), np.int64)}
         for number, runner in self.runners.items():
             state |= encode_node(number, runner.state())
+        state |= with_prefix("erasures", self.erasures.state())
         return self.inbox.state() | state | {"purges": np.array(sorted(self._pending_purges), np.int64)}
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
         self.inbox.restore(arrays)
         self._pending_purges = set(arrays["purges"].tolist())
+        self.erasures.restore(part_of("erasures", arrays))
         limits = StoredLimits(*arrays["limits"].tolist())
         self.untracked_oversized = limits.untracked_oversized
         self.set_memory(limits.memory_mb)

@@ -13,7 +13,6 @@ from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, part_of,
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.dataflow.dataflow import Dataflow
 from fluvial.stream_apps.views.dataflow.frozen import FrozenState
-from fluvial.stream_apps.views.dataflow.orphans import OrphanRemover, PendingErasure
 from fluvial.stream_apps.views.messages.deletion_marks import DeletionMark
 from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.runner import Inputs, NodeRunner, RefreshContext, RunnerWrapper, Status
@@ -21,7 +20,6 @@ from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import FirstStep, list_first_steps
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
 from fluvial.stream_apps.views.plan.expiry.lifetimes import list_lasting_totals
-from fluvial.stream_apps.views.plan.expiry.orphans import plan_orphan_search
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import chain_changes, consolidate
@@ -43,7 +41,6 @@ class NodeExpiry:
         self.frozen: dict[int, FrozenState] = {}  # by the numbers of their nodes
         # What a node that has begun with a frozen state has yet to pass on: those rows, and then their changes.
         self._inherited: dict[int, ChangeQueue] = {}
-        self._removers: dict[int, OrphanRemover] = {}
 
     @cached_property
     def _first_steps(self) -> dict[int, FirstStep]:
@@ -98,22 +95,6 @@ class NodeExpiry:
             frozen.erase(mark, removals)
         self._dataflow.update_statuses(self.frozen)
 
-    def erase_orphans(self, mark: ErasureMark, clock_ms: int) -> None:
-        """Let the nodes after the first steps remove what they still store of an id's expired events."""
-        if self._place not in self.horizons:
-            return
-        frontiers = Frontiers(self._view, self.horizons, clock_ms)
-        for number in self._dataflow.runners:
-            if plan_orphan_search(self._view.nodes[number], mark.column, frontiers) is not None:
-                self._queue_erasure(number, PendingErasure(mark, dict(self.horizons), clock_ms))
-
-    def _queue_erasure(self, number: int, erasure: PendingErasure) -> None:
-        runners = self._dataflow.runners
-        if number not in self._removers:
-            runners[number] = self._removers[number] = OrphanRemover(runners[number], self._view)
-        self._removers[number].pending.append(erasure)
-        self._dataflow.update_statuses([number])
-
     def expire(self, horizons: Mapping[str, int], clock_ms: int, declared_views: Sequence[PlannedView]) -> None:
         """Drop what no later change can reach, at the end of an epoch. The declared views only matter to rebuilds."""
         if horizons == self.horizons:
@@ -138,18 +119,11 @@ class NodeExpiry:
         for number, frozen in self.frozen.items():
             state |= with_prefix(f"{FROZEN}.{number}.{frozen.step.digest}", frozen.state())
             state |= with_prefix(f"inherited.{number}", self._inherited[number].state())
-        for number, remover in self._removers.items():
-            state |= {f"erasure.{number}.{turn}": one.as_array() for turn, one in enumerate(remover.pending)}
         return state
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
         self.horizons |= read_horizons(arrays)
-        erasures = part_of("erasure", arrays)
-        for number in self._dataflow.runners:
-            pending = part_of(str(number), erasures)
-            for turn in sorted(pending, key=int):
-                self._queue_erasure(number, PendingErasure.from_array(pending[turn]))
         for number, step in self._first_steps.items() if part_of(FROZEN, arrays) else ():
             stored_states = (
                 part_of(f"{FROZEN}.{number}.{digest}", arrays) for digest in list_stored_forms(step.digest)

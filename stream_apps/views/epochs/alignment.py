@@ -19,7 +19,7 @@ import numpy as np
 
 from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows, part_of
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.messages.shuffle import Purge, Sender
+from fluvial.stream_apps.views.messages.shuffle import Purge, Sender, decode_purge, encode_purge
 from fluvial.stream_apps.views.storage.segments import Segment
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
@@ -38,7 +38,10 @@ Entry = EpochEnd | Segment | Purge
 
 
 class _StoredEntry(NamedTuple):
-    """Row N of the array ``entries``. Without an epoch, it is the segment ``changes.N`` if that exists, or else a purge."""
+    """Row N of the array ``entries``. Without an epoch, it is the segment ``changes.N`` if that exists, or else a purge.
+
+    A purge with a mark also has the array ``purge.N``.
+    """
 
     channel: int
     partition: int
@@ -128,15 +131,15 @@ class Aligner:
                 return goal
             goal = later
 
-    def take_admitted(self) -> Iterator[tuple[int, Segment | Purge]]:
-        """Remove and yield what precedes the goal, with its channel. The caller may stop at any point."""
+    def take_admitted(self) -> Iterator[tuple[Sender, Segment | Purge]]:
+        """Remove and yield what precedes the goal, with its sender. The caller may stop at any point."""
         first_blocking = max(self.goal, self.finished + 1)
         for sender in sorted(self._queues):
             entries = self._queues[sender]
             while entries and not (isinstance(entries[0], EpochEnd) and entries[0].epoch >= first_blocking):
                 entry = self._pop(sender)
                 if not isinstance(entry, EpochEnd):
-                    yield sender.channel, entry
+                    yield sender, entry
 
     def list_aligned(self) -> set[int]:
         """Return the channels of which the nodes have got exactly the changes of the goal."""
@@ -181,6 +184,8 @@ class Aligner:
             for entry in entries:
                 if isinstance(entry, Segment):
                     state[f"changes.{len(rows)}"] = entry.state()
+                elif isinstance(entry, Purge) and entry.mark is not None:
+                    state[f"purge.{len(rows)}"] = np.frombuffer(encode_purge(entry), np.uint8)
                 rows.append(_StoredEntry(*sender, *entry) if isinstance(entry, EpochEnd) else _StoredEntry(*sender))
         state["entries"] = pack_rows(_StoredEntry, rows)
         state["epochs"] = np.array(_StoredEpochs(self.goal, self.finished, self.newest), np.int64)
@@ -196,6 +201,8 @@ class Aligner:
             entry: Entry = EpochEnd(row.epoch, row.next_offset) if row.epoch else Purge()
             if f"changes.{number}" in arrays:
                 entry = Segment.of_state(self._workspace, arrays[f"changes.{number}"])
+            elif f"purge.{number}" in arrays:
+                entry = decode_purge(arrays[f"purge.{number}"].tobytes())
             self._queues.setdefault(Sender(row.channel, row.partition), deque()).append(entry)
 
 

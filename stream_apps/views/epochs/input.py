@@ -20,7 +20,7 @@ from fluvial.stream_apps.views.epochs.alignment import Aligner, EpochEnd
 from fluvial.stream_apps.views.epochs.horizons import Horizons
 from fluvial.stream_apps.views.epochs.recent import RecentChanges
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
-from fluvial.stream_apps.views.messages.marks import LOCAL_EPOCH, EpochMark
+from fluvial.stream_apps.views.messages.marks import LOCAL_EPOCH, EpochMark, ErasureMark
 from fluvial.stream_apps.views.messages.shuffle import Changes, Purge, Sender
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -96,6 +96,7 @@ class EpochInput:
                 self._table_channels = frozenset([EPOCH_CHANNEL])
         self.view_scans = _list_view_scans(view, place)
         senders |= dict.fromkeys(self.view_scans, 1)
+        self._sender_counts = senders
         self.channels = frozenset(senders)
         self._outlets = _find_outlets(view, place, self._table_channels)
         if _needs_epoch_channel(view) and place == min(view.tables) and dataflow.partition == 0:
@@ -223,11 +224,11 @@ class EpochInput:
     def _must_rows_wait(self) -> bool:
         return not self.is_local or self._is_blocked(_TABLE_SENDER) or bool(self._recent)
 
-    def receive_erasure(self, removals: pa.Table, table: StoredTable) -> None:
+    def receive_erasure(self, mark: ErasureMark, removals: pa.Table, table: StoredTable) -> None:
         """Take the rows that were erased from the table. A purge then removes their traces from all stores."""
         self._receive_removals(removals, table)
         if self._dataflow.reads_table:
-            self.receive(_TABLE_SENDER, Purge())
+            self.receive(_TABLE_SENDER, Purge(mark if mark.expiring_tables else None))
 
     def receive_deletion(self, removals: pa.Table, table: StoredTable, time_ms: int) -> None:
         """Take the events that a mark with this broker time has deleted. No earlier epoch may include that."""
@@ -250,7 +251,7 @@ class EpochInput:
         if sender.channel in self.view_scans or self._is_blocked(sender):
             self._aligner.append(sender, entry)
         else:
-            self._admit(sender.channel, entry)
+            self._admit(sender, entry)
 
     def queue_changes(self, sender: Sender, stream: pa.Buffer) -> None:
         """Take changes that no log has. They are admitted in portions, and ahead of the next messages of their sender."""
@@ -260,11 +261,15 @@ class EpochInput:
         """Be dirty until the next epoch ends, even without changes."""
         self._is_epoch_open = True
 
-    def _admit(self, channel: int, entry: Segment | Purge) -> None:
+    def _admit(self, sender: Sender, entry: Segment | Purge) -> None:
+        dataflow = self._dataflow
         if isinstance(entry, Purge):
-            self._dataflow.purge(channel)
-        else:
-            self._dataflow.inbox.admit(channel, entry)
+            dataflow.purge(sender.channel)
+            dataflow.erasures.receive(sender, entry, self._sender_counts[sender.channel])
+            return
+        dataflow.inbox.admit(sender.channel, entry)
+        for erasure in dataflow.erasures.pending:
+            erasure.follow(sender, entry.open())
 
     def _is_blocked(self, sender: Sender) -> bool:
         return self._aligner.is_blocked(sender) or self._dataflow.is_backfilling
@@ -344,7 +349,7 @@ class EpochInput:
             yield
 
     def _advance_table(self, *, is_backlog: bool) -> None:
-        if self._dataflow.status.needs_table:
+        if self._dataflow.needs_table:
             # After an erasure, a node reads the present table again. So it first needs all changes up to that.
             self.skipped_epoch = self.newest_epoch
             self._aligner.give_up(self._aligner.newest)
@@ -368,9 +373,9 @@ class EpochInput:
             return
         admitted_bytes = 0
         table_batches = 0
-        for channel, entry in aligner.take_admitted():
-            self._admit(channel, entry)
-            if channel == TABLE:  # the sizes of its batches depend on how the log was fetched
+        for sender, entry in aligner.take_admitted():
+            self._admit(sender, entry)
+            if sender.channel == TABLE:  # the sizes of its batches depend on how the log was fetched
                 table_batches += 1
             elif isinstance(entry, Segment):
                 admitted_bytes += entry.size_bytes

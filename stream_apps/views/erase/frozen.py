@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import pyarrow as pa
 
@@ -17,7 +17,7 @@ from fluvial.stream_apps.views.messages.result_records import publish_deletions
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.expiry.orphans import plan_orphan_search
+from fluvial.stream_apps.views.plan.expiry.orphans import plan_orphan_removal, trace_id_columns
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
 from fluvial.stream_apps.views.plan.nodes import KeptEvents, Recompute
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -63,8 +63,10 @@ def delete_frozen_rows(settings: Settings, view: PlannedView, table: SubjectView
     retry_if_replaced(delete_from_history)
 
 
-def list_frozen_remains(view: PlannedView, field: str, horizons: Mapping[str, int]) -> Iterator[Remaining]:
-    """Yield what a view may keep of an id's expired events. ``horizons`` has those of its tables."""
+def list_frozen_remains(
+    view: PlannedView, field: str, horizons: Mapping[str, int], expiring_tables: Collection[str]
+) -> Iterator[Remaining]:
+    """Yield what a view may keep of an id's expired events. ``horizons`` has those of its tables; see also `ErasureMark`."""
     steps = [step for part in view.parts for step in list_first_steps(part) if step.list_erasable_columns(field)]
     # Kept events are removed like those that have not expired, which corrects all that follows from them.
     kept = dict.fromkeys(step.digest for step in steps if isinstance(step.node, KeptEvents))
@@ -77,10 +79,10 @@ def list_frozen_remains(view: PlannedView, field: str, horizons: Mapping[str, in
         )
     erased = {step.node for step in steps}
     frontiers = Frontiers(view, horizons, int(1000 * time.time()))
+    first_steps = {step.node for part in view.parts for step in list_first_steps(part)}
+    id_columns = trace_id_columns(view, field, expiring_tables)
     for node, bounds in completeness.bounds.items():
-        search = plan_orphan_search(node, field, frontiers)
-        # A search by time misses the expired part of a bucket that is still open.
-        if search is not None and search.frontier is None:
+        if node not in first_steps and plan_orphan_removal(node, id_columns, frontiers) is not None:
             continue
         has_id = any(
             field == part.describe_column(column)

@@ -51,6 +51,7 @@ from fluvial.stream_apps.views.erase.former_folders import list_former_folders
 from fluvial.stream_apps.views.erase.history import erase_history, open_history
 from fluvial.stream_apps.views.erase.stored_rows import StoredRows, remove_former_files
 from fluvial.stream_apps.views.erase.tables import SubjectView
+from fluvial.stream_apps.views.messages.deletion_marks import DELETION_FORMAT
 from fluvial.stream_apps.views.messages.marks import ErasureMark, read_erasure_marks
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.views.plan.planned import SHARED_SHUFFLE_TOPIC, PlannedView
@@ -93,6 +94,7 @@ class ViewErasure:
         self._bounds: Bounds = {}
         # The tables that may have, or may have had, the id.
         self._marked: list[SqlTable] = []
+        self._expiring_tables: list[str] = []  # see `ErasureMark`
         self._mark_offsets: dict[PartitionId, int] = {}
         # The deployed views whose rows may have, or may have had, something of the id.
         self._affected: list[PlannedView] = []
@@ -127,6 +129,7 @@ class ViewErasure:
             if self._catalog.tables[name].topic in bounds:
                 report(ProgressStep("stored tables", name))
                 yield from self._find_stored(self._catalog.tables[name], topics_with_id)
+        self._expiring_tables = self._list_expiring_tables()
         affected = {
             view
             for view in self._catalog.views
@@ -162,6 +165,15 @@ class ViewErasure:
         for view in self._catalog.views if has_lost_records else ():
             forks = self._stored.list_forks(view, table)
             yield Found(f"{table.name} in the state of {view.name}", "partitions to search", len(forks))
+
+    def _list_expiring_tables(self) -> list[str]:
+        """Return none while a worker of 0.4 runs, which cannot read the purges with marks that these would cause."""
+        names = [table.name for table in self._marked if table.retention_ms or self._stored.find_horizon(table)]
+        if not names:
+            return []
+        group = KafkaAdmin.connect(self._settings.kafka).describe_group(self._settings.worker.group)
+        known_formats = filter(None, group.mark_formats.values())
+        return names if all(mark_format >= int(DELETION_FORMAT) for mark_format in known_formats) else []
 
     def remaining(self, now_ms: int) -> list[Remaining]:
         """Return where tables and views may still have the id after `finish`."""
@@ -206,7 +218,7 @@ class ViewErasure:
         if horizons := self._find_horizons(view):
             from fluvial.stream_apps.views.erase.frozen import list_frozen_remains  # loads DuckDB
 
-            yield from list_frozen_remains(view, self._subject.field, horizons)
+            yield from list_frozen_remains(view, self._subject.field, horizons, self._expiring_tables)
         if view.key and set(view.key).isdisjoint(id_columns_of_view(view, self._subject.field)):
             until = (
                 "you delete them from the table {}. They hold keys of the view, which may come from the erased records"
@@ -231,7 +243,7 @@ class ViewErasure:
         """
         if not self._marked:
             return []
-        mark = ErasureMark.of(self._subject.field, self._subject.ids)
+        mark = ErasureMark.of(self._subject.field, self._subject.ids, self._expiring_tables)
         arrivals = []
         for topic, table in sorted({table.topic: table for table in self._marked}.items()):
             if table.division.is_routed:

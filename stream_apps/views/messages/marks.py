@@ -145,6 +145,7 @@ class ErasureMark:
         hashes: salted cryptographic hashes of their texts.
         buckets: eight bits of a fast hash of each, so that few values need the slow one.
         is_for_all_views: False in the marks of 0.3, whose views could only erase by the columns that they needed.
+        expiring_tables: those with a retention that get this mark. Views remove the orphans of their events. Empty in 0.4.
     """
 
     column: str
@@ -152,17 +153,44 @@ class ErasureMark:
     hashes: tuple[str, ...]
     buckets: tuple[int, ...]
     is_for_all_views: bool = True
+    expiring_tables: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, column: str, ids: Collection[str]) -> Self:
+    def of(cls, column: str, ids: Collection[str], expiring_tables: Collection[str] = ()) -> Self:
         """Return a mark with a new salt."""
         salt = secrets.token_hex(16)
         hashes = sorted(hash_id(salt, text.encode()) for text in ids)
-        return cls(column, salt, tuple(hashes), tuple(_choose_buckets(pa.array(ids, pa.large_binary())).tolist()))
+        buckets = _choose_buckets(pa.array(ids, pa.large_binary())).tolist()
+        return cls(column, salt, tuple(hashes), tuple(buckets), expiring_tables=tuple(sorted(expiring_tables)))
+
+    @classmethod
+    def from_json(cls, text: bytes) -> Self:
+        """Undo `to_json`."""
+        fields = json.loads(text)
+        hash_id(fields["salt"], b"")  # fails for an invalid salt
+        return cls(
+            str(fields["column"]),
+            fields["salt"],
+            tuple(map(str, fields["hashes"])),
+            tuple(int(bucket) % _BUCKETS for bucket in fields["buckets"]),
+            is_for_all_views=fields.get("is_for_all_views") is True,
+            expiring_tables=tuple(map(str, fields.get("expiring_tables", ()))),
+        )
+
+    def to_json(self) -> bytes:
+        """Return its stored form, which is one line."""
+        return json.dumps(asdict(self)).encode()
 
     def as_record(self, plan: TopicPlan, partition: int) -> ProducerRecord:
         """Return the record for one partition."""
-        return mark_record(plan, partition, ERASURE_HEADER, json.dumps(asdict(self)).encode())
+        return mark_record(plan, partition, ERASURE_HEADER, self.to_json())
+
+    def find_rows(self, rows: pa.Table, columns: Collection[str]) -> Mask:
+        """Return which rows have an erased id in one of some columns."""
+        has_id = np.zeros(len(rows), np.bool_)
+        for column in columns:
+            has_id |= self.matches(rows[column].combine_chunks())
+        return has_id
 
     def matches(self, values: pa.Array) -> Mask:
         """Return which values are erased ids, or lists that have one."""
@@ -188,13 +216,7 @@ def read_erasure_marks(records: RecordColumns, rows: I64) -> dict[int, ErasureMa
             continue
         offset = int(records.offset[row])
         try:
-            fields = json.loads(value)
-            hash_id(fields["salt"], b"")  # fails for an invalid salt
-            buckets = tuple(int(bucket) % _BUCKETS for bucket in fields["buckets"])
-            is_for_all_views = fields.get("is_for_all_views") is True
-            marks[offset] = ErasureMark(
-                str(fields["column"]), fields["salt"], tuple(fields["hashes"]), buckets, is_for_all_views
-            )
+            marks[offset] = ErasureMark.from_json(value)
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
             log.warning(
                 "ignoring %s[%d]@%d: its header %s is invalid", records.topic, records.partition, offset, ERASURE_HEADER

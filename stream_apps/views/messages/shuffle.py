@@ -20,6 +20,7 @@ from fluvial.formats.versions import SHUFFLE_MESSAGE
 from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows, part_of
 from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.protocol import Arrays, CollectedRecords, Flow, TopicColumns
+from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.views.storage.file_format import is_arrow_stream, serialize_taken
 from fluvial.stream_apps.views.storage.hashing import hash_rows
@@ -29,6 +30,7 @@ PIECE_BYTES = 512 << 10
 ROWS_PER_STREAM = 20_000
 # A barrier has its first one, two or three fields, as big-endian numbers. Every Arrow stream is longer.
 _BARRIER_LAYOUTS = {8: ">Q", 16: ">QQ", 24: ">QQQ"}
+_MARK_PREFIX = b'{"column":'
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +42,15 @@ class Changes:
 
 @dataclass(frozen=True, slots=True)
 class Purge:
-    """The message after the removals of an erasure. The receiver must rewrite the files that still have those rows."""
+    """The message after the removals of an erasure. The receiver must rewrite the files that still have those rows.
+
+    Attributes:
+        mark: if it has one, the receiver must also remove its orphans; see `dataflow.erasures`.
+        survivors: all rows with the id that the sender still has for this receiver, like `Changes`.
+    """
+
+    mark: ErasureMark | None = None
+    survivors: pa.Buffer | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,12 +128,23 @@ def encode_message(message: Message) -> bytes:
         case Changes(stream):
             return bytes(stream)
         case Purge():
-            return b""
+            return encode_purge(message)
     if message.checksum is not None:
         return struct.pack(">QQQ", message.epoch, message.horizon_ms, message.checksum)
     if message.horizon_ms:
         return struct.pack(">QQ", message.epoch, message.horizon_ms)
     return struct.pack(">Q", message.epoch)
+
+
+def encode_purge(purge: Purge) -> bytes:
+    """Return a line with its mark, followed by its survivors; without a mark, nothing."""
+    return b"" if purge.mark is None else purge.mark.to_json() + b"\n" + bytes(purge.survivors or b"")
+
+
+def decode_purge(content: bytes) -> Purge:
+    """Undo `encode_purge`."""
+    mark, _, survivors = content.partition(b"\n")
+    return Purge(ErasureMark.from_json(mark) if mark else None, pa.py_buffer(survivors) if survivors else None)
 
 
 def decode_message(content: bytes, sender: Sender) -> Message:
@@ -134,6 +155,8 @@ def decode_message(content: bytes, sender: Sender) -> Message:
         return Barrier(*struct.unpack(layout, content))
     if is_arrow_stream(stream := pa.py_buffer(content)):
         return Changes(stream)
+    if content.startswith(_MARK_PREFIX):
+        return decode_purge(content)
     location = f"the shuffle topic, from partition {sender.partition}"
     raise SHUFFLE_MESSAGE.build_error(location, "neither rows nor a barrier")
 
@@ -146,13 +169,30 @@ def choose_partitions(exchange: Exchange, changes: pa.Table, partitions: int) ->
 def partition_changes(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterator[tuple[int, Changes]]:
     """Yield the messages for some changes, each after its receiver."""
     targets = choose_partitions(exchange, changes, partitions)
-    changes = changes.select([ID, SIGN, *exchange.columns]).combine_chunks()
-    # Workers with the same digest must send the same bytes, but may have numbered the columns differently.
-    changes = changes.rename_columns([""] * changes.num_columns)
+    changes = _select_sent(exchange, changes)
     for partition in np.bincount(targets).nonzero()[0].tolist():
         [numbers] = (targets == partition).nonzero()
         for first in range(0, len(numbers), ROWS_PER_STREAM):
             yield partition, Changes(serialize_taken(changes, numbers[first : first + ROWS_PER_STREAM]))
+
+
+def partition_survivors(
+    exchange: Exchange, mark: ErasureMark, survivors: pa.Table | None, partitions: int
+) -> Iterator[tuple[int, Purge]]:
+    """Yield a purge for every receiver, after its number."""
+    streams = {}
+    if survivors is not None:
+        targets = choose_partitions(exchange, survivors, partitions)
+        rows = _select_sent(exchange, survivors)
+        streams = {one: serialize_taken(rows, np.flatnonzero(targets == one)) for one in np.unique(targets).tolist()}
+    for partition in range(partitions):
+        yield partition, Purge(mark, streams.get(partition))
+
+
+def _select_sent(exchange: Exchange, changes: pa.Table) -> pa.Table:
+    changes = changes.select([ID, SIGN, *exchange.columns]).combine_chunks()
+    # Workers with the same digest must send the same bytes, but may have numbered the columns differently.
+    return changes.rename_columns([""] * changes.num_columns)
 
 
 @dataclass

@@ -8,14 +8,14 @@ from typing import NamedTuple, Self
 
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.expiring import expire_rows
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Node
-from fluvial.stream_apps.views.storage.changes import Failure
+from fluvial.stream_apps.views.storage.changes import REMOVED, Failure, with_sign
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.storage.workspace import Workspace
@@ -119,6 +119,14 @@ class NodeRunner:
 
     def forget_keys(self) -> None:
         """Forget any keys that it has noted outside of its stores, because an erasure is under way."""
+
+    def remove_groups(self, select: Callable[[pa.Table], Mask]) -> pa.Table:
+        """Drop whole groups from all stores, of which the last has the output, and return its removals. It must not be dirty."""
+        removed = []
+        for store in self.stores:
+            store.purge()
+            removed.append(store.cut_out(select))
+        return self._select_output(with_sign(removed[-1], REMOVED)).sort_by(ID)
 
     def adopt_failures(self, other: Self, scopes: I64) -> None:
         """Note what the same node of another partition has left out of some scopes, whose rows have moved here."""

@@ -126,7 +126,7 @@ class MarkRequests:
 
 def can_continue(runner: ViewRunner) -> bool:
     """Return whether a refresh gets it further, without a new epoch."""
-    return runner.input.is_due or runner.dataflow.is_behind or runner.dataflow.status.needs_table
+    return runner.input.is_due or runner.dataflow.is_behind or runner.dataflow.needs_table
 
 
 def _choose_rest(runner: ViewRunner) -> float:

@@ -34,6 +34,7 @@ from fluvial.stream_apps.views.messages.marks import (
     REFRESH_HEADER,
     AlertMark,
     EpochMark,
+    ErasureMark,
     read_memory_limit,
 )
 from fluvial.stream_apps.views.messages.shuffle import (
@@ -45,8 +46,11 @@ from fluvial.stream_apps.views.messages.shuffle import (
     Receiver,
     Sender,
     partition_changes,
+    partition_survivors,
 )
+from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.homes import Homes
+from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
 from fluvial.stream_apps.views.plan.graph import Vertex
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN
 from fluvial.stream_apps.views.plan.placement import explain_unsafe_ids
@@ -83,6 +87,7 @@ class Refresh:
         finished_before: if it has finished an epoch, the offset before which that has all records.
         ended_epoch: that epoch, if it is one of all partitions; otherwise 0.
         ends_purge: whether that epoch has had an erasure.
+        survivors: those of the last node after these changes, by mark; see `dataflow.erasures`.
         horizons: those of that epoch, or of the one whose barriers it sends, by table.
     """
 
@@ -94,6 +99,7 @@ class Refresh:
     finished_before: int | None = None
     ended_epoch: int = 0
     ends_purge: bool = False
+    survivors: Mapping[ErasureMark, pa.Table | None] = field(default_factory=dict)
     horizons: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -302,7 +308,12 @@ class ViewRunner:
         while copy._outbox:
             unpublished.hold(copy._outbox.release(None))
         for _ in copy.input.admit_everything():
-            request = RefreshRequest(is_backlog=False, table=table, is_table_ahead=copy.input.is_table_ahead)
+            request = RefreshRequest(
+                is_backlog=False,
+                table=table,
+                is_table_ahead=copy.input.is_table_ahead,
+                find_frontiers=self._find_frontiers,
+            )
             unpublished.hold(copy.dataflow.refresh(request).last_changes)
         final_rows = copy.dataflow.read_output(table, read_scanned)
         if not unpublished:
@@ -332,8 +343,7 @@ class ViewRunner:
                 if isinstance(records.erasure, DeletionMark):
                     self.input.receive_deletion(removals, update.table, int(flow.records.timestamp[row]))
                 else:
-                    self.expiry.erase_orphans(records.erasure, time_of(self.input.finished_epoch))
-                    self.input.receive_erasure(removals, update.table)
+                    self.input.receive_erasure(records.erasure, removals, update.table)
             if update.before_expiry is not None:
                 self.expiry.freeze(update.before_expiry, records.horizon_ms, flow.report_progress)
                 self.input.horizons.add_mark(int(flow.records.offset[row]), records.horizon_ms)
@@ -382,6 +392,8 @@ class ViewRunner:
             sender = Sender(number)
             if refresh.changes is not None:
                 self.input.receive(sender, Changes(self._serialize_scanned(number, refresh.changes)))
+            for mark, rows in refresh.survivors.items():
+                self.input.receive(sender, Purge(mark, None if rows is None else self._serialize_scanned(number, rows)))
             if refresh.ends_purge:
                 self.input.receive(sender, Purge())
             if refresh.ended_epoch and refresh.finished_before is not None:
@@ -439,7 +451,10 @@ class ViewRunner:
         open_channels = self.input.list_open_channels()
         computed = Refreshed()
         if self.dataflow.is_dirty:
-            computed = self.dataflow.refresh(RefreshRequest(can_wait, open_channels, table, self.input.is_table_ahead))
+            request = RefreshRequest(
+                can_wait, open_channels, table, self.input.is_table_ahead, find_frontiers=self._find_frontiers
+            )
+            computed = self.dataflow.refresh(request)
             self.has_sorted |= self.dataflow.status.is_sorting
         barriers = self.input.end_exchanges(open_channels) if is_due else {}
 
@@ -461,8 +476,18 @@ class ViewRunner:
         refresh.horizons = self.input.horizons.advance_to(max(barriers.values(), default=self.input.finished_epoch))
         if refresh.horizons and refresh.finished_before is not None:
             self.expiry.expire(refresh.horizons, time_of(self.input.finished_epoch), self._context.plan.views)
+        if self.dataflow.erasures.pending and not self._outbox:
+            refresh.survivors = self.dataflow.erasures.take_output()
+            if refresh.finished_before is not None:
+                self.dataflow.erasures.end_epoch(time_of(self.input.finished_epoch))
         refresh.failures = [_locate_failure(failure, table) for failure in computed.failures]
         refresh.messages = self._list_messages(computed, barriers, refresh.horizons.get(self._place, 0))
+
+    def _find_frontiers(self) -> Frontiers:
+        """Return those of the last finished epoch. If that was given up, the nodes may not have reached its time."""
+        runners = self.dataflow.runners.values()
+        clocks = [runner.time_ms for runner in runners if isinstance(runner, ClockFilterRunner)]
+        return Frontiers(self.view, self.expiry.horizons, min([time_of(self.input.finished_epoch), *clocks]))
 
     def _expects_replacement(self, changes: pa.Table | None) -> bool:
         """Return whether the rest of a backlog will probably replace many of the rows that could be published now."""
@@ -477,13 +502,15 @@ class ViewRunner:
     ) -> dict[int, list[tuple[int, Message]]]:
         """Return `Refresh.messages`. ``barriers`` has the epochs that end after the changes, by exchange."""
         by_exchange: dict[int, list[tuple[int, Message]]] = {}
-        for number in sorted({*computed.exchanged, *computed.purged, *barriers}):
+        for number in sorted({*computed.exchanged, *computed.survivors, *computed.purged, *barriers}):
             partitions = self._context.partitions[self.view.shuffle_topic]
             messages = by_exchange[number] = []
             if (changes := computed.exchanged.get(number)) is not None:
                 messages += partition_changes(self.view.exchanges[number], changes, partitions)
                 if self._checksums is not None:
                     self._checksums.add_sent(number, changes, partitions)
+            for mark, rows in computed.survivors.get(number, {}).items():
+                messages += partition_survivors(self.view.exchanges[number], mark, rows, partitions)
             if number in computed.purged:
                 messages += [(partition, Purge()) for partition in range(partitions)]
             for partition in range(partitions) if number in barriers else ():

@@ -82,7 +82,8 @@ class _Runner(ViewRunner):
             super()._compute(refresh, table, is_backlog=is_backlog)
             return
         self.input.admit_portion(is_backlog=is_backlog)
-        computed = self.dataflow.refresh(RefreshRequest(is_backlog, table=table, halves_subqueries=True))
+        request = RefreshRequest(is_backlog, table=table, halves_subqueries=True, find_frontiers=self._find_frontiers)
+        computed = self.dataflow.refresh(request)
         refresh.changes = computed.last_changes
         refresh.failures = computed.failures
         refresh.messages = self._list_messages(computed, {}, 0)

@@ -126,8 +126,8 @@ def test_explain_lists_the_kept_columns():
 
 def test_erasure_reports_only_the_events_that_it_cannot_find():
     [view] = Catalog([declare_keeping(MEDIANS)]).views
-    assert not list(list_frozen_remains(view, "meter", {"readings": START_MS}))
-    assert list(list_frozen_remains(view, "tags", {"readings": START_MS}))
+    assert not list(list_frozen_remains(view, "meter", {"readings": START_MS}, ["readings"]))
+    assert list(list_frozen_remains(view, "tags", {"readings": START_MS}, ["readings"]))
 
 
 def test_retention_changes_no_plan_and_the_option_no_table():
