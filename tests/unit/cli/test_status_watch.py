@@ -40,7 +40,11 @@ OBSERVED = PipelineView(
         GroupView("s", "sink", "missing", 0, "fluvial.m", 0, 0.0, None, None, ()),
     ),
     watermarks=(),
-    ledger=(LedgerView("iot.readings", "m", 12, 1, 9, 1, 1, 1, 0, 7, False),),
+    ledger=(
+        LedgerView(
+            "iot.readings", "m", 7, False, records=12, ticks=1, aggregated=9, duplicates=1, late=1, dead_lettered=1
+        ),
+    ),
     aside=(SideTopicsView("iot.readings", 1, 0), SideTopicsView("quiet", 0, 0)),
     tables=(),
 )

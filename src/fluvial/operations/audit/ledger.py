@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from fluvial.declare.topics import JOIN_SUFFIX
 from fluvial.formats.columnar.records import EVERY_PARTITION
+from fluvial.operations.audit.ledger_counts import LedgerCounts
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.keys import StateId, checkpoint_topic
@@ -19,7 +20,7 @@ from fluvial.transport.groups import GroupProgress
 
 
 @dataclass(frozen=True, slots=True)
-class LedgerLine:
+class LedgerLine(LedgerCounts):
     """The outcomes of one partition's records in one pipeline, before offset ``covered``. The log ends at ``end``.
 
     A pipeline that was added to an existing topic covers less than the others until it has caught up.
@@ -30,22 +31,8 @@ class LedgerLine:
     pipeline: str
     covered: int
     end: int
-    records: int
-    ticks: int
-    aggregated: int
-    duplicates: int
-    late: int
-    dead_lettered: int
-    # Offsets that were deleted from the log before they were read. They are not included in ``records``.
-    skipped: int = 0
-    # Of pipelines with a filter.
-    filtered: int = 0
     # Of pipelines that have got an identity later: the offset from which they recognise duplicates.
     identified_from: int = 0
-    # Late events and corrections of upstream rows: those that are in their rows now, will be, and cannot be.
-    repaired: int = 0
-    repair_pending: int = 0
-    unrepairable: int = 0
     # The keys and time ranges that have to be recomputed now.
     repair_due: int = 0
     # 1 during a backlog: the early rows of the covered records may not be published yet.

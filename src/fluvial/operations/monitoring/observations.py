@@ -4,6 +4,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
+from fluvial.operations.audit.ledger_counts import LedgerCounts
 
 if TYPE_CHECKING:
     from fluvial.operations.monitoring.paused_views import PausedView
@@ -131,24 +132,13 @@ class WatermarkView:
 
 
 @dataclass(frozen=True, slots=True)
-class LedgerView:
+class LedgerView(LedgerCounts):
     """The ledger of a pipeline for a whole topic, from the newest checkpoints; ``behind`` counts newer records."""
 
     topic: str
     pipeline: str
-    records: int
-    ticks: int
-    aggregated: int
-    duplicates: int
-    late: int
-    dead_lettered: int
-    skipped: int
     behind: int
     adds_up: bool
-    filtered: int = 0
-    repaired: int = 0
-    repair_pending: int = 0
-    unrepairable: int = 0
 
 
 @dataclass(frozen=True, slots=True)

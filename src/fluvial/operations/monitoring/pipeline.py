@@ -8,7 +8,7 @@ rates.
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from fluvial.declare.alerts import ALERTS_TOPIC
@@ -18,6 +18,7 @@ from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import TransportError
 from fluvial.formats.division import remove_division_number
 from fluvial.operations.audit.ledger import LedgerLine
+from fluvial.operations.audit.ledger_counts import LedgerCounts
 from fluvial.operations.monitoring.observations import (
     GroupView,
     LedgerView,
@@ -442,23 +443,9 @@ def ledger_by_topic(manifests: Mapping[StateId, Manifest], ends: Mapping[tuple[s
 
 
 def _summed(topic: str, pipeline: str, parts: list[LedgerLine]) -> LedgerView:
-    return LedgerView(
-        topic,
-        pipeline,
-        records=sum(x.records for x in parts),
-        ticks=sum(x.ticks for x in parts),
-        aggregated=sum(x.aggregated for x in parts),
-        duplicates=sum(x.duplicates for x in parts),
-        late=sum(x.late for x in parts),
-        dead_lettered=sum(x.dead_lettered for x in parts),
-        skipped=sum(x.skipped for x in parts),
-        behind=sum(max(0, x.end - x.covered) for x in parts),
-        adds_up=all(x.adds_up for x in parts),
-        filtered=sum(x.filtered for x in parts),
-        repaired=sum(x.repaired for x in parts),
-        repair_pending=sum(x.repair_pending for x in parts),
-        unrepairable=sum(x.unrepairable for x in parts),
-    )
+    counts = {count.name: sum(getattr(line, count.name) for line in parts) for count in fields(LedgerCounts)}
+    behind = sum(max(0, line.end - line.covered) for line in parts)
+    return LedgerView(topic, pipeline, behind, all(line.adds_up for line in parts), **counts)
 
 
 def partition_lag(facts: KafkaState, group: str, place: tuple[str, int]) -> PartitionLag:

@@ -8,7 +8,9 @@ from fluvial.cli.audit import _table
 from fluvial.diagnostics.progress import ProgressMeter, format_duration
 from fluvial.operations.audit.ledger import LedgerLine, LogAccount, SideTopicCount, check_account, compare_with_oracle
 
-LEDGER = LedgerLine("readings", 0, "minute", 100, 120, 95, 5, 80, 4, 4, 2)
+LEDGER = LedgerLine(
+    "readings", 0, "minute", 100, 120, records=95, ticks=5, aggregated=80, duplicates=4, late=4, dead_lettered=2
+)
 LOG = LogAccount(begin=0, end=120, covered=100, present=95)
 LATE = SideTopicCount("readings.late", 4, cut=False)
 DEAD = SideTopicCount("readings.dead-letter", 2, cut=False)

@@ -20,7 +20,9 @@ def different(kind: Kind, column: str | None, found: Any, wanted: Any) -> RowDif
 
 
 def ledger_line(*problems: str) -> AuditedLine:
-    ledger = LedgerLine("readings", 1, "minutes", 10, 12, 10, 1, 6, 1, 1, 1)
+    ledger = LedgerLine(
+        "readings", 1, "minutes", 10, 12, records=10, ticks=1, aggregated=6, duplicates=1, late=1, dead_lettered=1
+    )
     kept = SideTopicCount("readings.late", 1, cut=False)
     return AuditedLine("readings", 1, "minutes", ledger, LogAccount(0, 12, 10, 10), kept, kept, problems, ())
 
