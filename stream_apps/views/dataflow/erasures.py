@@ -22,7 +22,7 @@ from fluvial.stream_apps.views.messages.marks import ErasureMark
 from fluvial.stream_apps.views.messages.shuffle import Purge, Sender
 from fluvial.stream_apps.views.nodes.runner import NodeRunner
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
-from fluvial.stream_apps.views.plan.expiry.orphans import trace_id_columns
+from fluvial.stream_apps.views.plan.expiry.id_copies import trace_id_columns
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange, Node, Recompute, Scan, ViewScan
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.readable import trace_output

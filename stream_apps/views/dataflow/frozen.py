@@ -98,7 +98,8 @@ class FrozenState:
         node = self.step.node
         scopes = [self.stale_scopes]
         if isinstance(mark, ErasureMark):
-            scopes += [self._drop_id(mark, column) for column in self.step.list_erasable_columns(mark.column)]
+            id_columns = self.step.list_erasable_columns(mark.column, mark.expiring_tables)
+            scopes += [self._drop_id(mark, column) for column in id_columns]
             for store in self.runner.stores:
                 store.purge()
         if name_stored_rows(node) == "output":

@@ -17,9 +17,10 @@ from fluvial.stream_apps.views.messages.result_records import publish_deletions
 from fluvial.stream_apps.views.plan.expiry.completeness import Completeness
 from fluvial.stream_apps.views.plan.expiry.first_steps import list_first_steps
 from fluvial.stream_apps.views.plan.expiry.frontiers import Frontiers
-from fluvial.stream_apps.views.plan.expiry.orphans import plan_orphan_removal, trace_id_columns
+from fluvial.stream_apps.views.plan.expiry.id_copies import trace_id_columns, trace_possible_id_columns
+from fluvial.stream_apps.views.plan.expiry.orphans import plan_orphan_removal
 from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
-from fluvial.stream_apps.views.plan.nodes import KeptEvents, Recompute
+from fluvial.stream_apps.views.plan.nodes import Accumulate, KeptEvents, Node, Recompute
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.results import view_schema
 from fluvial.stream_apps.views.read.versions import VERSION
@@ -67,30 +68,30 @@ def list_frozen_remains(
     view: PlannedView, field: str, horizons: Mapping[str, int], expiring_tables: Collection[str]
 ) -> Iterator[Remaining]:
     """Yield what a view may keep of an id's expired events. ``horizons`` has those of its tables; see also `ErasureMark`."""
-    steps = [step for part in view.parts for step in list_first_steps(part) if step.list_erasable_columns(field)]
+    first_steps = {step.node: step for part in view.parts for step in list_first_steps(part)}
+    steps = [step for step in first_steps.values() if step.list_erasable_columns(field, expiring_tables)]
     # Kept events are removed like those that have not expired, which corrects all that follows from them.
     kept = dict.fromkeys(step.digest for step in steps if isinstance(step.node, KeptEvents))
     completeness = Completeness(view, horizons, kept, int(1000 * time.time()))
     events = " and ".join(f"{name} before {iso_from_ms(horizon_ms)}" for name, horizon_ms in horizons.items())
-    if not completeness.is_whole and set(view.key).isdisjoint(id_columns_of_view(view, field)):
+    possible_id_columns = trace_possible_id_columns(view, field, horizons)
+    last = view.nodes[-1]
+    mixed_outputs = possible_id_columns[last] - trace_id_columns(view, field, view.tables)[last]
+    unmixed_key = {name for name in view.key if view.output_by_name[name] not in mixed_outputs}
+    if not completeness.is_whole and unmixed_key.isdisjoint(id_columns_of_view(view, field)):
         yield Remaining(
             f"the share of its expired events ({events}) in the frozen rows and totals of {view.name}",
             "you drop the view. Without these events, it cannot be taken out",
         )
     erased = {step.node for step in steps}
     frontiers = Frontiers(view, horizons, int(1000 * time.time()))
-    first_steps = {step.node for part in view.parts for step in list_first_steps(part)}
     id_columns = trace_id_columns(view, field, expiring_tables)
     for node, bounds in completeness.bounds.items():
         if node not in first_steps and plan_orphan_removal(node, id_columns, frontiers) is not None:
             continue
-        has_id = any(
-            field == part.describe_column(column)
-            for part in view.parts
-            if node in part.nodes
-            for rows in (node, *node.inputs)
-            for column in rows.columns
-        )
+        part = next(part for part in view.parts if node in part.nodes)
+        copies = set[str]().union(*(possible_id_columns[source] for source in node.inputs))
+        has_id = any(column in copies or field == part.describe_column(column) for column in _list_stored_columns(node))
         # The answers of functions expire with the rows that they belong to.
         if has_id and bounds is not None and isinstance(node, Recompute) and node not in erased:
             yield Remaining(
@@ -100,3 +101,9 @@ def list_frozen_remains(
                 "with --incomplete; see with `fluvial plan` what other keys lose by that",
             )
             return
+
+
+def _list_stored_columns(node: Node) -> list[str]:
+    if isinstance(node, Accumulate) and node.can_subtract:  # its other columns are counts and sums
+        return list(node.groups)
+    return [column for rows in (node, *node.inputs) for column in rows.columns]

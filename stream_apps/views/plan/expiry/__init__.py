@@ -10,6 +10,7 @@ contents        what such a state holds, so that an edited view can begin with i
 lacking_columns which columns lack expired events after that
 listed_rows     which rows a running view can still give to a new reader
 lifetimes       how long each node keeps its rows, and which nodes need expired events
+id_copies       which columns have an erased id
 orphans         how a node removes what it still has of an erased id's expired events
 kept_events     plans on_expiry = 'keep'
 event_times     plans on_expiry = 'freeze'

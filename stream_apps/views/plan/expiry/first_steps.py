@@ -4,11 +4,12 @@ Totals may also read a union of them, such as both sides of each transfer.
 Each has a *frozen state*: the one that it would have after only the expired events. With the table, that gives its present state.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 
 from fluvial.stream_apps.views.plan.digests import digest_plan
+from fluvial.stream_apps.views.plan.expiry.id_copies import trace_id_columns
 from fluvial.stream_apps.views.plan.nodes import (
     Accumulate,
     ClockFilter,
@@ -65,11 +66,15 @@ class FirstStep:
             return False
         return not isinstance(self.node, RunningWindow) or self.key_column in self.node.select
 
-    def list_erasable_columns(self, field: str) -> list[str]:
-        """Return the columns with a field of the table, if the frozen rows of one value can go without changing others."""
+    def list_erasable_columns(self, field: str, expiring_tables: Collection[str]) -> list[str]:
+        """Return the columns with a field of the table, if the frozen rows of one value can go without changing others.
+
+        ``expiring_tables`` are those of the mark. A mark of 0.4 has none, and does not reach the copies in a union.
+        """
         has_single_events = isinstance(self.node, Leaders | KeptEvents)
         erasable = self.node.inputs[0].columns if has_single_events else self.node.accesses[0].scope
-        return [column for column, name in self.scan.fields.items() if name == field and column in erasable]
+        copies = trace_id_columns(self.part, field, expiring_tables)[self.node.inputs[0]]
+        return [column for column in erasable if column in copies or self.scan.fields.get(column) == field]
 
 
 def list_first_steps(part: PlannedView) -> list[FirstStep]:

@@ -27,6 +27,7 @@ SELECTS = {
     "usual_day": f"SELECT WHO, median(cents) AS a FROM ({DAYS}) GROUP BY 1",
     "ranks": f"SELECT WHO, day, rank() OVER (PARTITION BY WHO ORDER BY cents) AS a FROM ({DAYS})",
     "top": f"FROM ({DAYS}) QUALIFY row_number() OVER (PARTITION BY WHO ORDER BY cents DESC) = 1",
+    "united": "SELECT WHO, sum(cents) AS a FROM (FROM sales UNION ALL FROM sales) GROUP BY 1",
     "days": DAYS,
     "recent": "SELECT WHO, sum(cents) FILTER (day > current_date - 7) AS a FROM days GROUP BY 1",
     "lifetime": "SELECT WHO, sum(cents) AS a FROM days GROUP BY 1",
@@ -89,7 +90,7 @@ def plan_views(selects, field):
     return Catalog([Declaration.from_sql(TABLES + views.replace("WHO", field))])
 
 
-@pytest.mark.parametrize("field", ["shop", "buyer"])
+@pytest.mark.parametrize("field", [pytest.param("shop", marks=pytest.mark.extended), "buyer"])
 def test_erased_id_does_not_come_back(field):
     shops = Shops(SELECTS, field)
     if field == "shop":
@@ -134,9 +135,10 @@ def test_mark_that_misses_a_task_is_given_up():
     assert not shops.has_pending_erasures()
 
 
-def test_rebuild_is_only_advised_where_the_rows_of_others_need_those_of_the_id():
+def test_rebuild_is_only_advised_where_the_id_is_mixed_with_others():
     shared = "SELECT WHO, day, sum(cents) OVER (ORDER BY day) AS a FROM days"
+    mixed = "SELECT id, count(*) AS a FROM (SELECT shop AS id FROM sales UNION ALL SELECT buyer FROM sales) GROUP BY 1"
     horizons = {"sales": int(1000 * START.timestamp())}
-    views = plan_views(SELECTS | {"shared": shared}, "buyer").views
+    views = plan_views(SELECTS | {"shared": shared, "mixed": mixed}, "buyer").views
     remains = {view.name: list(list_frozen_remains(view, "buyer", horizons, ["sales"])) for view in views}
-    assert [name for name in remains if "--incomplete" in str(remains[name])] == ["shared"]
+    assert {name for name in remains if "--incomplete" in str(remains[name])} == {"shared", "mixed"}
