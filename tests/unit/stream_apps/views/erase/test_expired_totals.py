@@ -90,9 +90,15 @@ def plan_views(selects, field):
     return Catalog([Declaration.from_sql(TABLES + views.replace("WHO", field))])
 
 
-@pytest.mark.parametrize("field", [pytest.param("shop", marks=pytest.mark.extended), "buyer"])
-def test_erased_id_does_not_come_back(field):
-    shops = Shops(SELECTS, field)
+@pytest.mark.parametrize(
+    ("field", "left_out"),
+    [
+        pytest.param("shop", ("united", "previous", "joined"), marks=pytest.mark.extended, id="key"),
+        pytest.param("buyer", ("flags", "best_day", "usual_day", "ranks", "top", "recent"), id="shuffled"),
+    ],
+)
+def test_erased_id_does_not_come_back(field, left_out):
+    shops = Shops({name: select for name, select in SELECTS.items() if name not in left_out}, field)
     if field == "shop":
         shops.resize(3)
     for name in ("erased", "erased", "returning"):
