@@ -3,9 +3,9 @@
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
-from functools import partial
-from typing import TYPE_CHECKING
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
@@ -31,6 +31,12 @@ LEASE_AFTER_SECONDS = 150.0
 IDLE_SECONDS = 300.0
 
 
+@cache
+def _open_database() -> Any:
+    """Opening one for each table would take longer than most statements."""
+    return connect_duckdb("64MB")
+
+
 class StoredTableSource(Source):
     """The rows of a table as views see them. Thread-safe: statements share one reader, but scan at the same time."""
 
@@ -42,9 +48,9 @@ class StoredTableSource(Source):
         self.key = tuple(dict.fromkeys(filter(None, (table.key, *table.scope_columns))))
         self.time = None if table.primary_key else table.time
         self.sql_types = {column.name: column.type for column in table.columns}
-        with closing(connect_duckdb("64MB")) as database:
+        with _open_database().cursor() as cursor:
             nulls = ", ".join(f"NULL::{sql_type}" for sql_type in self.sql_types.values())
-            arrow_types = database.sql(f"SELECT {nulls}").to_arrow_table().schema.types
+            arrow_types = cursor.sql(f"SELECT {nulls}").to_arrow_table().schema.types
         self.schema = pa.schema(zip(self.sql_types, arrow_types, strict=True))
         self._lock = threading.Lock()
         self._reader: TableReader | None = None

@@ -340,12 +340,17 @@ def print_values(values: Any) -> pa.Array:
 def run_query(query: str, columns: Sequence[Any]) -> list[pa.ChunkedArray]:
     """Return the result of a query over ``input``, whose columns are ``c0``, ``c1`` and so on."""
     if not hasattr(_threads, "cursor"):
-        _threads.cursor = _open_database().cursor()
+        _threads.cursor = open_shared_cursor()
     _threads.cursor.register("input", pa.table({f"c{number}": column for number, column in enumerate(columns)}))
     try:
         return list(_threads.cursor.sql(query).to_arrow_table().columns)
     finally:
         _threads.cursor.unregister("input")
+
+
+def open_shared_cursor() -> Any:
+    """Return a connection for small temporary objects. Opening a database takes as long as dozens of statements."""
+    return _open_database().cursor()
 
 
 @cache

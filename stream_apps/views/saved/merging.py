@@ -5,7 +5,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 import duckdb
 import numpy as np
@@ -15,16 +15,19 @@ from fluvial.errors import FluvialError
 from fluvial.settings import Settings
 from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.read.versions import VERSION
+from fluvial.stream_apps.views.results.rows import open_shared_cursor
 from fluvial.stream_apps.views.saved.entries import KEY_DIGEST, find_tombstones
 
 # DuckDB keeps the rest on disk.
 MEMORY_LIMIT = "256MB"
+# A merge of more entries moves from the database of the process to one of its own, with that limit.
+MAX_SHARED_ENTRIES = 20_000
 POSITIONS_PER_BATCH = 100_000
 # A rank has the version, a bit for a tombstone, and 40 bits for the position. So each group has a fixed size, and can spill.
 _CREATE = """
-CREATE TABLE entries (digest UUID, version BIGINT, is_tombstone BOOLEAN, position BIGINT);
-CREATE TABLE table_rows AS FROM entries;
-CREATE VIEW newest AS
+CREATE TEMP TABLE entries (digest UUID, version BIGINT, is_tombstone BOOLEAN, position BIGINT);
+CREATE TEMP TABLE table_rows AS FROM entries;
+CREATE TEMP VIEW newest AS
 SELECT digest, rank >> 41 AS version, (rank >> 40) & 1 = 1 AS is_tombstone, (rank & ((1::BIGINT << 40) - 1))::BIGINT AS position
 FROM (SELECT digest, max(((2 * version::HUGEINT + is_tombstone::INTEGER) << 40) + position) AS rank FROM entries GROUP BY digest)
 """
@@ -42,13 +45,18 @@ class Merge:
     DuckDB only gets digests and versions. The cells wait in a file without a name, so no crash leaves them behind.
     """
 
-    def __init__(self, database: Any, spool: IO[bytes], stop: threading.Event) -> None:
-        self._database = database
+    def __init__(self, spill_folder: str, spool: IO[bytes], stop: threading.Event) -> None:
+        self._database = open_shared_cursor()
+        self._spill_folder = spill_folder
         self._spool = spool
         self._stop = stop
         self._part_sizes: list[int] = []
         self.entry_count = 0
-        database.execute(_CREATE)
+        self._database.execute(_CREATE)
+
+    def close(self) -> None:
+        """Free its tables."""
+        self._database.close()
 
     def add(self, entries: pa.Table) -> None:
         """Add entries, in any order."""
@@ -82,6 +90,8 @@ class Merge:
         self._require_running()
         if not len(entries):
             return
+        if self.entry_count <= MAX_SHARED_ENTRIES < self.entry_count + len(entries):
+            self._move_to_own_database()
         positions = self.entry_count + np.arange(len(entries))
         columns = [entries[KEY_DIGEST], entries[VERSION], find_tombstones(entries), positions]
         part = self._database.from_arrow(pa.table(columns, names=["digest", "version", "is_tombstone", "position"]))
@@ -92,6 +102,13 @@ class Merge:
             stream.write_table(entries)
         self._part_sizes.append(self._spool.write(buffer.getvalue()))
         self.entry_count += len(entries)
+
+    def _move_to_own_database(self) -> None:
+        with closing(self._database) as shared:
+            self._database = connect_duckdb(MEMORY_LIMIT, spill_folder=self._spill_folder)
+            self._database.execute(_CREATE)
+            for table in ("entries", "table_rows"):
+                self._database.from_arrow(shared.table(table).to_arrow_table()).insert_into(table)
 
     def _select(self, query: str) -> Iterator[pa.Table]:
         """Yield the entries at the positions that a query returns, in the order of their arrival. No part is empty."""
@@ -127,9 +144,9 @@ def open_merge(settings: Settings, stop: threading.Event | None = None) -> Itera
         with (
             tempfile.TemporaryDirectory(prefix="fluvial-merge-", dir=parent) as folder,
             tempfile.TemporaryFile(dir=folder) as spool,
-            closing(connect_duckdb(MEMORY_LIMIT, spill_folder=folder)) as database,
+            closing(Merge(folder, spool, stop or threading.Event())) as merge,
         ):
-            yield Merge(database, spool, stop or threading.Event())
+            yield merge
     except (duckdb.OutOfMemoryException, duckdb.IOException, OSError) as error:
         raise FluvialError(
             f"cannot merge the rows of a view: {error}", hint="set worker.view_cache_dir to a directory with more space"
