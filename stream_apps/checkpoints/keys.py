@@ -1,5 +1,6 @@
 """The names of checkpoints in Kafka: their topic, and the keys of their records."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 MANIFEST = "manifest"
@@ -42,6 +43,12 @@ class StateId:
 def chunk_key(place: StateId, writer: str, number: int) -> bytes:
     """Return the key of a chunk."""
     return f"{place.prefix}{writer}|{number}".encode()
+
+
+def index_chunks(place: StateId, writer: str, numbers: Iterable[int]) -> dict[bytes, int]:
+    """Return the numbers of chunks by their `chunk_key`."""
+    prefix = f"{place.prefix}{writer}|".encode()
+    return {b"%b%d" % (prefix, number): number for number in numbers}
 
 
 def claim_key(place: StateId) -> bytes:

@@ -8,7 +8,7 @@ import json
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from numpy.typing import NDArray
@@ -25,7 +25,7 @@ from fluvial.stream_apps.checkpoints.format import (
 )
 from fluvial.stream_apps.checkpoints.index import ReadTopic, StoredRecord
 from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
-from fluvial.stream_apps.checkpoints.keys import MANIFEST, StateId, checkpoint_topic, chunk_key
+from fluvial.stream_apps.checkpoints.keys import MANIFEST, StateId, checkpoint_topic, index_chunks
 from fluvial.stream_apps.checkpoints.links import LINKS, link_key, released_link_key
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
 from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS
@@ -52,7 +52,7 @@ class StoredManifest:
 
     def keys(self, place: StateId) -> dict[bytes, int]:
         """Return the numbers of its chunks by record key."""
-        return {chunk_key(place, self.writer, n): n for n in self.manifest.chunks()}
+        return index_chunks(place, self.writer, self.manifest.chunks())
 
     def links(self, place: StateId) -> set[bytes]:
         """Return the keys of its links. Manifests of 0.3 don't list theirs."""
@@ -169,11 +169,16 @@ def scan(
 def group_by_place(records: Iterable[StoredRecord]) -> list[StoredCheckpoints]:
     """Return the checkpoints of all places among some records."""
     checkpoints: dict[StateId, StoredCheckpoints] = {}
+
+    @cache
+    def find_checkpoints(topic: str, partition: str, generation: str) -> StoredCheckpoints:
+        place = StateId(topic, int(partition), int(generation))
+        return checkpoints.setdefault(place, StoredCheckpoints(place))
+
     for record in records:
         match record.key.decode(errors="replace").split("|"):
             case [topic, partition, generation, writer, part] if partition.isdecimal() and generation.isdecimal():
-                place = StateId(topic, int(partition), int(generation))
-                checkpoints.setdefault(place, StoredCheckpoints(place)).take(writer, part, record)
+                find_checkpoints(topic, partition, generation).take(writer, part, record)
     for stored in checkpoints.values():
         stored.unpack_manifests()
     return list(checkpoints.values())

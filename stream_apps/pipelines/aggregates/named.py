@@ -1,7 +1,7 @@
 """The aggregates of a pipeline by column name, and those that the short form ``aggregates=("count", "mean")`` stands for."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from dataclasses import replace
 from functools import cache
 from typing import Any, ClassVar
@@ -28,6 +28,14 @@ class NamedAggregates(Mapping[str, Aggregate]):
 
     def __len__(self) -> int:
         return len(self._aggregates)
+
+    def items(self) -> ItemsView[str, Aggregate]:
+        """Like the inherited method, but without a call of `__getitem__` for each."""
+        return self._aggregates.items()
+
+    def values(self) -> ValuesView[Aggregate]:
+        """See `items`."""
+        return self._aggregates.values()
 
     def __hash__(self) -> int:
         return hash(frozenset(self._aggregates))

@@ -106,7 +106,8 @@ def pipeline_fingerprint(
         without_identity = dataclasses.replace(pipeline, identity=(), identity_scope=(), identity_ms=0)
         before = pipeline_fingerprint(without_identity, upstream_partitions, forwards)
         return Fingerprint(_digest_with_definitions((pipeline, upstream_partitions)), before.released, before.digest)
-    values = {name: getattr(_without_early_sessions(pipeline), name) for name in _RELEASED_PIPELINE_FIELDS}
+    pipeline = _without_early_sessions(pipeline)
+    values = {name: getattr(pipeline, name) for name in _RELEASED_PIPELINE_FIELDS}
     values |= {"window": _released_window(pipeline), "table": _NO_TABLE, "upstream": ()}
     rekeys = tuple(_released_rekey(rekey) for rekey in forwards if rekey.selection is None)
     released = (_released_text("Pipeline", values), upstream_partitions, rekeys, *_released_functions(pipeline))

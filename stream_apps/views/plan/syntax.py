@@ -2,6 +2,7 @@
 
 import json
 import re
+import threading
 from collections.abc import Callable, Iterator
 from functools import cache, lru_cache
 from typing import Any
@@ -26,6 +27,8 @@ _AGGREGATE_MACROS = (
     "wavg", "weighted_avg",
 )  # fmt: skip
 _UNNESTING = ("unnest", "unlist", "generate_subscripts", "regexp_split_to_table")
+
+_threads = threading.local()
 
 
 class PlanTooLargeError(Exception):
@@ -160,7 +163,10 @@ def _print_tree(query: Tree) -> str:
 
 @lru_cache(4096)
 def _print_statement(serialized: str) -> str:
-    return str(fetch_value(f"json_deserialize_sql({quote_text(serialized)})"))
+    # A view has hundreds of expressions, and planning this call takes as long as printing one.
+    if not hasattr(_threads, "printer"):
+        _threads.printer = open_cursor().execute("PREPARE print_tree AS SELECT json_deserialize_sql($1::VARCHAR)")
+    return str(_threads.printer.execute(f"EXECUTE print_tree({quote_text(serialized)})").fetchall()[0][0])
 
 
 def print_expression(expression: Tree) -> str:

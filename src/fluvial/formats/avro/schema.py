@@ -6,7 +6,7 @@ Dead letters, checkpoints and alerts are encoded one by one: they are few. Event
 import io
 import json
 import struct
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache
 from pathlib import Path
@@ -21,6 +21,7 @@ from fluvial.formats.avro.sql_types import SQL_TYPE
 MAX_DEPTH = 64
 MAX_CHARACTERS = 1_000_000
 MAX_CACHED_CHARACTERS = 20_000
+_CONTAINERS = (dict, list, Mapping)
 MAX_WIDTH = 1 << 40
 PRIMITIVES = frozenset({"null", "boolean", "int", "long", "float", "double", "bytes", "string"})
 
@@ -140,17 +141,13 @@ def times_per_second(record: Schema) -> dict[str, tuple[tuple[str, ...], int]]:
 
 
 def _nesting(schema: Schema) -> int:
-    deepest, stack = 0, [(schema, 1)]
-    while stack:
-        node, depth = stack.pop()
-        deepest = max(deepest, depth)
-        children: Iterator[Any] = iter(())
-        if isinstance(node, Mapping):
-            children = iter(node.values())
-        elif isinstance(node, list):
-            children = iter(node)
-        stack.extend((child, depth + 1) for child in children if isinstance(child, Mapping | list))
-    return deepest
+    levels = 0
+    nodes: list[Any] = [schema]
+    # Most values are texts, and the check for an abstract class is slow.
+    while nodes := [node for node in nodes if not isinstance(node, str) and isinstance(node, _CONTAINERS)]:
+        levels += 1
+        nodes = [child for node in nodes for child in (node if isinstance(node, list) else node.values())]
+    return levels
 
 
 def _build(node: Any, named: dict[str, AvroType | None], depth: int) -> AvroType:

@@ -8,6 +8,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -125,7 +126,7 @@ def create(session: CqlSession, statement: str) -> None:
 
 def _applied(session: CqlSession, migration: Migration, recorded: str | None, missing: frozenset[str]) -> Finding:
     name = f"{migration.scope}/{migration.name}"
-    pending = statements(migration.text)
+    pending = list(statements(migration.text))
     if recorded == migration.checksum:
         pending = [s for s in pending if (about := _ABOUT.match(s)) and about[2] in missing]
         if not pending:
@@ -152,7 +153,8 @@ def _applied(session: CqlSession, migration: Migration, recorded: str | None, mi
     return Finding("migration", name, "created")
 
 
-def statements(text: str) -> list[str]:
+@lru_cache(256)
+def statements(text: str) -> tuple[str, ...]:
     """Split CQL into statements without comments; whitespace outside of quotes is normalised."""
     out: list[str] = []
     current: list[str] = []
@@ -183,7 +185,7 @@ def statements(text: str) -> list[str]:
             current.append(text[i])
             i += 1
     out.append("".join(current).strip())
-    return [s for s in out if s]
+    return tuple(filter(None, out))
 
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")

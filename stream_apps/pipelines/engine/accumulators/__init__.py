@@ -23,6 +23,7 @@ from fluvial.stream_apps.pipelines.engine.tape import Tape
 
 # So many texts that no state has any more are always tolerated.
 UNUSED_TEXTS = 4_096
+_COUNT_OF_EVENTS = Count()
 
 
 class Accumulators:
@@ -36,7 +37,7 @@ class Accumulators:
         self._most_texts = UNUSED_TEXTS
         self._order = [column for name, aggregate in aggregates.items() for column in aggregate.column_names(name)]
         # The main loop counts the events of a window anyway.
-        self._counts = [name for name, aggregate in aggregates.items() if aggregate == Count()]
+        self._counts = [name for name, aggregate in aggregates.items() if aggregate == _COUNT_OF_EVENTS]
         groups: dict[Any, dict[str, Aggregate]] = {}
         for name in sorted(aggregates.keys() - self._counts):
             aggregate = aggregates[name]
