@@ -164,13 +164,13 @@ class MemoryStore:
 
     def read(self, reading: Reading, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
         self.columns |= set(reading.columns)
+        schema = pa.schema(map(table_schema(reading.table).field, reading.columns or [reading.table.time]))
         for group in partitions:
             rows = self._rows(reading.table, group)
             self.partitions += [(reading.table.name, *key, group.bucket) for key in group.keys]
             self.rows_read += len(rows)
             reading.done(len(group.keys))
-            batch = pa.RecordBatch.from_pylist(rows, table_schema(reading.table))
-            yield batch.select(reading.columns or [reading.table.time])
+            yield pa.RecordBatch.from_pylist(rows, schema)
 
     def pages(self, query: Query) -> Iterator[Page]:
         return FakeReader({name: list(rows) for name, rows in self.rows.items()}).pages(query, None)

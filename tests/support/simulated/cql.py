@@ -29,6 +29,8 @@ TABLE = r"(?:\w+\.)?(?P<table>\w+)"
 Row = dict[str, Any]
 # Its argument has the columns of the primary key.
 Condition = Callable[[Row], bool]
+# Its argument has the parameters.
+Statement = Callable[[Iterator[Any]], "Result | None"]
 
 
 @dataclass(frozen=True)
@@ -62,9 +64,13 @@ def decode(data: bytes, cql_type: str) -> Any:
     return driver_type(cql_type).from_binary(data, PROTOCOL)
 
 
-@functools.lru_cache(maxsize=10_000)
-def _decode_key(key: Key, types: tuple[tuple[str, str], ...]) -> Row:
-    return {name: decode(data, cql_type) for (name, cql_type), data in zip(types, key, strict=True)}
+@functools.lru_cache(maxsize=64)
+def _build_key_decoder(types: tuple[tuple[str, str], ...]) -> Callable[[Key], Row]:
+    @functools.lru_cache(maxsize=4_000)
+    def decode_key(key: Key) -> Row:
+        return {name: decode(data, cql_type) for (name, cql_type), data in zip(types, key, strict=True)}
+
+    return decode_key
 
 
 @functools.cache
@@ -91,12 +97,18 @@ class CqlCassandra(SimulatedCassandra):
         self._tombstones: dict[str, list[tuple[Condition, int]]] = defaultdict(list)
         self._dropped_at: dict[str, dict[str, int]] = defaultdict(dict)
         self._last_timestamp = 0
+        self._prepared: dict[str, Statement] = {}
 
     def execute(self, query: str, parameters: Any = ()) -> Result | None:
         """Execute a statement at once, and return the rows of a SELECT or the outcome of a conditional write."""
         text = _normalize(query)
         if text.startswith(("USE ", "CREATE KEYSPACE ")):
             return None
+        if text not in self._prepared:
+            self._prepared[text] = self._prepare(text)
+        return self._prepared[text](iter(parameters or ()))
+
+    def _prepare(self, text: str) -> Statement:
         handlers = {
             r"SELECT (?P<columns>.+) FROM system\w*\.(?P<table>\w+).*": self._select_schema,
             rf"SELECT (?P<distinct>DISTINCT )?(?P<columns>.+) FROM {TABLE}(?: WHERE (?P<where>.+?))?"
@@ -113,19 +125,19 @@ class CqlCassandra(SimulatedCassandra):
         }
         for pattern, handler in handlers.items():
             if match := re.fullmatch(pattern, text):
-                return handler(iter(parameters or ()), **match.groupdict())
+                return functools.partial(handler, **match.groupdict())
         raise AssertionError(f"the simulation does not know this statement: {text}")
 
     def read(self, table: str, replicas: Any, is_selected: Condition = lambda key: True) -> dict[Key, RowCells]:
         """Return the live rows, without the cells that statements have deleted or dropped."""
         spec = self.tables[table]
         dropped_at = self._dropped_at[table]
-        key_types = tuple((name, spec.columns[name]) for name in _key_columns(spec))
+        decode_key = _build_key_decoder(tuple((name, spec.columns[name]) for name in _key_columns(spec)))
         stored = self._merge_and_repair(table, replicas)
-        selected = {key: cells for key, cells in stored.items() if is_selected(_decode_key(key, key_types))}
+        selected = {key: cells for key, cells in stored.items() if is_selected(decode_key(key))}
         rows = {}
         for key, cells in self.live(selected).items():
-            named = _decode_key(key, key_types)
+            named = decode_key(key)
             deleted_at = max((at for covers, at in self._tombstones[table] if covers(named)), default=-(1 << 63))
             live = {
                 name: cell
@@ -217,7 +229,14 @@ class CqlCassandra(SimulatedCassandra):
             value = next(parameters)
             value = [as_stored(item, name) for item in value] if comparison == "IN" else as_stored(value, name)
             conditions.append((name, COMPARISONS[comparison], value))
-        return lambda row: all(compare(row[name], value) for name, compare, value in conditions)
+
+        def is_selected(row: Row) -> bool:
+            for name, compare, value in conditions:  # noqa: SIM110 -- a generator for each row of the table is slow
+                if not compare(row[name], value):
+                    return False
+            return True
+
+        return is_selected
 
     def _draw_quorum(self) -> list[Any]:
         up = [replica for replica in self.replicas if replica.up]

@@ -42,6 +42,7 @@ from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import connect
+from fluvial.stream_apps.checkpoints.format import unpack_manifest
 from fluvial.stream_apps.checkpoints.leases import hold_lease
 from fluvial.stream_apps.loading import reload_sql_files
 from fluvial.stream_apps.views.deployment.table_reader import _run_to_end
@@ -72,6 +73,7 @@ from fluvial.transport.reading import LogReader
 from support.deployment import configured
 from support.simulated import blocking, cql_session, kafka_clients
 from support.simulated.cql import CqlCassandra
+from support.simulated.polled_rows import StoredViews
 
 Built = tuple[list[Any], Reload]
 
@@ -79,6 +81,7 @@ MAX_STEPS = 1_000_000
 # How often a command may fail once the faults have ended: their effects last for a while.
 ATTEMPTS_WITHOUT_FAULTS = 3
 KILLED_COMMANDS = 0.3
+CACHED_MANIFESTS = 128
 # A worker rightly stops if its declaration is not applied yet, or if it has missed a change while it was paused.
 REFUSALS = (
     "has changed since the last checkpoint",
@@ -119,6 +122,7 @@ class SimulatedDeployment(Simulation):
         self.brokers = kafka_clients.Brokers(self.kafka, self.group, (WORKERS_GROUP, SINKS_GROUP))
         self.registry = kafka_clients.SimulatedRegistry()
         self.cassandra = CqlCassandra(self.loop, self.rng, ReplicaConditions(), (), ConsistencyLevel.LOCAL_QUORUM)
+        self.stored_views = StoredViews(self.cassandra)
         with self._simulated_clients():
             if self.parallelism:
                 self.settings = configured(self.settings, worker={"parallelism": self.parallelism})
@@ -269,6 +273,8 @@ class SimulatedDeployment(Simulation):
             time: blocking.VirtualTime(self.kafka),
             _run_to_end: blocking.wait_for,
             reload_sql_files: lambda settings, catalog: self.catalog,
+            # All processes of a run read the same few manifests hundreds of times, and none changes one.
+            unpack_manifest: functools.lru_cache(CACHED_MANIFESTS)(unpack_manifest),
             owns_process: lambda: False,
             warm_up: lambda *arguments: None,
             hold_lease: lambda *arguments: nullcontext(),  # it needs a real thread

@@ -4,15 +4,12 @@ import asyncio
 import random
 from dataclasses import replace
 
-import pyarrow as pa
-
-from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
-from fluvial.testing.view_checks import decode_rows
+from fluvial.stream_apps.views.audit.reference import compare_rows
 from support.expiring import START_MS
+from support.simulated.polled_rows import compute_expected
 from support.simulated.sql_deployments import STORAGE_URL, SqlDeployment
 from support.simulated.stored_tables import _draw_plan
 from support.simulated.view_operations import declare
-from support.sql import query
 
 RETENTION_SECONDS = 300
 STEP_SECONDS = 50
@@ -82,11 +79,11 @@ class ExpiringShop(SqlDeployment):
     def _find_differences(self):
         orders = "WITH orders AS (SELECT * REPLACE (epoch_ms(placed)::TIMESTAMPTZ AS placed) FROM sent)"
         for view in self.catalog.views:
-            rows = query(
+            rows = compute_expected(
                 f"{orders} {self._selects[view.name]}", sent=self._orders, customers=list(self._customers.values())
             )
-            stored = decode_rows(view, self.cassandra.read(view.name, self.cassandra.replicas))
-            if difference := compare_rows(list_rows(pa.Table.from_pylist(rows)), stored):
+            stored = self.stored_views.read(view)
+            if difference := compare_rows(rows, stored):
                 yield f"{view.name} differs from SQL: {difference}"
             if view.declared.alert and len(rows) != self._count_firing_alerts():
                 yield f"{view.name} has other alerts than rows"

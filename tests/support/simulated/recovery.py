@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
-import pyarrow as pa
 import pytest
 
 from fluvial.cli import change, erase, storage
@@ -24,17 +23,16 @@ from fluvial.operations.rebuild.protection import protect_deletion
 from fluvial.operations.snapshots.schema_ids import record_schemas
 from fluvial.stream_apps.checkpoints.opening import remove_unused_files
 from fluvial.stream_apps.checkpoints.table_lists import read_list
-from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
+from fluvial.stream_apps.views.audit.reference import compare_rows
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.loop import NO_PROCESS, current_process
-from fluvial.testing.view_checks import decode_rows
 from support.deletions import select_events
 from support.deployment import configured
 from support.expiring import START_MS
 from support.simulated.command_line import CommandLineDeployment
+from support.simulated.polled_rows import compute_expected
 from support.simulated.stored_tables import _draw_plan
 from support.simulated.view_operations import declare
-from support.sql import query
 
 TABLE = """
 CREATE TABLE orders (id BIGINT NOT NULL, customer VARCHAR NOT NULL, placed TIMESTAMPTZ NOT NULL, cents BIGINT)
@@ -275,9 +273,9 @@ class Recovery(CommandLineDeployment):
     def _find_differences(self) -> Iterator[str]:
         orders = "WITH orders AS (SELECT * REPLACE (epoch_ms(placed) AS placed) FROM sent)"
         for view in self.catalog.views:
-            rows = query(f"{orders} {SELECTS[view.name]}", sent=self._orders)
-            stored = decode_rows(view, self.cassandra.read(view.name, self.cassandra.replicas))
-            if difference := compare_rows(list_rows(pa.Table.from_pylist(rows)), stored):
+            rows = compute_expected(f"{orders} {SELECTS[view.name]}", sent=self._orders)
+            stored = self.stored_views.read(view)
+            if difference := compare_rows(rows, stored):
                 yield f"{view.name} differs from SQL: {difference}"
 
     def _read_lists(self) -> list[dict[str, Any]]:

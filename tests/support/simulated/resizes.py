@@ -25,7 +25,6 @@ from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.kafka import Log
 from fluvial.testing.loop import NO_PROCESS, ProcessKilled, current_process
 from fluvial.testing.simulation import WORKERS_GROUP, Fault, Plan
-from fluvial.testing.view_checks import decode_rows
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.messages import PlainRecord
 from support.deployment import configured
@@ -307,6 +306,5 @@ class Resizes(SqlDeployment):
         return [*self.expired_records[topic], *(record for log in self.kafka.topics[topic] for record in log.records)]
 
     def _find_differences(self, expected: dict[str, list[Any]]) -> Iterator[str]:
-        read_table = partial(self.cassandra.read, replicas=self.cassandra.replicas)
-        stored = {view.name: decode_rows(view, read_table(view.name)) for view in self.catalog.views}
+        stored = {view.name: self.stored_views.read(view) for view in self.catalog.views}
         return find_differences(expected, stored)

@@ -24,7 +24,6 @@ from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.testing.cassandra import ReplicaConditions
 from fluvial.testing.kafka import NetworkConditions
 from fluvial.testing.memory import Deployment
-from fluvial.testing.view_checks import decode_rows
 from fluvial.transport.deployment import read_deployment
 from support.deployment import configured
 from support.retained_views import (
@@ -248,7 +247,7 @@ class RetainedViews(CommandLineDeployment):
     def _find_differences(self, expected_rows) -> Iterator[str]:
         for view in self.catalog.views:
             expected = expected_rows[view.name]
-            stored = decode_rows(view, self.cassandra.read(view.name, self.cassandra.replicas))
+            stored = self.stored_views.read(view)
             if view.name == "buckets" and self._added_from:
                 expected = self._leave_out_unknown_aggregates(expected, stored)
             if difference := compare_rows(expected, stored):

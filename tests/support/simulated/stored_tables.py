@@ -26,7 +26,7 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.runtime.view_operator import ViewOperator
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import Fault, Plan, Service, draw_plan
-from fluvial.testing.view_checks import check_versions, decode_rows
+from fluvial.testing.view_checks import check_versions
 from fluvial.transport.deployment import read_deployment
 from support import dataflows
 from support.dataflows import START, TABLES, random_records, rows_by_sql
@@ -187,7 +187,7 @@ class RandomViews(SqlDeployment):
 
     def _find_differences(self, expected: dict[str, list[Row]]) -> Iterator[str]:
         for view in self.catalog.views:
-            stored = decode_rows(view, self.cassandra.read(view.name, self.cassandra.replicas))
+            stored = self.stored_views.read(view)
             if difference := compare_rows(expected[view.name], stored):
                 yield f"{view.name} differs from SQL: {difference}, for {view.declared.select}"
 

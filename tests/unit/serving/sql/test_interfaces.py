@@ -153,6 +153,8 @@ async def test_a_statement_ends_when_its_client_disconnects(app, database):
 @pytest.fixture
 def commands(database, monkeypatch, tmp_path):
     monkeypatch.setattr("fluvial.serving.sql.connect", lambda *_: nullcontext(database))
+    # That database has its sandbox, so another one would only be started and killed.
+    monkeypatch.setattr("fluvial.serving.sandbox_start.starting_sandbox_early", nullcontext)
     return Commands(environment(Settings()), tmp_path)
 
 

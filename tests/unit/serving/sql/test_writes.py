@@ -118,6 +118,8 @@ def kafka(catalog, monkeypatch):
 @pytest.fixture
 def commands(kafka, database, settings, catalog, tmp_path, monkeypatch):
     monkeypatch.setattr("fluvial.serving.sql.connect", lambda *_: nullcontext(database))
+    # That database has its sandbox, so another one would only be started and killed.
+    monkeypatch.setattr("fluvial.serving.sandbox_start.starting_sandbox_early", nullcontext)
     monkeypatch.setattr("fluvial.cli.sql_catalog.plan_declarations", lambda *_: catalog)
     return Commands(environment(settings), tmp_path)
 
