@@ -16,7 +16,7 @@ SUITE ?= default
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows serving/query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.sql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade debezium faults faults-of-servers faults-report containers fuzz ledger bench bench-pipelines bench-peers bench-parts bench-nexmark bench-costs bench-views bench-many-keys bench-scale-out bench-scale bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade debezium faults faults-of-servers faults-report containers fuzz ledger bench bench-rate bench-delays bench-pipelines bench-peers bench-parts bench-nexmark bench-costs bench-views bench-many-keys bench-scale-out bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -144,8 +144,14 @@ types: $(VENV)/.packages
 
 check: lint types unit ## lint, types and unit tests
 
-bench: $(VENV)/.wheel ## an application of twelve views: its backfill next to DuckDB and Flink SQL, and live traffic
+bench: $(VENV)/.wheel ## the backfills of three applications, next to Flink SQL and DuckDB
 	$(BIN)/python tests/bench/run.py
+
+bench-rate: $(VENV)/.wheel ## the highest live rate of a social feed, next to Flink SQL; takes over an hour
+	$(BIN)/python tests/bench/run.py --suite rate
+
+bench-delays: $(VENV)/.wheel ## the delays of twelve views under light traffic
+	$(BIN)/python tests/bench/run.py --suite delays
 
 bench-pipelines: $(VENV)/.wheel ## the shipped pipelines, next to Flink and ClickHouse; AGAINST=revision or path adds another release
 	$(BIN)/python tests/bench/run.py --suite pipelines --backfill-events 4000000 --backfill-sensors 4000 --flink-slots 2 $(if $(AGAINST),--against $(AGAINST))

@@ -4,21 +4,22 @@ import asyncio
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import chain, count
+from itertools import count
 from pathlib import Path
 from typing import Any
 
-import duckdb
 import load
 import processes
 import pyarrow as pa
 import pyarrow.parquet as pq
+from application_history import ROWS_PER_FILE, HistoryFiles, draw_batches, list_filled, name_file
 from application_input import ApplicationInput, History, RowsByTable
-from application_live import BATCHES_PER_SECOND, EVENTS_PER_SECOND, LiveRun, LiveTraffic, Probes, Traffic
+from application_live import BATCHES_PER_SECOND, EVENTS_PER_SECOND, LiveRun, LiveTraffic, Probes, Traffic, open_counters
+from application_rows import compute_views
 from bench import Bench, change_settings
 from buildings_input import BuildingsInput
 from deployments import Deployment, compile_kernels, new_deployment
@@ -31,14 +32,10 @@ from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.audit.reference import RowDifference, compare_rows, list_rows
 from fluvial.transport.publisher import Publisher
 
-ROWS_PER_FILE = 500_000
 DISK_SAMPLE_SECONDS = 1.0
 STEP_SECONDS = 0.5
-# 2026-06-01.
-KEPT_END_SECONDS = 1_780_272_000
 # The check reads views of millions of rows.
 CHECK_LIMITS = {"timeout_seconds": 3_600.0, "memory_mb": 8_192}
-LOADING = "loading"
 
 
 class Application:
@@ -50,8 +47,8 @@ class Application:
         self.deployment = deployment
         self.events = 0
         self.peak_disk_bytes = 0
-        #: For each view of the last `compute_expected`, and under `LOADING` for the tables.
-        self.duckdb_seconds: dict[str, float] = {}
+        #: Of the last `compute_expected`.
+        self.duckdb_seconds = 0.0
         self._probes = 0
         self._folder = folder
         self._cache = Path(deployment.settings.worker.view_cache_dir)
@@ -61,6 +58,9 @@ class Application:
     def publish(self, table: str, rows: pa.Table) -> None:
         """Publish rows, and wait until Kafka has them."""
         self._keep_copy(table, rows)
+        self._send(table, rows)
+
+    def _send(self, table: str, rows: pa.Table) -> None:
         settings = self.deployment.settings
         topic = self.catalog.tables[table].topic
         records = self._prepare_encoder(table)(rows)
@@ -72,9 +72,10 @@ class Application:
         asyncio.run(publish())
 
     def _keep_copy(self, table: str, rows: pa.Table) -> None:
-        pq.write_table(
-            rows, self._folder / f"{table}-{next(self._file_numbers):06}.parquet", compression=self.input.compression
-        )
+        pq.write_table(rows, self._name_next_file(table), compression=self.input.compression)
+
+    def _name_next_file(self, table: str) -> Path:
+        return self._folder / name_file(table, next(self._file_numbers))
 
     def _prepare_encoder(self, table: str) -> Callable[[pa.Table], Any]:
         topic = self.catalog.tables[table].topic
@@ -85,22 +86,30 @@ class Application:
 
     def publish_initial_rows(self) -> None:
         """Publish all that precedes the events, and the first probe."""
-        for table, rows in _list_filled([self.input.list_initial_rows(), self.input.list_probe_matches(self.history)]):
+        for table, rows in list_filled([self.input.list_initial_rows(), self.input.list_probe_matches(self.history)]):
             self.publish(table, rows)
         self.publish(self.input.event_table, self._draw_probes(1).rows)
 
     def _draw_probes(self, number: int) -> Probes:
         counts = range(self._probes + 1, self._probes + 1 + number)
         self._probes += number
-        return Probes(self.input.event_table, self.input.draw_probes(counts, self.history), counts, self.input.counters)
+        return Probes(self.input.event_table, self.input.draw_probes(counts, self.history), counts)
 
     def _draw_until(self, end: int, batch_events: int) -> Iterator[RowsByTable]:
-        for first in range(self.events, end, batch_events):
-            yield self.input.draw_events(range(first, min(first + batch_events, end)), self.history)
+        yield from draw_batches(self.input, self.history, range(self.events, end), batch_events)
         self.events = end
 
     def run_live(self, traffic: Traffic) -> LiveRun:
         """Return the delays and the CPU load of a new process while the next events arrive."""
+        live_traffic = self.prepare_traffic(traffic)
+        with (
+            open_counters(self.deployment, self.catalog, self.input.counters) as counters,
+            self.deployment.start("run") as service,
+        ):
+            return live_traffic.measure(service, counters)
+
+    def prepare_traffic(self, traffic: Traffic) -> LiveTraffic:
+        """Draw the next events. From now on, `check` expects them."""
         end = self.events + traffic.seconds * traffic.events_per_second
         batches = list(self._draw_until(end, traffic.events_per_second // BATCHES_PER_SECOND))
         probes = self._draw_probes(1 + traffic.seconds)
@@ -108,7 +117,7 @@ class Application:
         for table in batches[0]:
             self._keep_copy(table, pa.concat_tables(batch[table] for batch in batches))
         encoders = {table: self._prepare_encoder(table) for table in batches[0]}
-        return LiveTraffic(self.deployment, self.catalog, encoders, probes).measure(traffic, batches)
+        return LiveTraffic(self.deployment, self.catalog, encoders, probes, traffic, batches)
 
     async def send_traffic(self, should_stop: Callable[[], bool]) -> None:
         """Publish the usual traffic, with a probe in each step, for as long as some other work takes."""
@@ -119,7 +128,7 @@ class Application:
             while not should_stop():
                 probes = self._draw_probes(1)
                 batches = [*self._draw_until(self.events + step_events, step_events), {probes.table: probes.rows}]
-                for table, rows in _list_filled(batches):
+                for table, rows in list_filled(batches):
                     self._keep_copy(table, rows)
                     records = encoders[table](rows.combine_chunks())
                     await publisher.publish(self.catalog.tables[table].topic, records.keys, records.values)
@@ -128,17 +137,18 @@ class Application:
 
     def publish_until(self, end: int) -> None:
         """Publish the next events, until there are so many."""
-        for table, rows in _list_filled(self._draw_until(end, ROWS_PER_FILE)):
+        for table, rows in list_filled(self._draw_until(end, ROWS_PER_FILE)):
             self.publish(table, rows)
 
-    def provide_history(self, events: int) -> None:
-        """Publish the initial rows and so many events, unless an earlier run has left these in Kafka."""
-        topic = self.catalog.tables[self.input.event_table].topic
-        provide = self._keep_copy if load.records_in(self.deployment.settings.kafka, topic) else self.publish
-        for table, rows in _list_filled(
-            chain([self.input.list_initial_rows()], self._draw_until(events, ROWS_PER_FILE))
-        ):
-            provide(table, rows)
+    def provide_history(self, files: HistoryFiles) -> None:
+        """Publish the rows of each table, unless an earlier run has left these in Kafka."""
+        kafka = self.deployment.settings.kafka
+        kept_tables = {name for name, table in self.catalog.tables.items() if load.records_in(kafka, table.topic)}
+        for table, path in files.files:
+            self._name_next_file(table).hardlink_to(path)
+            if table not in kept_tables:
+                self._send(table, pq.read_table(path).combine_chunks())
+        self.events = files.history.events
 
     def add_view(self, statement: str) -> None:
         """Add a view to the declarations, without applying them."""
@@ -169,51 +179,21 @@ class Application:
         """Return the bytes in the storage, with the files that await their removal."""
         return sum(path.stat().st_size for path in (self._folder / "storage").rglob("*") if path.is_file())
 
-    def compute_expected(self) -> dict[str, pa.Table]:
+    def compute_expected(self) -> RowsByTable:
         """Return DuckDB's rows of each view."""
-        with duckdb.connect(config={"memory_limit": "8GB", "temp_directory": str(self._folder / "spill")}) as database:
-            database.execute("SET TimeZone = 'UTC'")
-            began = time.perf_counter()
-            for table, declared in self.catalog.tables.items():
-                files = str(self._folder / f"{table}-*.parquet")
-                database.execute(f"CREATE TABLE {table} AS {_select_current_rows(declared.primary_key)}", [files])
-            self.duckdb_seconds = {LOADING: time.perf_counter() - began}
-            for view in self.catalog.views:
-                began = time.perf_counter()
-                database.execute(f"CREATE TABLE {view.name} AS {view.declared.select}")
-                self.duckdb_seconds[view.name] = time.perf_counter() - began
-            return {view.name: database.table(view.name).to_arrow_table() for view in self.catalog.views}
+        run = compute_views(self.catalog, self._folder)
+        self.duckdb_seconds = run.seconds
+        return run.rows
 
-    def time_over_files(self, select: str) -> float:
-        """Return the seconds in which DuckDB computes a query of the events straight from Parquet."""
-        with duckdb.connect() as database:
-            database.execute("SET TimeZone = 'UTC'")
-            table = self.input.event_table
-            database.read_parquet(str(self._folder / f"{table}-*.parquet")).create_view(table)
-            began = time.perf_counter()
-            database.execute(f"CREATE TABLE result AS {select}")
-            return time.perf_counter() - began
-
-    async def check(self) -> int:
+    async def check(self, expected_rows: RowsByTable | None = None) -> int:
         """Return the number of rows of all views, or raise `MeasuredFailedError` if one differs from DuckDB's."""
-        expected_rows = self.compute_expected()
+        expected_rows = expected_rows or self.compute_expected()
         async with Fluvial(settings=change_settings(self.deployment.settings, {"sql": CHECK_LIMITS})) as app:
             for name, expected in expected_rows.items():
                 stored = await app.sql(f"FROM {name}", max_read=self.events)
                 if difference := compare_tables(expected, stored):
                     raise processes.MeasuredFailedError(f"{name} differs from SQL: {difference}")
         return sum(map(len, expected_rows.values()))
-
-
-def _list_filled(batches: Iterable[RowsByTable]) -> Iterator[tuple[str, pa.Table]]:
-    return ((table, rows) for batch in batches for table, rows in batch.items() if len(rows))
-
-
-def _select_current_rows(primary_key: tuple[str, ...]) -> str:
-    if not primary_key:
-        return "SELECT DISTINCT * FROM read_parquet(?)"
-    versions = f"PARTITION BY {', '.join(primary_key)} ORDER BY filename DESC, file_row_number DESC"
-    return f"FROM read_parquet(?) QUALIFY row_number() OVER ({versions}) = 1"
 
 
 def compare_tables(expected: pa.Table, stored: pa.Table) -> RowDifference:
@@ -230,7 +210,8 @@ class Setup:
 
     Attributes:
         declarations: replace those of the input.
-        is_kept: its history has a fixed end, and stays in Kafka for the next run. Any other ends now.
+        files: the history, which is published at once. Without them, the topics are empty, and the history ends now.
+        is_kept: the rows of these files stay in Kafka for the next run.
         worker: further settings of this section.
         partitions: those of each topic, unless they are the default.
         kafka: further settings of this section.
@@ -238,6 +219,7 @@ class Setup:
 
     events: int
     declarations: str | None = None
+    files: HistoryFiles | None = None
     is_kept: bool = False
     worker: Mapping[str, object] = field(default_factory=dict)
     partitions: int | None = None
@@ -250,9 +232,7 @@ def open_application(bench: Bench, setup: Setup) -> Iterator[Application]:
     """Yield an application whose code is compiled, and delete it afterwards."""
     source = setup.input
     name = source.declarations.stem
-    sizes = {table: len(rows) for table, rows in source.list_initial_rows().items()} | {
-        source.event_table: setup.events
-    }
+    kept_files = setup.files if setup.is_kept else None
     with tempfile.TemporaryDirectory(dir=bench.build) as folder_name:
         folder = Path(folder_name)
         for part in ("cache", "storage"):
@@ -262,12 +242,15 @@ def open_application(bench: Bench, setup: Setup) -> Iterator[Application]:
         worker = {"declarations": str(declarations), "shipped": False, "view_cache_dir": str(folder / "cache")}
         with new_deployment(
             bench,
-            f"{name}-{setup.events}-{setup.partitions or 'default'}" if setup.is_kept else name,
-            kept_inputs=sizes if setup.is_kept else None,
+            f"{kept_files.name}-{setup.events}-{setup.partitions or 'default'}" if kept_files else name,
+            kept_inputs=kept_files.row_counts if kept_files else None,
             worker={**worker, **setup.worker},
             kafka={**setup.kafka, **({"topic_partitions": f"*={setup.partitions}"} if setup.partitions else {})},
             storage={"url": str(folder / "storage")},
         ) as deployment:
             compile_kernels(bench, deployment, name)
-            history = History(setup.events, KEPT_END_SECONDS if setup.is_kept else int(time.time()))
-            yield Application(deployment, folder, source, history)
+            history = setup.files.history if setup.files else History(setup.events, int(time.time()))
+            application = Application(deployment, folder, source, history)
+            if setup.files:
+                application.provide_history(setup.files)
+            yield application

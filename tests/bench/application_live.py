@@ -13,6 +13,7 @@ import processes
 import pyarrow as pa
 from application_input import PROBE, RowsByTable
 from deployments import Deployment
+from live_traffic import percentile
 
 from fluvial.plan.graph import Catalog
 from fluvial.storage.cassandra import connected
@@ -31,6 +32,12 @@ IDLE_CORES = "cores when idle"
 BUSY_CORES = "cores under traffic"
 PEAK_MB = "peak MB under traffic"
 LONGEST_DELAY = "longest delay of a probe, ms"
+# By view, a function that reads how many probes it has.
+Counters = Mapping[str, Callable[[], float]]
+
+
+class MissingProbeError(processes.MeasuredFailedError):
+    """A view is so far behind that the benchmark has stopped waiting."""
 
 
 def name_median(view: str) -> str:
@@ -58,6 +65,8 @@ class LiveRun:
     start_seconds: float
     idle_cores: float | None
     peak_mb: float
+    #: The most that a batch was sent too late. Delays include that.
+    sender_delay_ms: float = 0.0
 
     def select(self, seconds: slice) -> "LiveRun":
         """Return a part of it."""
@@ -71,6 +80,10 @@ class LiveRun:
     @property
     def slowest_median_ms(self) -> float:
         return max(map(statistics.median, self.delays_ms.values()))
+
+    @property
+    def slowest_p99_ms(self) -> float:
+        return max(percentile(delays, 99) for delays in self.delays_ms.values())
 
     @property
     def longest_delay_ms(self) -> float:
@@ -89,12 +102,11 @@ class LiveRun:
 
 @dataclass(frozen=True, slots=True)
 class Probes:
-    """One event for the start and one for each second, and the ``counts`` to which they raise the ``counters`` of views."""
+    """One event for the start and one for each second, and the ``counts`` to which they raise the counters of views."""
 
     table: str
     rows: pa.Table
     counts: range
-    counters: Mapping[str, str]
 
 
 @contextmanager
@@ -128,27 +140,22 @@ class LiveTraffic:
         catalog: Catalog,
         encoders: Mapping[str, Callable[[pa.Table], Any]],
         probes: Probes,
+        traffic: Traffic,
+        batches: Sequence[RowsByTable],
     ) -> None:
         self._deployment = deployment
         self._catalog = catalog
         self._encoders = encoders
         self._probes = probes
+        self._traffic = traffic
+        self._batches = batches
 
-    def measure(self, traffic: Traffic, batches: Sequence[RowsByTable]) -> LiveRun:
-        """Run the services, and send `BATCHES_PER_SECOND` with the probes."""
-        with (
-            open_counters(self._deployment, self._catalog, self._probes.counters) as counters,
-            self._deployment.start("run") as service,
-        ):
-            return asyncio.run(self._measure(service, counters, traffic, batches))
+    def measure(self, service: processes.Service, counters: Counters) -> LiveRun:
+        """Send `BATCHES_PER_SECOND` with the probes, once the service has shown the first probe."""
+        return asyncio.run(self._measure(service, counters))
 
-    async def _measure(
-        self,
-        service: processes.Service,
-        counters: Mapping[str, Callable[[], float]],
-        traffic: Traffic,
-        batches: Sequence[RowsByTable],
-    ) -> LiveRun:
+    async def _measure(self, service: processes.Service, counters: Counters) -> LiveRun:
+        traffic = self._traffic
         probes = self._probes
         started_at = time.monotonic()
         async with Publisher(self._deployment.settings.kafka) as publisher:
@@ -161,8 +168,9 @@ class LiveTraffic:
                 await asyncio.sleep(SETTLING_SECONDS)
                 idle_cores = statistics.mean(await _measure_cores(service, traffic.idle_seconds))
             began = time.monotonic()
+            sending = asyncio.create_task(self._send(publisher))
             _, cores, *seen_at = await asyncio.gather(
-                asyncio.gather(self._send(publisher, batches), *(begin() for begin in traffic.meanwhile)),
+                asyncio.gather(sending, *(begin() for begin in traffic.meanwhile)),
                 _measure_cores(service, traffic.seconds),
                 *(_watch(service, read_count, probes.counts[1:]) for read_count in counters.values()),
             )
@@ -170,19 +178,24 @@ class LiveTraffic:
             view: [1000 * (at - began - _time_probe(second)) for second, at in enumerate(times)]
             for view, times in zip(counters, seen_at, strict=True)
         }
-        return LiveRun(delays_ms, cores, start_seconds, idle_cores, service.peak_mb())
+        return LiveRun(delays_ms, cores, start_seconds, idle_cores, service.peak_mb(), 1000 * sending.result())
 
-    async def _send(self, publisher: Publisher, batches: Sequence[RowsByTable]) -> None:
+    async def _send(self, publisher: Publisher) -> float:
+        """Return the most seconds by which a batch was late."""
+        longest_delay = 0.0
         probes = self._probes
         began = time.monotonic()
-        for number, batch in enumerate(batches):
-            await asyncio.sleep(began + number / BATCHES_PER_SECOND - time.monotonic())
+        for number, batch in enumerate(self._batches):
+            due_at = began + number / BATCHES_PER_SECOND
+            await asyncio.sleep(due_at - time.monotonic())
             second = number // BATCHES_PER_SECOND
             probe = probes.rows.slice(1 + second, 1 if number == _choose_batch(second) else 0)
             tables = {**batch, probes.table: pa.concat_tables([batch[probes.table], probe])}
             await asyncio.gather(
                 *(self._publish(publisher, table, rows) for table, rows in tables.items() if len(rows))
             )
+            longest_delay = max(longest_delay, time.monotonic() - due_at)
+        return longest_delay
 
     async def _publish(self, publisher: Publisher, table: str, rows: pa.Table) -> None:
         records = self._encoders[table](rows.combine_chunks())
@@ -215,7 +228,7 @@ async def _watch(service: processes.Service, read_count: Callable[[], float], co
     while len(seen_at) < len(counts):
         service.require_running()
         if time.monotonic() > deadline:
-            raise processes.MeasuredFailedError(f"a view lacks a probe after {PATIENCE_SECONDS} s; see {service.log}")
+            raise MissingProbeError(f"a view lacks a probe after {PATIENCE_SECONDS} s; see {service.log}")
         await asyncio.sleep(POLL_SECONDS)
         reached = await asyncio.to_thread(read_count)
         seen_at += [time.monotonic() for count in counts[len(seen_at) :] if count <= reached]

@@ -87,7 +87,7 @@ class Sizes:
 
     Attributes:
         events: the events in an input topic of the worker alone; long runs have a multiple.
-        application_events: those of the application's backfill.
+        application_events: those of the backfill of ``buildings.sql`` with 2,000 devices.
         backfill_events: those of the backfill of the shipped pipelines.
         backfill_sensors: its sensors, with four series each.
         warm_up_events: the events of the backfill that warms the servers up; 0 for none.
@@ -100,6 +100,10 @@ class Sizes:
         social_likes: the history of the social feed. Its other cases have a tenth, and ten times as much.
         fleet_devices: the devices of the large fleet. The small one has a hundredth.
         traffic_seconds: the duration of the live traffic of both.
+        rate_seconds: for how long the social feed must sustain its highest rate.
+        first_rate: the likes per second of the first such trial; 0 lets short trials estimate them.
+        flink_state: Flink's state backend for applications.
+        flink_heap_gb: its heap for them.
         flink_slots: the numbers of slots that Flink tries. Live traffic only uses the last.
     """
 
@@ -117,6 +121,10 @@ class Sizes:
     social_likes: int = 3_000_000
     fleet_devices: int = 200_000
     traffic_seconds: int = 200
+    rate_seconds: int = 600
+    first_rate: int = 0
+    flink_state: str = "hashmap"
+    flink_heap_gb: int = 6
     flink_slots: tuple[int, ...] = (1, 2)
 
 

@@ -142,7 +142,7 @@ def _run_in_steps(application: Application, events: int) -> Result:
     figures["durable bytes per event"] = durable_bytes.total() / events
     figures |= {f"of these, {name}": size / events for name, size in durable_bytes.most_common(6)}
     row_count = asyncio.run(application.check())
-    figures["seconds in which DuckDB computes all views"] = sum(application.duckdb_seconds.values())
+    figures["seconds in which DuckDB computes all views"] = application.duckdb_seconds
     return Result(
         "",
         events,

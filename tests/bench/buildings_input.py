@@ -9,6 +9,7 @@ from application_input import PROBE, History, RowsByTable
 
 DEVICES = 2_000
 BUILDINGS = 50
+FLEET_READINGS_PER_DEVICE = 25
 INTERVAL_US = 10_000_000
 # A device draws its state again after so many readings.
 READINGS_PER_STATE = 200

@@ -10,9 +10,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import application_backfill
+import application_rate
 import backfill
 import buildings
-import buildings_backfill
 import clock
 import environments
 import flink_jobs
@@ -30,6 +31,7 @@ import restores
 import views
 import visibility
 import worker_start
+from application_workloads import APPLICATIONS
 from bench import Bench, Result, result_of
 from nexmark_results import FLINK_CASES, VIEW_CASES
 from releases import ENVIRONMENT, THIS_RELEASE
@@ -276,9 +278,24 @@ BACKFILLS: Mapping[str, Case] = {
     "backfill-long": _backfill_case("long"),
     "backfill-late": _backfill_case("late"),
 }
+# DuckDB is first, because the others are checked against its rows.
+_PROGRAMS = {
+    "duckdb": application_backfill.measure_duckdb,
+    "kafka": application_backfill.measure_into_kafka,
+    "flink": application_backfill.measure_flink,
+    "cassandra": application_backfill.measure_into_cassandra,
+}
 HEADLINE: Mapping[str, Case] = {
-    "application": Case(buildings_backfill.measure_fluvial, "application"),
-    "flink-application": Case(buildings_backfill.measure_flink, "application"),
+    f"{application}-{program}": Case(partial(measure, application), f"{application}-backfill")
+    for application in APPLICATIONS
+    for program, measure in _PROGRAMS.items()
+}
+RATES: Mapping[str, Case] = {
+    "rate-kafka": Case(partial(application_rate.measure_rate, application_rate.start_into_kafka), "rate"),
+    "rate-flink": Case(partial(application_rate.measure_rate, application_rate.start_flink), "rate"),
+    "rate-cassandra": Case(partial(application_rate.measure_rate, application_rate.start_into_cassandra), "rate"),
+}
+DELAYS: Mapping[str, Case] = {
     "application-live": Case(partial(buildings.measure_live, 200), "application-live"),
     "application-live-5000": Case(partial(buildings.measure_live, 5_000), "application-live"),
     "one-view-live": Case(buildings.measure_one_view, "application-live"),
@@ -393,6 +410,8 @@ MANY_KEYS_CASES = {
 
 SUITES: Mapping[str, Mapping[str, Case]] = {
     "headline": HEADLINE,
+    "rate": RATES,
+    "delays": DELAYS,
     "pipelines": PIPELINES,
     "backfills": BACKFILLS,
     "peers": PEERS,

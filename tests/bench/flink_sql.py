@@ -3,6 +3,7 @@
 import json
 import select
 import subprocess
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -11,10 +12,12 @@ from typing import Any
 
 import jvm
 import load
+import nexmark_rows
+import pyarrow as pa
 from bench import Bench
 from confluent_kafka.admin import AdminClient
 from nexmark_events import SIDE_INPUT_ROWS
-from processes import MeasuredFailedError, quote_log
+from processes import MeasuredFailedError, Service, quote_log
 
 from fluvial.formats.avro.registry import Registry
 from fluvial.settings import Settings
@@ -23,11 +26,22 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.connection import librdkafka_config
 
 # A fixed heap. See java/JvmUsage.java for the memory that is reported.
-HEAP = ("-Xms4g", "-Xmx4g", "-XX:+AlwaysPreTouch", "-XX:-UseAdaptiveSizePolicy", "-XX:SurvivorRatio=6")
-JOB_SECONDS = 900
+HEAP_OPTIONS = ("-XX:+AlwaysPreTouch", "-XX:-UseAdaptiveSizePolicy", "-XX:SurvivorRatio=6")
+QUERY_HEAP_GB = 4
+JOB_SECONDS = 1_800
 # Of its topics. With one, only one of its slots could read and decode.
 PARTITIONS = 4
 FORMAT = "framed-avro"
+# Upserts need a key. The query of a view with a single row ends with a constant for this column.
+CONSTANT_KEY = "constant_key"
+APPLICATION_SETTINGS = {
+    "execution.checkpointing.interval": "60 s",
+    "execution.checkpointing.incremental": "true",
+    # In a backfill, barriers wait behind full buffers.
+    "execution.checkpointing.timeout": "1 h",
+    # For RocksDB, as much as fluvial's views may take.
+    "taskmanager.memory.managed.size": "1024mb",
+}
 # Flink's and Avro's type of a result column, by the name of DuckDB's.
 _RESULT_TYPES = {
     "BIGINT": ("BIGINT", "long"),
@@ -42,6 +56,7 @@ _SOURCE_TYPES = {
     "BIGINT": "BIGINT",
     "DOUBLE": "DOUBLE",
     "VARCHAR": "STRING",
+    "VARCHAR[]": "ARRAY<STRING>",
     "TIMESTAMP WITH TIME ZONE": "TIMESTAMP(6)",
 }
 
@@ -59,7 +74,7 @@ class FlinkQuery:
 class FlinkSession:
     """A running ``java/FlinkSql.java``."""
 
-    child: "subprocess.Popen[str]"
+    child: "subprocess.Popen[bytes]"
     log: Path
 
     def run_job(self, statements: Sequence[str]) -> dict[str, Any]:
@@ -69,7 +84,7 @@ class FlinkSession:
             MeasuredFailedError: it failed, or did not end.
         """
         assert self.child.stdout is not None
-        print(*(statement.replace("\n", " ") for statement in statements), sep="\t", file=self.child.stdin, flush=True)
+        self._submit(statements)
         if not select.select([self.child.stdout], [], [], JOB_SECONDS)[0]:
             self.child.kill()
             raise MeasuredFailedError(f"Flink's job has not ended after {JOB_SECONDS} s: {quote_log(self.log)}")
@@ -78,16 +93,47 @@ class FlinkSession:
             raise MeasuredFailedError(f"Flink's job failed: {quote_log(self.log)}")
         return measurements
 
+    def serve_job(self, statements: Sequence[str]) -> Service:
+        """Start a job without an end. It is the session's last, so the process exits if it fails."""
+        assert self.child.stdin is not None
+        self._submit(statements)
+        self.child.stdin.close()
+        return Service(self.child, self.log)
+
+    def _submit(self, statements: Sequence[str]) -> None:
+        assert self.child.stdin is not None
+        line = "\t".join(statement.replace("\n", " ") for statement in statements)
+        self.child.stdin.write(f"{line}\n".encode())
+        self.child.stdin.flush()
+
 
 @contextmanager
-def start_session(bench: Bench) -> Iterator[FlinkSession]:
-    """Run Flink during a ``with`` block."""
+def start_application_session(bench: Bench, settings: Mapping[str, str]) -> Iterator[FlinkSession]:
+    """Run Flink with checkpoints, the chosen state backend and further settings."""
+    with tempfile.TemporaryDirectory(dir=bench.build) as folder:
+        state_settings = {
+            "state.backend.type": bench.sizes.flink_state,
+            "execution.checkpointing.dir": Path(folder, "checkpoints").as_uri(),
+            "io.tmp.dirs": folder,
+        }
+        all_settings = {**APPLICATION_SETTINGS, **state_settings, **settings}
+        with start_session(bench, bench.sizes.flink_heap_gb, all_settings) as session:
+            yield session
+
+
+@contextmanager
+def start_session(
+    bench: Bench, heap_gb: int = QUERY_HEAP_GB, settings: Mapping[str, str] | None = None
+) -> Iterator[FlinkSession]:
+    """Run Flink during a ``with`` block. ``settings`` replace those of ``java/FlinkSql.java``."""
     *java, main_class = jvm.command(("flink", "flink-sql"), "FlinkSql", bench.build / "bench-classes")
-    command = [*java, *HEAP, main_class, str(bench.sizes.flink_slots[-1]), str(SIDE_INPUT_ROWS)]
+    command = [*java, f"-Xms{heap_gb}g", f"-Xmx{heap_gb}g", *HEAP_OPTIONS, main_class]
+    command += [str(bench.sizes.flink_slots[-1]), str(SIDE_INPUT_ROWS)]
+    command += [f"{name}={value}" for name, value in (settings or {}).items()]
     log = bench.log("flink-sql")
     with (
         log.open("wb") as errors,
-        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True) as child,
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors) as child,
     ):
         try:
             yield FlinkSession(child, log)
@@ -96,11 +142,15 @@ def start_session(bench: Bench) -> Iterator[FlinkSession]:
 
 
 def prepare_job(
-    settings: Settings, views: Sequence[PlannedView], queries: Mapping[str, FlinkQuery], prefix: str, share: float
+    settings: Settings,
+    views: Sequence[PlannedView],
+    queries: Mapping[str, FlinkQuery],
+    prefix: str,
+    share: float | None,
 ) -> list[str]:
     """Create a result topic for each view, whose name follows ``prefix``.
 
-    Return Flink's statements that fill these from the first ``share`` of each partition of events.
+    Return Flink's statements that fill these from the first ``share`` of each partition. With None, the job has no end.
     """
     kafka = settings.kafka
     admin = AdminClient(librdkafka_config(kafka))
@@ -108,7 +158,7 @@ def prepare_job(
     statements = []
     for table in {name: table for view in views for name, table in view.tables.items()}.values():
         ends = load.end_offsets(admin, table.topic, range(PARTITIONS))
-        bounds = {partition: round(share * end) if table.time else end for partition, end in ends.items()}
+        bounds = {} if share is None else {partition: round(share * end) for partition, end in ends.items()}
         watermark_column = table.time if has_windows else None
         statements.append(_declare_source(table, watermark_column, kafka.brokers, bounds))
     read_views = {upstream.name for view in views for upstream in view.upstream}
@@ -129,7 +179,7 @@ def prepare_job(
 
 
 def _declare_source(table: SqlTable, watermark_column: str | None, brokers: str, end_offsets: Mapping[int, int]) -> str:
-    """Return the DDL that reads the records of one of fluvial's tables up to some offsets, all as new rows."""
+    """Return the DDL that reads the records of one of fluvial's tables as new rows, up to ``end_offsets`` if it has any."""
     columns = []
     for column in table.columns:
         kind = "TIMESTAMP(3)" if column.name == table.time else _SOURCE_TYPES[column.type]
@@ -143,16 +193,19 @@ def _declare_source(table: SqlTable, watermark_column: str | None, brokers: str,
         "topic": table.topic,
         "format": FORMAT,
         "scan.startup.mode": "earliest-offset",
-        "scan.bounded.mode": "specific-offsets",
-        "scan.bounded.specific-offsets": ";".join(
-            f"partition:{partition},offset:{offset}" for partition, offset in end_offsets.items()
-        ),
         "properties.bootstrap.servers": brokers,
         "properties.max.poll.records": 10_000,
         "properties.receive.buffer.bytes": -1,
-        # The job only ends after its last fetch, which finds no records.
-        "properties.fetch.max.wait.ms": 20,
     }
+    if end_offsets:
+        options |= {
+            "scan.bounded.mode": "specific-offsets",
+            "scan.bounded.specific-offsets": ";".join(
+                f"partition:{partition},offset:{offset}" for partition, offset in end_offsets.items()
+            ),
+            # The job only ends after its last fetch, which finds no records.
+            "properties.fetch.max.wait.ms": 20,
+        }
     return _create_table(table.name, columns, options)
 
 
@@ -171,6 +224,9 @@ def _declare_result(view: PlannedView, query: FlinkQuery, brokers: str, topic: s
         "properties.linger.ms": 50,
         "properties.send.buffer.bytes": -1,
     }
+    if CONSTANT_KEY in query.key:
+        definitions.append(f"{CONSTANT_KEY} INT NOT NULL")
+        options["value.fields-include"] = "EXCEPT_KEY"
     if query.key:
         key = ", ".join(f"`{name}`" for name in query.key)
         definitions.append(f"PRIMARY KEY ({key}) NOT ENFORCED")
@@ -181,6 +237,12 @@ def _declare_result(view: PlannedView, query: FlinkQuery, brokers: str, topic: s
             "sink.buffer-flush.interval": "1 s",
         }
     return _create_table(f"{view.name}_results", definitions, options)
+
+
+async def read_digests(settings: Settings, prefix: str, view: PlannedView) -> pa.Table:
+    """Return the digests of the rows that a job has published for a view."""
+    schema = derive_result_schema(view.columns)
+    return await nexmark_rows.read_flink_digests(settings, prefix + view.name, schema, view.columns)
 
 
 def derive_result_schema(columns: Sequence[SqlColumn]) -> dict[str, Any]:

@@ -6,14 +6,13 @@ from dataclasses import replace
 from application import Application, Setup, open_application
 from application_live import EVENTS_PER_SECOND, LONGEST_DELAY, PEAK_MB, Traffic
 from bench import Bench, Result, change_settings
-from buildings_backfill import DUCKDB_SECONDS
-from buildings_input import BuildingsInput
+from buildings_input import FLEET_READINGS_PER_DEVICE, BuildingsInput
 from social_input import SocialInput
 from stored_bytes import measure_needed_files
 
-READINGS_PER_DEVICE = 25
 SMALL_CACHE_SHARE = 0.25
 RESTART_SECONDS = 60
+DUCKDB_SECONDS = "seconds in which DuckDB computes all views"
 DELAY = "delay of the slowest view, ms"
 RESTART_DELAY = "delay in the first minute after a restart, ms"
 SMALL_CACHE_DELAY = "delay with a small cache, ms"
@@ -34,7 +33,7 @@ def measure_social(scale: float, bench: Bench) -> Result:
 def measure_fleet(scale: float, bench: Bench) -> Result:
     """With a multiple of `Sizes.fleet_devices`, and always the same number of readings."""
     devices = bench.sizes.fleet_devices
-    setup = Setup(READINGS_PER_DEVICE * devices, input=BuildingsInput(max(round(scale * devices), 1)))
+    setup = Setup(FLEET_READINGS_PER_DEVICE * devices, input=BuildingsInput(max(round(scale * devices), 1)))
     with open_application(bench, setup) as application:
         return _check(application, _measure(bench, application))
 
@@ -46,7 +45,7 @@ def _measure(bench: Bench, application: Application) -> Result:
     with bench.server_usage() as figures:
         backfill = application.catch_up()
     application.compute_expected()
-    duckdb_seconds = sum(application.duckdb_seconds.values())
+    duckdb_seconds = application.duckdb_seconds
     figures |= {
         DUCKDB_SECONDS: duckdb_seconds,
         BACKFILL_RATIO: backfill.seconds / duckdb_seconds,

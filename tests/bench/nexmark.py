@@ -96,10 +96,8 @@ class _Suite:
             )
             prefix = self._choose_result_prefix()
             measurements = flink.run_job(flink_sql.prepare_job(settings, [view], FLINK_QUERIES, prefix, 1.0))
-            topic = prefix + name
-            schema = flink_sql.derive_result_schema(view.columns)
-            digests = asyncio.run(nexmark_rows.read_flink_digests(settings, topic, schema, view.columns))
-            records = load.records_in(settings.kafka, topic)
+            digests = asyncio.run(flink_sql.read_digests(settings, prefix, view))
+            records = load.records_in(settings.kafka, prefix + name)
         return self._check_result(view, measurements, digests, records)
 
     @property

@@ -11,6 +11,8 @@ VIEW_CASES = {query: f"nexmark-{query}" for query in QUERIES}
 FLINK_CASES = {query: f"flink-nexmark-{query}" for query in QUERIES if query in FLINK_QUERIES}
 # Targets are checked if these have results. Flink's q16 and q23 may fail with many events.
 ALL_CASES = (*VIEW_CASES.values(), *(case for query, case in FLINK_CASES.items() if query not in ("q16", "q23")))
+STATEFUL_QUERIES = ("q3", "q4", "q5", "q7", "q8", "q9", "q11", "q15", "q17", "q18", "q19", "q20")
+STATEFUL_CASES = tuple(cases[query] for query in STATEFUL_QUERIES for cases in (VIEW_CASES, FLINK_CASES))
 
 
 def pair_results(results: Results) -> dict[str, tuple[Result, Result]]:

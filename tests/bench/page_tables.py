@@ -4,9 +4,11 @@ from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 
 import application_live
+import application_rate
 import backfill
 import live
 import worker_start
+from application_workloads import APPLICATIONS
 from bench import Result, Results
 from nexmark_results import VIEW_CASES, average_results, pair_results
 
@@ -24,11 +26,29 @@ CPU: Columns = {
     "of Cassandra": _figure("CPU seconds of Cassandra"),
     "of Kafka": _figure("CPU seconds of Kafka"),
 }
+PROGRAMS = {
+    "kafka": "**fluvial**, into Kafka",
+    "flink": "Flink SQL 2.3, into Kafka",
+    "cassandra": "**fluvial**, into Cassandra",
+    "duckdb": "DuckDB, from Parquet into its memory",
+}
 # For each table: the labels of its rows by case, and its columns by title.
 TABLES: Sequence[tuple[Mapping[str, str], Columns]] = (
     (
-        {"application": "**fluvial**, into Cassandra", "flink-application": "Flink SQL 2.3, into Kafka"},
+        {
+            f"{application}-{program}": f"{application}: {label}"
+            for application in APPLICATIONS
+            for program, label in PROGRAMS.items()
+        },
         {"seconds": attrgetter("seconds"), **RATE, "CPU seconds": attrgetter("cpu_seconds"), **MEMORY},
+    ),
+    (
+        {f"rate-{program}": label for program, label in PROGRAMS.items()},
+        {
+            "highest rate, likes/s": attrgetter("events_per_second"),
+            "median, ms": _figure(application_rate.MEDIAN),
+            "99th percentile, ms": _figure(application_rate.P99),
+        },
     ),
     (
         {

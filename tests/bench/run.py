@@ -37,6 +37,7 @@ QUICK = Sizes(
     social_likes=100_000,
     fleet_devices=20_000,
     traffic_seconds=20,
+    rate_seconds=60,
 )
 
 
@@ -119,7 +120,11 @@ def _options() -> argparse.Namespace:
     add("--costs", dest="suite", action="store_const", const="costs", help="the same as --suite costs")
     add("--only", metavar="NAME,NAME", help=f"only measure these cases: {', '.join(CASES)}")
     add("--against", metavar="PATH|REVISION", help="also measure another release, in turns, as NAME@other")
-    add("--repeats", type=_positive, help="runs of each case (default: 3 of short ones, 2 of backfills, otherwise 1)")
+    add(
+        "--repeats",
+        type=_positive,
+        help="runs of each case (default: 3 of short ones, 2 of most backfills, otherwise 1)",
+    )
     add("--cluster", type=Path, metavar="FOLDER", help="use the running servers of this .fluvial folder")
     add("--prepare", action="store_true", help="only fill the input topics, which are kept for later runs")
     add("--json", type=Path, default=ROOT / "build" / "bench.json", help="file of the results (build/bench.json)")
@@ -127,10 +132,14 @@ def _options() -> argparse.Namespace:
     add(
         "--events", type=_positive, help=f"events for the worker alone ({usual.events:,}); long runs have 4 or 10 times"
     )
-    add("--application-events", type=_positive, help=f"events of the application ({usual.application_events:,})")
+    add("--application-events", type=_positive, help=f"readings of 2,000 devices ({usual.application_events:,})")
     add("--backfill-events", type=_positive, help=f"events of the pipelines' backfill ({usual.backfill_events:,})")
     add("--backfill-sensors", type=_positive, help=f"its sensors, of four series each ({usual.backfill_sensors:,})")
-    add("--warm-up-events", type=_count, help=f"events that warm the servers up, or 0 ({usual.warm_up_events:,})")
+    add(
+        "--warm-up-events",
+        type=_count,
+        help=f"events that warm the servers up; 0 for no warm-up ({usual.warm_up_events:,})",
+    )
     add("--live-series", type=_positive, help=f"series of live traffic ({usual.live_series:,})")
     add("--live-minutes", type=_positive, help=f"its duration ({usual.live_minutes})")
     add("--nexmark-events", type=_positive, help=f"persons, auctions and bids of Nexmark ({usual.nexmark_events:,})")
@@ -144,6 +153,10 @@ def _options() -> argparse.Namespace:
     add("--social-likes", type=_positive, help=f"history of the social feed ({usual.social_likes:,})")
     add("--fleet-devices", type=_positive, help=f"devices of the large fleet ({usual.fleet_devices:,})")
     add("--traffic-seconds", type=_positive, help=f"live traffic of both ({usual.traffic_seconds})")
+    add("--rate-seconds", type=_positive, help=f"for how long the highest rate must hold ({usual.rate_seconds})")
+    add("--first-rate", type=_positive, help="try this rate of likes and then lower ones, instead of searching")
+    add("--flink-state", choices=("hashmap", "rocksdb"), help=f"state backend for applications ({usual.flink_state})")
+    add("--flink-heap-gb", type=_positive, help=f"Flink's heap for applications ({usual.flink_heap_gb})")
     add("--flink-slots", type=_numbers, metavar="N,N", help="slots that Flink tries; the faster counts (1,2)")
     return parser.parse_args()
 

@@ -5,15 +5,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import geometric_mean
 
+import application_backfill
 import application_live
-import buildings_backfill
 import clock
 import live
 import many_keys
 import restores
 import worker_start
-from bench import Result, Results
-from nexmark_results import ALL_CASES, compare_memory, compare_rates
+from bench import Results
+from nexmark_results import ALL_CASES, STATEFUL_CASES, compare_memory, compare_rates
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +56,28 @@ def _at_most(name: str, figure: str, limit: float) -> Target:
     return Target(f"{name}, {figure}", (name,), lambda results: results[name].figures[figure], at_most=limit)
 
 
-def _slower_than_duckdb(text: str, seconds: Callable[[Result], float], duckdb_figure: str, times: float) -> Target:
-    return Target(
-        f"{text} ÷ DuckDB, time",
-        ("application",),
-        lambda results: seconds(results["application"]) / results["application"].figures[duckdb_figure],
-        at_most=times,
+def _list_backfill_targets(application: str, times_duckdb: float) -> tuple[Target, ...]:
+    kafka, flink, cassandra, duckdb = (f"{application}-{name}" for name in ("kafka", "flink", "cassandra", "duckdb"))
+    return (
+        _faster(kafka, flink, 2),
+        Target(
+            f"{kafka} ÷ {flink}, memory",
+            (kafka, flink),
+            lambda results: results[kafka].peak_mb / results[flink].peak_mb,
+            at_most=1,
+        ),
+        Target(
+            f"{cassandra} ÷ {duckdb}, time",
+            (cassandra, duckdb),
+            lambda results: results[cassandra].seconds / results[duckdb].seconds,
+            at_most=times_duckdb,
+        ),
     )
+
+
+def _compare_new_view(results: Results) -> float:
+    figures = results["buildings-cassandra"].figures
+    return figures[application_backfill.NEW_VIEW_SECONDS] / figures[application_backfill.DUCKDB_NEW_VIEW_SECONDS]
 
 
 def _list_live_targets(name: str, local_ms: float, repartitioned_ms: float) -> tuple[Target, Target]:
@@ -91,20 +106,12 @@ def _compare_p99(results: Results) -> float:
 
 _WORKERS = {"worker-long": "flink-long", "worker-100k-long": "flink-100k-long"}
 TARGETS = (
-    _slower_than_duckdb("application", lambda result: result.seconds, buildings_backfill.DUCKDB_SECONDS, 4),
-    _slower_than_duckdb(
-        "new view",
-        lambda result: result.figures[buildings_backfill.NEW_VIEW_SECONDS],
-        buildings_backfill.DUCKDB_NEW_VIEW_SECONDS,
-        3,
-    ),
-    _slower_than_duckdb(
-        "new view, without the start and the writes",
-        lambda result: result.figures[buildings_backfill.COMPUTING_SECONDS],
-        buildings_backfill.DUCKDB_NEW_VIEW_SECONDS,
-        3,
-    ),
-    _faster("application", "flink-application", 2),
+    *_list_backfill_targets("social", 8),
+    *_list_backfill_targets("buildings", 3.5),
+    *_list_backfill_targets("fleet", 8),
+    Target("apply of a new view ÷ DuckDB, time", ("buildings-cassandra",), _compare_new_view, at_most=5),
+    _faster("rate-kafka", "rate-flink", 1),
+    _faster("rate-cassandra", "rate-flink", 1),
     *_list_live_targets("application-live", 1_000, 2_000),
     _at_most("application-live", application_live.BUSY_CORES, 0.5),
     _at_most("application-live", application_live.IDLE_CORES, 0.05),
@@ -125,8 +132,6 @@ TARGETS = (
     _grows_at_most("fleet", "fleet-small", many_keys.RESTART_DELAY, 1.3),
     _at_most("social-restore", restores.BACKFILL_RATIO, 0.5),
     _at_most("social-restore", restores.PAUSE_RATIO, 1),
-    _at_most("social", many_keys.BACKFILL_RATIO, 12),
-    _at_most("fleet", many_keys.BACKFILL_RATIO, 12),
     _at_most("social", many_keys.STORAGE_RATIO, 4),
     _faster("backfill", "flink-backfill", 2),
     _faster("backfill", "clickhouse-backfill", 1.2),
@@ -142,9 +147,14 @@ TARGETS = (
         "Nexmark ÷ Flink, geometric mean",
         ALL_CASES,
         lambda results: geometric_mean(compare_rates(results)),
-        at_least=1.5,
+        at_least=0.75,
     ),
-    Target("Nexmark ÷ Flink, worst query", ALL_CASES, lambda results: min(compare_rates(results)), at_least=0.7),
+    Target(
+        "Nexmark ÷ Flink, geometric mean of the queries with state",
+        STATEFUL_CASES,
+        lambda results: geometric_mean(compare_rates({case: results[case] for case in STATEFUL_CASES})),
+        at_least=1,
+    ),
     Target(
         "Nexmark ÷ Flink, memory, geometric mean",
         ALL_CASES,

@@ -1,8 +1,9 @@
 import report
 from bench import Result, median_result
+from cases import CASES
 from page_tables import format_tables
 from spans import Span
-from targets import check_targets
+from targets import TARGETS, check_targets
 
 WORKER = Result("worker-1k", 2_000_000, 1.0, 1.0, 400.0)
 FAUST = Result("faust", 10_000, 2.0, 2.0, 80.0, "a note")
@@ -61,6 +62,25 @@ def test_missed_targets_are_reported() -> None:
 
     assert "MISSED  backfill, MB of the largest process: 1,001 (≤ 1,000)" in text
     assert "MISSED  backfill ÷ flink-backfill: 1.5 (≥ 2)" in text
+
+
+def test_an_application_is_compared_with_flink_in_kafka_and_with_duckdb_in_cassandra() -> None:
+    runs = results(
+        Result("fleet-duckdb", 100, 2.0, 1.0, 1.0),
+        Result("fleet-kafka", 100, 10.0, 1.0, 500.0),
+        Result("fleet-flink", 100, 30.0, 1.0, 2_000.0),
+        Result("fleet-cassandra", 100, 20.0, 1.0, 1.0),
+    )
+
+    assert check_targets(runs).splitlines() == [
+        "met     fleet-kafka ÷ fleet-flink: 3 (≥ 2)",
+        "met     fleet-kafka ÷ fleet-flink, memory: 0.25 (≤ 1)",
+        "MISSED  fleet-cassandra ÷ fleet-duckdb, time: 10 (≤ 8)",
+    ]
+
+
+def test_targets_name_existing_cases() -> None:
+    assert {case for target in TARGETS for case in target.needs} <= set(CASES)
 
 
 def test_both_of_two_runs_count() -> None:

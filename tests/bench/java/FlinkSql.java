@@ -4,6 +4,7 @@ import java.util.HashMap;
 import java.util.Locale;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import org.apache.flink.configuration.CheckpointingOptions;
 import org.apache.flink.configuration.Configuration;
 import org.apache.flink.table.annotation.DataTypeHint;
 import org.apache.flink.table.api.TableEnvironment;
@@ -14,14 +15,16 @@ import org.apache.flink.table.functions.ScalarFunction;
 import org.apache.flink.table.runtime.generated.CompileUtils;
 
 /**
- * Runs jobs of Flink SQL one after the other in one JVM, like a session cluster: FlinkSql SLOTS SIDE_INPUT_ROWS.
+ * Runs jobs of Flink SQL one after the other in one JVM, like a session cluster:
+ * FlinkSql SLOTS SIDE_INPUT_ROWS [SETTING=VALUE ...].
  *
  * <p>Each line of the input is a job: statements between tabs, of which the last has its INSERTs. The answer is a line of
- * JSON with its measurements from the first record to its end, or "null" if it has failed.
+ * JSON with its measurements from the first record to its end, or "null" if it has failed. A job with checkpoints is
+ * only measured until its last row, after which it waits for a final checkpoint.
  */
 public final class FlinkSql {
   private static final long MEMORY_POLL_MILLIS = 100;
-  // There are no checkpoints: a job is much shorter than a usual interval.
+  // By default there are no checkpoints: a single query is much shorter than a usual interval.
   private static final Map<String, String> SETTINGS =
       Map.ofEntries(
           Map.entry("table.exec.mini-batch.enabled", "true"),
@@ -42,6 +45,10 @@ public final class FlinkSql {
       try {
         Configuration configuration = Configuration.fromMap(SETTINGS);
         configuration.setString("parallelism.default", args[0]);
+        for (int i = 2; i < args.length; i++) {
+          String[] setting = args[i].split("=", 2);
+          configuration.setString(setting[0], setting[1]);
+        }
         TableEnvironment tables = TableEnvironment.create(configuration);
         tables.createTemporaryFunction("count_c", new CountC());
         tables.createTemporaryFunction("look_up_label", new LookUpLabel(Integer.parseInt(args[1])));
@@ -69,11 +76,19 @@ public final class FlinkSql {
     CompletableFuture<JvmUsage.Clocks> ending =
         result.getJobClient().orElseThrow().getJobExecutionResult().thenApply(ignored -> JvmUsage.Clocks.now());
     long peakBytes = 0;
+    JvmUsage.Clocks lastWrite = null;
+    boolean hasEnded;
     do {
       peakBytes = Math.max(peakBytes, JvmUsage.readNeededBytes());
       Thread.sleep(MEMORY_POLL_MILLIS);
-    } while (!ending.isDone());
-    JvmUsage.Clocks end = ending.get();
+      hasEnded = ending.isDone();
+      if (FramedAvro.HAS_WRITTEN.getAndSet(false)) {
+        lastWrite = JvmUsage.Clocks.now();
+      }
+    } while (!hasEnded);
+    JvmUsage.Clocks jobEnd = ending.get();
+    boolean hasCheckpoints = tables.getConfig().getOptional(CheckpointingOptions.CHECKPOINTING_INTERVAL).isPresent();
+    JvmUsage.Clocks end = hasCheckpoints ? lastWrite : jobEnd;
     JvmUsage.Clocks start = FramedAvro.FIRST_READ.get();
     return String.format(
         Locale.ROOT,

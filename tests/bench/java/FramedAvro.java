@@ -1,7 +1,10 @@
 import java.nio.ByteBuffer;
 import java.nio.ByteOrder;
+import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.List;
 import java.util.Set;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicReference;
 import org.apache.avro.io.BinaryData;
 import org.apache.flink.api.common.serialization.AbstractDeserializationSchema;
@@ -16,6 +19,7 @@ import org.apache.flink.table.connector.format.DecodingFormat;
 import org.apache.flink.table.connector.format.EncodingFormat;
 import org.apache.flink.table.connector.sink.DynamicTableSink;
 import org.apache.flink.table.connector.source.DynamicTableSource;
+import org.apache.flink.table.data.GenericArrayData;
 import org.apache.flink.table.data.GenericRowData;
 import org.apache.flink.table.data.RowData;
 import org.apache.flink.table.data.StringData;
@@ -34,6 +38,8 @@ import org.apache.flink.table.types.logical.TimestampType;
 public final class FramedAvro implements DeserializationFormatFactory, SerializationFormatFactory {
   /** When the first record was decoded, since this was last cleared. */
   static final AtomicReference<JvmUsage.Clocks> FIRST_READ = new AtomicReference<>();
+  /** Whether a row was encoded since this was last cleared. */
+  static final AtomicBoolean HAS_WRITTEN = new AtomicBoolean();
 
   private static final ConfigOption<Integer> SCHEMA_ID = ConfigOptions.key("schema-id").intType().defaultValue(0);
   private static final int FRAME_BYTES = 5;
@@ -44,6 +50,7 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
     LONG,
     DOUBLE,
     TEXT,
+    TEXTS,
     MILLIS,
     MICROS;
 
@@ -53,6 +60,7 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
         case BIGINT -> LONG;
         case DOUBLE -> DOUBLE;
         case VARCHAR -> TEXT;
+        case ARRAY -> TEXTS;
         case TIMESTAMP_WITHOUT_TIME_ZONE -> ((TimestampType) type).getPrecision() == 3 ? MILLIS : MICROS;
         default -> throw new IllegalArgumentException("framed-avro has no " + type);
       };
@@ -153,8 +161,21 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
           position += (int) number;
           yield text;
         }
+        case TEXTS -> readTexts(number, data);
         default -> throw new IllegalArgumentException("framed-avro reads no " + field);
       };
+    }
+
+    /** Reads the blocks of an array whose items may be null. */
+    private GenericArrayData readTexts(long firstBlockItems, byte[] data) {
+      List<Object> texts = new ArrayList<>();
+      for (long items = firstBlockItems; items != 0; items = readLong(data)) {
+        for (long i = 0; i < items; i++) {
+          boolean isNull = readLong(data) == 0;
+          texts.add(isNull ? null : readField(Field.TEXT, data));
+        }
+      }
+      return new GenericArrayData(texts.toArray());
     }
 
     private long readLong(byte[] data) {
@@ -180,6 +201,9 @@ public final class FramedAvro implements DeserializationFormatFactory, Serializa
 
     @Override
     public byte[] serialize(RowData row) {
+      if (!HAS_WRITTEN.get()) {
+        HAS_WRITTEN.set(true);
+      }
       int position = FRAME_BYTES;
       for (int i = 0; i < fields.length; i++) {
         position += writeField(row, i, position);

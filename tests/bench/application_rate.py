@@ -1,0 +1,189 @@
+"""The highest rate of likes that ``social.sql`` sustains after its history, in fluvial and in Flink SQL."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import flink_sql
+import load
+import nexmark_rows
+from application import Application, open_application
+from application_live import (
+    EVENTS_PER_SECOND,
+    LONGEST_DELAY,
+    Counters,
+    LiveRun,
+    MissingProbeError,
+    Traffic,
+    open_counters,
+)
+from application_rows import check_topics
+from application_workloads import open_workload
+from bench import Bench, Result
+from processes import MeasuredFailedError, Service
+from rate_search import list_falling_rates, search_rate
+from topic_counters import TopicCounter, follow_topic
+
+from fluvial.stream_apps.views.plan.results import view_schema
+
+APPLICATION = "social"
+MAX_P99_MS = 5_000
+# These are shares of the full trial's duration.
+SEARCH_SHARE = 0.1
+WARM_UP_SHARE = 0.02
+QUIET_SECONDS = 10
+BACKLOG_PATIENCE_SECONDS = 3_600
+# With the 2 s of a backfill, Flink's buffers alone would take most of the allowed delay.
+FLINK_SETTINGS = {"table.exec.mini-batch.allow-latency": "1 s"}
+MEDIAN = "median delay of the slowest view, ms"
+P99 = "99th percentile of the slowest view, ms"
+
+
+@dataclass(frozen=True, slots=True)
+class LiveSystem:
+    """A running program that has processed the history. ``check_rows`` compares all rows with SQL, and counts them."""
+
+    application: Application
+    service: Service
+    counters: Counters
+    result_topics: Sequence[str]
+    check_rows: Callable[[], int]
+
+
+StartSystem = Callable[[Bench], AbstractContextManager[LiveSystem]]
+
+
+def measure_rate(start_system: StartSystem, bench: Bench) -> Result:
+    """Estimate the rate with short trials, and lower it until a new deployment passes a full trial."""
+    seconds = bench.sizes.rate_seconds
+    for rate in list_falling_rates(bench.sizes.first_rate or _estimate_rate(start_system, bench)):
+        with start_system(bench) as system:
+            run = _try_rate(bench, system, seconds, rate)
+            if run is None:
+                continue
+            _wait_until_quiet(system.application, system.service, system.result_topics)
+            note = f"all {system.check_rows():,} rows equal SQL"
+        figures = {MEDIAN: run.slowest_median_ms, P99: run.slowest_p99_ms, LONGEST_DELAY: run.longest_delay_ms}
+        return Result("", rate * seconds, seconds, sum(run.cores), run.peak_mb, note, figures=figures)
+    raise MeasuredFailedError(f"no rate keeps the 99th percentile under {MAX_P99_MS:,} ms")
+
+
+def _estimate_rate(start_system: StartSystem, bench: Bench) -> int:
+    seconds = max(round(SEARCH_SHARE * bench.sizes.rate_seconds), 1)
+    with start_system(bench) as system:
+        return search_rate(lambda rate: _try_rate(bench, system, seconds, rate) is not None, EVENTS_PER_SECOND)
+
+
+def _try_rate(bench: Bench, system: LiveSystem, seconds: int, rate: int) -> LiveRun | None:
+    """Return the measurements of a trial, or None if the views were too far behind."""
+    application = system.application
+    _wait_until_quiet(application, system.service, system.result_topics)
+    trial = f"{rate:,} likes/s for {seconds} s after {application.events:,} likes"
+    warm_up_seconds = round(WARM_UP_SHARE * bench.sizes.rate_seconds)
+    traffic = Traffic(rate, warm_up_seconds + seconds, idle_seconds=0)
+    try:
+        run = application.prepare_traffic(traffic).measure(system.service, system.counters)
+    except MissingProbeError as error:
+        bench.echo(f"{trial}: {error}")
+        return None
+    run = run.select(slice(warm_up_seconds, None))
+    bench.echo(f"{trial}: 99th percentile {run.slowest_p99_ms:,.0f} ms, {run.busy_cores:.2f} cores")
+    bench.echo(f"    the sender was up to {run.sender_delay_ms:,.0f} ms late")
+    return run if run.slowest_p99_ms < MAX_P99_MS else None
+
+
+def _wait_until_quiet(application: Application, service: Service, topics: Sequence[str]) -> None:
+    """Return when all result topics have records, and get no more. A probe only shows that its own partition was read."""
+    kafka = application.deployment.settings.kafka
+    deadline = time.monotonic() + BACKLOG_PATIENCE_SECONDS
+    earlier_counts = None
+    while time.monotonic() < deadline:
+        service.require_running()
+        counts = [load.records_in(kafka, topic) for topic in topics]
+        if all(counts) and counts == earlier_counts:
+            return
+        earlier_counts = counts
+        time.sleep(QUIET_SECONDS)
+    raise MeasuredFailedError(f"the views have not caught up after {BACKLOG_PATIENCE_SECONDS} s; see {service.log}")
+
+
+@contextmanager
+def start_into_cassandra(bench: Bench) -> Iterator[LiveSystem]:
+    """Run `fluvial run`."""
+    with _open_feed(bench) as application:
+        application.catch_up()
+        deployment = application.deployment
+        topics = [view.result_topic for view in application.catalog.views]
+        with (
+            open_counters(deployment, application.catalog, application.input.counters) as counters,
+            deployment.start("run") as service,
+        ):
+            yield LiveSystem(application, service, counters, topics, lambda: asyncio.run(application.check()))
+
+
+@contextmanager
+def start_into_kafka(bench: Bench) -> Iterator[LiveSystem]:
+    """Run `fluvial worker`."""
+    with _open_feed(bench) as application:
+        application.catch_up()
+        deployment = application.deployment
+        catalog = application.catalog
+        topics = {view.name: view.result_topic for view in catalog.views}
+        schemas = {view.name: view_schema(view.layout) for view in catalog.views}
+
+        def check_rows() -> int:
+            read_digests = partial(nexmark_rows.read_view_digests, deployment.settings)
+            return check_topics(catalog, read_digests, application.compute_expected())
+
+        with _follow_probes(application, topics, schemas) as counters, deployment.start("worker") as service:
+            yield LiveSystem(application, service, counters, list(topics.values()), check_rows)
+
+
+@contextmanager
+def start_flink(bench: Bench) -> Iterator[LiveSystem]:
+    """Run one job with all views."""
+    workload = open_workload(APPLICATION, bench)
+    with (
+        _open_feed(bench, flink_sql.PARTITIONS) as application,
+        flink_sql.start_application_session(bench, {**workload.flink_settings, **FLINK_SETTINGS}) as flink,
+    ):
+        settings = application.deployment.settings
+        catalog = application.catalog
+        prefix = settings.kafka.topic("flink.")
+        topics = {view.name: prefix + view.name for view in catalog.views}
+        schemas = {view.name: flink_sql.derive_result_schema(view.columns) for view in catalog.views}
+
+        def check_rows() -> int:
+            read_digests = partial(flink_sql.read_digests, settings, prefix)
+            return check_topics(catalog, read_digests, application.compute_expected())
+
+        service = flink.serve_job(flink_sql.prepare_job(settings, catalog.views, workload.flink_queries, prefix, None))
+        _wait_until_quiet(application, service, list(topics.values()))
+        with _follow_probes(application, topics, schemas) as counters:
+            yield LiveSystem(application, service, counters, list(topics.values()), check_rows)
+
+
+@contextmanager
+def _open_feed(bench: Bench, partitions: int | None = None) -> Iterator[Application]:
+    """Traffic changes its topics, so they are not kept."""
+    setup = replace(open_workload(APPLICATION, bench).setup, is_kept=False, partitions=partitions)
+    with open_application(bench, setup) as application:
+        application.publish_initial_rows()
+        yield application
+
+
+@contextmanager
+def _follow_probes(
+    application: Application, topics: Mapping[str, str], schemas: Mapping[str, Mapping[str, Any]]
+) -> Iterator[Counters]:
+    """``topics`` and ``schemas`` are those of each view's results."""
+    with ExitStack() as consumers:
+        counters = {}
+        for view, column in application.input.counters.items():
+            consumer = consumers.enter_context(follow_topic(application.deployment.settings.kafka, topics[view]))
+            counters[view] = TopicCounter(consumer, schemas[view], column).read_count
+        yield counters
