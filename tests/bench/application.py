@@ -227,6 +227,14 @@ class Setup:
     input: ApplicationInput = field(default_factory=BuildingsInput)
 
 
+def _name_deployment(setup: Setup) -> str:
+    """Deployments with the same name have the same topics."""
+    if setup.files is None:
+        return setup.input.declarations.stem
+    name = f"{setup.files.name}-{setup.events}-{setup.partitions or 'default'}"
+    return name if setup.is_kept else f"{name}-live"
+
+
 @contextmanager
 def open_application(bench: Bench, setup: Setup) -> Iterator[Application]:
     """Yield an application whose code is compiled, and delete it afterwards."""
@@ -242,7 +250,7 @@ def open_application(bench: Bench, setup: Setup) -> Iterator[Application]:
         worker = {"declarations": str(declarations), "shipped": False, "view_cache_dir": str(folder / "cache")}
         with new_deployment(
             bench,
-            f"{kept_files.name}-{setup.events}-{setup.partitions or 'default'}" if kept_files else name,
+            _name_deployment(setup),
             kept_inputs=kept_files.row_counts if kept_files else None,
             worker={**worker, **setup.worker},
             kafka={**setup.kafka, **({"topic_partitions": f"*={setup.partitions}"} if setup.partitions else {})},

@@ -39,6 +39,8 @@ APPLICATION_SETTINGS = {
     "execution.checkpointing.incremental": "true",
     # In a backfill, barriers wait behind full buffers.
     "execution.checkpointing.timeout": "1 h",
+    # Views share equal subqueries, also if they need different columns of them.
+    "table.optimizer.reuse-optimize-block-with-digest-enabled": "true",
     # For RocksDB, as much as fluvial's views may take.
     "taskmanager.memory.managed.size": "1024mb",
 }

@@ -8,8 +8,6 @@ FLINK_SETTINGS = {
     # The changes of a result's key arrive in order, so no sink needs to store its rows.
     "table.exec.sink.upsert-materialize": "NONE",
     "table.exec.sink.require-on-conflict": "false",
-    # Views share the newest users and posts, and the likes of each post.
-    "table.optimizer.reuse-optimize-block-with-digest-enabled": "true",
 }
 
 
@@ -38,10 +36,11 @@ FLINK_QUERIES = {
         f"SELECT author, SUM(likes), COUNT(*) FROM post_likes JOIN {_POSTS} AS post USING (post_id) GROUP BY author",
         key=("author",),
     ),
+    # In this order, both joins know the keys of their inputs. In the other, cards get lost when their author changes.
     "post_cards": FlinkQuery(
         f"""SELECT author, created_at, post.post_id, name, text, COALESCE(likes, 0)
-        FROM {_POSTS} AS post JOIN {_USERS} AS person ON user_id = author
-        LEFT JOIN post_likes ON post_likes.post_id = post.post_id""",
+        FROM {_POSTS} AS post LEFT JOIN post_likes ON post_likes.post_id = post.post_id
+        JOIN {_USERS} AS person ON user_id = author""",
         key=("post_id",),
     ),
     # With a count of its own, which only rises, Flink keeps a hundred rows. Over post_likes, it would sort all posts.
