@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import re
 import sys
 from dataclasses import replace
 from functools import partial
@@ -12,7 +11,7 @@ import flink_sql
 import load
 import nexmark_rows
 import processes
-from application import Application, Setup, open_application
+from application import Setup, open_application
 from application_history import read_files
 from application_rows import DuckDbRun, check_topics, run_duckdb
 from application_workloads import Workload, open_workload
@@ -26,7 +25,6 @@ FROM readings GROUP BY ALL"""
 # Flink first runs its job on this share of the records.
 WARM_UP_SHARE = 0.1
 NEW_VIEW_SECONDS = "seconds until a new view is in Cassandra"
-COMPUTING_SECONDS = "of these, from the worker's first read until Kafka has the rows"
 DUCKDB_NEW_VIEW_SECONDS = "seconds in which DuckDB computes that view"
 PUBLISHED_RECORDS = "records in the result topics"
 
@@ -65,7 +63,8 @@ def measure_into_cassandra(name: str, bench: Bench) -> Result:
         figures["seconds until it starts to read"] = backfill.start_seconds
         expected_rows = dict(workload.find_expected_rows())
         if name == NEW_VIEW_APPLICATION:
-            figures |= _apply_new_view(application)
+            application.add_view(f"CREATE MATERIALIZED VIEW {NEW_VIEW} AS {NEW_SELECT};")
+            figures[NEW_VIEW_SECONDS] = application.deployment.run("apply", "--yes").seconds
             new_view = _compute_new_view(workload)
             figures[DUCKDB_NEW_VIEW_SECONDS] = new_view.seconds
             expected_rows.update(new_view.rows)
@@ -109,20 +108,8 @@ def _warm_up_servers(bench: Bench) -> None:
     bench.are_servers_warm = True
 
 
-def _apply_new_view(application: Application) -> dict[str, float]:
-    application.add_view(f"CREATE MATERIALIZED VIEW {NEW_VIEW} AS {NEW_SELECT};")
-    seconds = application.deployment.run("apply", "--yes").seconds
-    return {NEW_VIEW_SECONDS: seconds, COMPUTING_SECONDS: _measure_computing(application.deployment.log.read_text())}
-
-
 def _compute_new_view(workload: Workload) -> DuckDbRun:
     """It reads the files directly: they have no repetitions, like fluvial's stored table."""
     folder = workload.files.folder
     select = f"WITH readings AS (FROM {read_files(folder, 'readings')}) {NEW_SELECT}"
     return run_duckdb({NEW_VIEW: select}, [NEW_VIEW], folder)
-
-
-def _measure_computing(log: str) -> float:
-    """Return the seconds between the first and the last report of the last worker's position."""
-    times = re.findall(r"\[ *([\d.]+) s\] worker:", log.rpartition("worker: starting")[2])
-    return float(times[-1]) - float(times[0])

@@ -32,8 +32,8 @@ JOB_SECONDS = 1_800
 # Of its topics. With one, only one of its slots could read and decode.
 PARTITIONS = 4
 FORMAT = "framed-avro"
-# Upserts need a key. The query of a view with a single row ends with a constant for this column.
-CONSTANT_KEY = "constant_key"
+# Upserts need a key. If no column of the view suits, the query ends with a number for this one.
+HIDDEN_KEY = "hidden_key"
 APPLICATION_SETTINGS = {
     "execution.checkpointing.interval": "60 s",
     "execution.checkpointing.incremental": "true",
@@ -41,6 +41,8 @@ APPLICATION_SETTINGS = {
     "execution.checkpointing.timeout": "1 h",
     # Views share equal subqueries, also if they need different columns of them.
     "table.optimizer.reuse-optimize-block-with-digest-enabled": "true",
+    # The watermarks of a shared table also end its mini-batches, so they must be as rare.
+    "pipeline.auto-watermark-interval": "2 s",
     # For RocksDB, as much as fluvial's views may take.
     "taskmanager.memory.managed.size": "1024mb",
 }
@@ -226,8 +228,8 @@ def _declare_result(view: PlannedView, query: FlinkQuery, brokers: str, topic: s
         "properties.linger.ms": 50,
         "properties.send.buffer.bytes": -1,
     }
-    if CONSTANT_KEY in query.key:
-        definitions.append(f"{CONSTANT_KEY} INT NOT NULL")
+    if HIDDEN_KEY in query.key:
+        definitions.append(f"{HIDDEN_KEY} BIGINT NOT NULL")
         options["value.fields-include"] = "EXCEPT_KEY"
     if query.key:
         key = ", ".join(f"`{name}`" for name in query.key)
