@@ -42,10 +42,10 @@ from typing import Any, Self
 from urllib.parse import quote
 
 import faust
+from faust.app import base as faust_base
 from faust.assignor import PartitionAssignor
 from faust.tables import TableManager
 from faust.types import TP
-from faust.utils import venusian
 from mode.utils import imports as mode_imports
 from yarl import URL
 
@@ -440,7 +440,7 @@ def batch_app(
         TransportError: ends the running app: a partition is stalled, or a drain took too long.
     """
     # Faust's decorators ask for the module of this file, for which `inspect` would resolve the paths of all modules.
-    inspect.modulesbyfile[venusian.__file__] = venusian.__name__
+    inspect.modulesbyfile[faust_base.__file__] = faust_base.__name__
     servers = bootstrap_servers(kafka)
     app = BatchApp(
         group,
