@@ -5,8 +5,9 @@ also if that has moved or is down. A request that expires meanwhile can crash th
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -58,9 +59,14 @@ async def _describe(kafka: KafkaSettings, group: str, timeout_seconds: float) ->
     options = aiokafka_config(kafka) | {"request_timeout_ms": int(1000 * timeout_seconds)}
     del options["connections_max_idle_ms"]
     host, port, _ = collect_hosts(options.pop("bootstrap_servers"), randomize=True)[0]
-    coordinator = await _send(host, port, FindCoordinatorRequest(group, CoordinationType.GROUP), options)
-    _require_success(coordinator.error_code)
-    response = await _send(coordinator.host, coordinator.port, DescribeGroupsRequest([group]), options)
+    async with AsyncExitStack() as connections:
+        connection = await connections.enter_async_context(_connected(host, port, options))
+        coordinator = await connection.send(FindCoordinatorRequest(group, CoordinationType.GROUP))
+        _require_success(coordinator.error_code)
+        if (coordinator.host, coordinator.port) != (host, port):
+            await connections.aclose()
+            connection = await connections.enter_async_context(_connected(coordinator.host, coordinator.port, options))
+        response = await connection.send(DescribeGroupsRequest([group]))
     [description] = response.to_object()["groups"]
     _require_success(description["error_code"])
     if (state := description["state"]) == "Dead":
@@ -74,11 +80,12 @@ async def _describe(kafka: KafkaSettings, group: str, timeout_seconds: float) ->
     )
 
 
-async def _send(host: str, port: int, request: Any, options: Mapping[str, Any]) -> Any:
+@asynccontextmanager
+async def _connected(host: str, port: int, options: Mapping[str, Any]) -> AsyncIterator[Any]:
     try:
         connection = await create_conn(host, port, **options)
         try:
-            return await connection.send(request)
+            yield connection
         finally:
             await asyncio.wait([connection.close()], timeout=options["request_timeout_ms"] / 1000)
     except TimeoutError:
