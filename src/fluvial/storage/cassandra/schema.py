@@ -12,7 +12,7 @@ from typing import Any
 
 from cassandra.metadata import Metadata, protect_value
 
-_LIMITED_QUERIES = ("_SELECT_TABLES", "_SELECT_COLUMNS", "_SELECT_VIEWS")
+_LIMITED_QUERIES = ("_SELECT_TABLES", "_SELECT_COLUMNS", "_SELECT_VIEWS", "_SELECT_INDEXES", "_SELECT_TRIGGERS")
 # A node builds all rows of a virtual table for any query, so these get a query of a stored table that has no result.
 _VIRTUAL_QUERIES = ("_SELECT_VIRTUAL_TABLES", "_SELECT_VIRTUAL_COLUMNS")
 _SELECT_NOTHING = "SELECT * FROM system_schema.tables WHERE keyspace_name = '0'"
