@@ -5,6 +5,7 @@
   </appender>
   <root level="WARN"><appender-ref ref="OUT"/></root>
   <logger name="kafka.server" level="INFO"/>
+  <logger name="kafka.server.metadata.DynamicConfigPublisher" level="WARN"/>
   <logger name="org.apache.kafka.server.config" level="WARN"/>
   <logger name="org.apache.kafka.controller" level="WARN"/>
 </configuration>

@@ -147,6 +147,11 @@ class KafkaBroker:
             "num.io.threads": 4,
             "log.segment.bytes": 256 * 2**20,
             "log.cleaner.dedupe.buffer.size": 32 * 2**20,
+            # It has no JMX port, but would register beans for each partition and each kind of client.
+            "metric.reporters": "",
+            "metrics.jmx.exclude": ".*",
+            # The controller would write and sync an empty record twice per second, for a metric of lag.
+            "metadata.max.idle.interval.ms": 0,
         }
         if self.security is not None:
             settings |= self._security_settings(self.security)
