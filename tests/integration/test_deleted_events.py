@@ -12,7 +12,7 @@ from fluvial.transport.admin import KafkaAdmin
 from support.commands import stop
 from support.deletions import select_events
 from support.deployment import configured
-from support.old_releases import RELEASE_0_4, build_command, extract_release, started_release
+from support.old_releases import IMPORT_MAIN, RELEASE_0_4, build_command, extract_release, started_release
 from support.view_deployments import ViewDeployment, deployed_views
 from support.waiting import until
 
@@ -135,7 +135,7 @@ def test_no_worker_of_0_4_passes_over_a_deletion(cluster_settings, tmp_path, tmp
         commands = views.commands
         admin = KafkaAdmin.connect(views.settings.kafka)
         import_day(views, 1, power=5)
-        command = build_command(source, "from fluvial.cli import main; main(['worker'])")
+        command = build_command(source, IMPORT_MAIN + "main(['worker'])")
         with subprocess.Popen(command, env=commands.environment, cwd=tmp_path) as worker:
             try:
                 until(lambda: any(admin.describe_group(views.settings.worker.group).assignments.values()), 600)

@@ -12,6 +12,7 @@ import os
 import socket
 import sys
 import threading
+from types import ModuleType
 
 PRELOADED_MODULES = (
     "run.together",
@@ -22,6 +23,19 @@ PRELOADED_MODULES = (
     "stream_apps.views.plan.planner",
     "stream_apps.views.runtime.view_operator",
     "stream_apps.views.runtime.table_operator",
+    "stream_apps.views.scheduling.cache_tasks",
+    "operations.rebuild.plan",
+    "run.applying",
+)
+# What views and sinks need, besides the kernels of the shipped pipelines.
+KERNEL_MODULES = (
+    "formats.columnar.arrow",
+    "formats.columnar.hashing",
+    "formats.columnar.ipc_kernels",
+    "formats.columnar.keys",
+    "formats.columnar.strings",
+    "sinks.row_kernels",
+    "stream_apps.views.storage.kernels",
 )
 
 
@@ -35,9 +49,23 @@ def preload() -> None:
     build_app()
     for name in PRELOADED_MODULES:
         importlib.import_module(f"fluvial.{name}")
-    # Views are only imported: running one would start threads, and create a folder that all forks would share.
+    # No view is run: that would start threads, and create a folder that all forks would share.
     compile_declared(Catalog([DECLARATION]))
+    for name in KERNEL_MODULES:
+        load_cached_kernels(importlib.import_module(f"fluvial.{name}"))
     assert threading.active_count() == 1, f"a fork would lack these threads: {threading.enumerate()}"
+
+
+def load_cached_kernels(module: ModuleType) -> None:
+    """Load each variant of a module's kernels that is in the cache."""
+    from numba.core.caching import FunctionCache
+    from numba.extending import is_jitted
+
+    for kernel in filter(is_jitted, vars(module).values()):
+        cache = getattr(kernel._cache, "_cache", None)  # numba's, behind a `LazyCache`
+        if isinstance(cache, FunctionCache):
+            for signature, *_ in cache._cache_file._load_index():
+                kernel.compile(signature)
 
 
 def fork_for_requests() -> list[int]:

@@ -41,10 +41,16 @@ assert fluvial.__file__.startswith({str(source)!r}), fluvial.__file__
     return [sys.executable, "-c", prelude + program]
 
 
+# A worker would spend a minute on the kernels of all aggregates of pipelines, in case a later run needs one.
+IMPORT_MAIN = """
+from fluvial.cli import main
+from fluvial.stream_apps import warm_up
+
+warm_up.compile_built_in_aggregates = lambda: None
+"""
 # Runs the command in each line of its input, and answers with its exit code and its output.
 _COMMAND_LOOP = """
 import json, tempfile, traceback
-from fluvial.cli import main
 
 answers = os.fdopen(os.dup(1), "w")
 for line in sys.stdin:
@@ -87,7 +93,7 @@ class OldRelease:
 @contextmanager
 def started_release(source: Path) -> Iterator[OldRelease]:
     """Provide the commands of a result of `extract_release`."""
-    command = build_command(source, _COMMAND_LOOP)
+    command = build_command(source, IMPORT_MAIN + _COMMAND_LOOP)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield OldRelease(process)
