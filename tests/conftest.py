@@ -11,6 +11,7 @@ import hypothesis
 sys.path.insert(0, str(Path(__file__).parent))
 
 pytest_plugins = [
+    "support.cached_plans",
     "support.forked",
     "support.garbage",
     "support.servers",

@@ -27,6 +27,8 @@ PRELOADED_MODULES = (
     "operations.rebuild.plan",
     "run.applying",
 )
+# HTTP clients import them when the first is created.
+PRELOADED_PACKAGES = ("httpcore", "httpcore2")
 # What views and sinks need, besides the kernels of the shipped pipelines.
 KERNEL_MODULES = (
     "formats.columnar.arrow",
@@ -49,6 +51,8 @@ def preload() -> None:
     build_app()
     for name in PRELOADED_MODULES:
         importlib.import_module(f"fluvial.{name}")
+    for name in PRELOADED_PACKAGES:
+        importlib.import_module(name)
     # No view is run: that would start threads, and create a folder that all forks would share.
     compile_declared(Catalog([DECLARATION]))
     for name in KERNEL_MODULES:

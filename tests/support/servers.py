@@ -38,21 +38,15 @@ _SHARED_TIMEOUTS = " -Dcassandra.config.allow_system_properties=true" + "".join(
 )
 # Each write would otherwise wait for a sync of the commit log, and its thread would wake 200 times per second.
 _UNSYNCED_COMMIT_LOG = " -Dcassandra.settings.commitlog_sync=periodic -Dcassandra.settings.commitlog_sync_period=10s"
-_PLAIN_REGISTRY = " -Dquarkus.http.access-log.enabled=false -Dapicurio.rest.compression.enabled=false"
-_UNSTORED_REGISTRY = " -Dapicurio.datasource.url=jdbc:h2:mem:schemas;DB_CLOSE_DELAY=-1 -Dapicurio.log.level=WARN"
-# Each dropped table flushes all system tables that have changed. With these, two tables of estimates and one of file numbers don't.
+_PLAIN_REGISTRY = (
+    " -Dquarkus.http.access-log.enabled=false -Dapicurio.rest.compression.enabled=false -Dapicurio.log.level=WARN"
+)
+# Each dropped table flushes all system tables that have changed. These options stop the statistics in three of them.
 _FEWER_SYSTEM_TABLES = (
     " -Dcassandra.size_recorder_interval=0 -Dcassandra.settings.uuid_sstable_identifiers_enabled=true"
 )
 # For servers that are never restarted.
-_DISPOSABLE_SERVERS = (
-    DISPOSABLE_DATA
-    + _SHARED_TIMEOUTS
-    + _UNSYNCED_COMMIT_LOG
-    + _FEWER_SYSTEM_TABLES
-    + _PLAIN_REGISTRY
-    + _UNSTORED_REGISTRY
-)
+_DISPOSABLE_SERVERS = DISPOSABLE_DATA + _SHARED_TIMEOUTS + _UNSYNCED_COMMIT_LOG + _FEWER_SYSTEM_TABLES + _PLAIN_REGISTRY
 # It only pays for servers that live as long as the extended suite.
 _OPTIMISING_COMPILER = " -XX:TieredStopAtLevel=4"
 
