@@ -32,8 +32,8 @@ JOB_SECONDS = 1_800
 # Of its topics. With one, only one of its slots could read and decode.
 PARTITIONS = 4
 FORMAT = "framed-avro"
-# Upserts need a key. If no column of the view suits, the query ends with a number for this one.
-HIDDEN_KEY = "hidden_key"
+# The key of a total or a ranking of all rows, which one slot computes. Its query ends with this further column.
+PLACE_KEY = "place_key"
 APPLICATION_SETTINGS = {
     "execution.checkpointing.interval": "60 s",
     "execution.checkpointing.incremental": "true",
@@ -228,9 +228,11 @@ def _declare_result(view: PlannedView, query: FlinkQuery, brokers: str, topic: s
         "properties.linger.ms": 50,
         "properties.send.buffer.bytes": -1,
     }
-    if HIDDEN_KEY in query.key:
-        definitions.append(f"{HIDDEN_KEY} BIGINT NOT NULL")
+    if PLACE_KEY in query.key:
+        definitions.append(f"{PLACE_KEY} BIGINT NOT NULL")
         options["value.fields-include"] = "EXCEPT_KEY"
+        # Otherwise, the changes of a key go to all slots in turn, and overtake each other.
+        options["sink.parallelism"] = 1
     if query.key:
         key = ", ".join(f"`{name}`" for name in query.key)
         definitions.append(f"PRIMARY KEY ({key}) NOT ENFORCED")

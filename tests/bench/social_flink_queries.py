@@ -1,6 +1,6 @@
 """The views of ``social.sql`` in Flink SQL, with the same rows as long as no like is repeated and no post changes its author."""
 
-from flink_sql import HIDDEN_KEY, FlinkQuery
+from flink_sql import PLACE_KEY, FlinkQuery
 
 FLINK_SETTINGS = {
     # Splitting would make a group of nearly each like. The local aggregation already relieves the popular posts.
@@ -50,7 +50,7 @@ FLINK_QUERIES = {
             SELECT *, ROW_NUMBER() OVER (ORDER BY likes DESC, post_id) AS place
             FROM (SELECT post_id, COUNT(*) AS likes FROM {_LIKES} GROUP BY post_id))
         WHERE place <= 100""",
-        key=(HIDDEN_KEY,),  # with post_id, some displaced posts stay in the topic
+        key=(PLACE_KEY,),
     ),
     "tag_hour": FlinkQuery(
         f"""SELECT tag, FLOOR(created_at TO HOUR), COUNT(*)
@@ -66,5 +66,5 @@ FLINK_QUERIES = {
         JOIN {_USERS} AS person USING (user_id) GROUP BY country, `day`""",
         key=("country", "day"),
     ),
-    "totals": FlinkQuery(f"SELECT COUNT(*), MAX(event_time), 0 FROM {_LIKES}", key=(HIDDEN_KEY,)),
+    "totals": FlinkQuery(f"SELECT COUNT(*), MAX(event_time), 0 FROM {_LIKES}", key=(PLACE_KEY,)),
 }
