@@ -238,10 +238,17 @@ class StageRebuilds:
         if not len(batch) or not self.is_rereading(operator, int(batch.offset[0])):
             return batch
         rebuild = self._rereading[operator]
-        is_skipped = np.isin(batch.offset, self._erased)
+        is_old = batch.offset < rebuild.end_offsets[self._partition]
         if rebuild.horizon is not None:
-            is_skipped |= batch.events.longs(self._event_time).values < rebuild.horizon.skipped_before
-        return _filter_events(batch, is_skipped & (batch.offset < rebuild.end_offsets[self._partition]))
+            is_too_old = batch.events.longs(self._event_time).values < rebuild.horizon.skipped_before
+            batch = _filter_events(batch, is_old & is_too_old)
+        is_erased = is_old & (batch.kind == EVENT) & np.isin(batch.offset, self._erased)
+        if not is_erased.any():
+            return batch
+        # They still advance the partition's time (R46). If the windows of other keys closed at later offsets than before,
+        # a rollup that continues would take their rows for new ones (R47).
+        ticks = np.where(is_erased, batch.events.longs(self._event_time).values, batch.tick)
+        return replace(_filter_events(batch, is_erased), tick=ticks)
 
 
 def _list_skipped(erased: ErasedOffsets, plan: TopicPlan, partition: int) -> I64:

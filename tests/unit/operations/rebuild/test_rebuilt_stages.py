@@ -129,6 +129,16 @@ def test_only_the_rebuilt_pipeline_ignores_erased_records() -> None:
     ]
 
 
+def test_erased_record_still_closes_windows_at_its_offset() -> None:
+    """A rollup recognises the rows that it already has by that offset."""
+    stages = Stages(Declaration((replace(FINE, time="partition", lateness_ms=0),)))
+    stage = stage_of(stages, erased=[5], fine=rebuild_from(0, 8))
+
+    [(_, rows)] = stage.process(fetch(stage, readings(stages, range(8)))).rows
+
+    assert rows["source_offset"].values.tolist() == [5]
+
+
 def test_workers_continue_from_the_seed_of_an_archive() -> None:
     rebuild, stages = rebuild_from(0, 30, archive="/archive"), Stages(Declaration((WIDER, OTHER)))
     seed, log = stage_of(Stages(Declaration((WIDER,))), fine=rebuild), readings(stages, range(30))
