@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -167,7 +167,10 @@ def run_service(settings: Settings, service: Coroutine[Any, Any, None], *changes
 
 def _execute_again() -> None:
     sys.stdout.flush()
-    os.closerange(3, 1 << 16)  # connections of C libraries would remain open
+    # Connections of C libraries would remain open. But their threads still run, and may abort if a descriptor is closed now.
+    for descriptor in range(3, 1 << 16):
+        with suppress(OSError):
+            os.set_inheritable(descriptor, False)
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 — the command that started this process
 
 
