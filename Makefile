@@ -8,8 +8,8 @@ PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
 LOCKED := install --require-hashes --no-deps -r
 INSTALL_EDITABLE := $(BIN)/uv pip install --quiet --python $(BIN)/python --no-deps --no-build-isolation --editable .
 # Number of parallel test processes, which share one cluster. Tests on servers also wait, so there are more than
-# processors. Further ones cost CPU time: services poll and end epochs for as long as their test is delayed.
-PROCESSES ?= 4
+# processors. Two of five run the tests that only compute, at a low priority.
+PROCESSES ?= 5
 # default, extended, or all: both in one run, as in CI.
 SUITE ?= default
 # These tests compile the kernels that workers do not need.

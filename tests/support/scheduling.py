@@ -1,6 +1,8 @@
 """Select the tests to run, and run test files that share a resource in the same process."""
 
 import inspect
+import os
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -21,11 +23,21 @@ _SPREAD_FILES = {
     "tests/unit/stream_apps/views/test_random_views.py",
 }
 
-# Its services fall behind their traffic beside other tests, and then work for much longer. At the end, it runs alone.
+# Its services fall behind their traffic beside other tests, and then work for much longer. So it follows those on servers.
 _LAST_FILE = "tests/faults/test_year.py"
 
-# These only compute. One process begins with them, and so uses the time in which the others wait for servers.
+# These only compute, and so can use the time in which other tests wait for servers.
 _COMPUTING_FOLDERS = ("tests/simulation/", "tests/unit/stream_apps/pipelines/", "tests/unit/stream_apps/views/")
+# Services poll and end epochs for as long as their test is delayed. So the processes that run these folders give way to them.
+BACKGROUND_NICENESS = 10
+BACKGROUND_TIMEOUT_SECONDS = 4_000
+# Two of five, so that they can use two cores when the others have ended.
+_BACKGROUND_PATTERN = (False, False, False, True, True)
+
+
+def is_background(worker_id: str) -> bool:
+    """Return whether one of the parallel processes, such as ``gw3``, runs the computing tests."""
+    return _BACKGROUND_PATTERN[int(worker_id.removeprefix("gw")) % len(_BACKGROUND_PATTERN)]
 
 
 class Scheduling(LoadFileScheduling):
@@ -36,10 +48,30 @@ class Scheduling(LoadFileScheduling):
         return nodeid if file in _SPREAD_FILES else _GROUPS.get(file, file)
 
     def _assign_work_unit(self, node: Any) -> None:
-        computing_scopes = (scope for scope in self.workqueue if scope.startswith(_COMPUTING_FOLDERS))
-        if node is self.nodes[-1] and (scope := next(computing_scopes, None)):
+        """Give a process the next tests of its kind. Without a process of the other kind, it gets those tests too."""
+        kinds = {is_background(other.gateway.id) for other in self.nodes if not other.shutting_down}
+        if len(kinds) > 1:
+            computes = is_background(node.gateway.id)
+            own_scopes = (scope for scope in self.workqueue if scope.startswith(_COMPUTING_FOLDERS) == computes)
+            if (scope := next(own_scopes, None)) is None:
+                node.shutdown()
+                return
             self.workqueue.move_to_end(scope, last=False)
         super()._assign_work_unit(node)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtestloop(session: pytest.Session) -> None:
+    """Set the priority of a parallel process, after its collection. Its servers and services inherit it."""
+    if (worker := getattr(session.config, "workerinput", None)) is None:
+        return
+    # Hundreds of threads would interrupt each other whenever they wake. Only Linux has this policy.
+    with suppress(AttributeError, OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    if is_background(worker["workerid"]):
+        os.nice(BACKGROUND_NICENESS)
+        for item in session.items:
+            item.add_marker(pytest.mark.timeout(BACKGROUND_TIMEOUT_SECONDS))
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -5,13 +5,14 @@ import shutil
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from support import durations
-from support.scheduling import find_suites
+from support.scheduling import Scheduling, find_suites
 
 ROOT = Path(__file__).parents[3]
 
@@ -51,6 +52,43 @@ def test_markers_decide_the_suites(markers, function, suites):
     item = SimpleNamespace(iter_markers=lambda: marks, function=function, module=SimpleNamespace(given=given))
 
     assert find_suites(item) == suites
+
+
+class Process:
+    """What xdist's scheduler needs of a parallel process."""
+
+    def __init__(self, number):
+        self.gateway = SimpleNamespace(id=f"gw{number}")
+        self.shutting_down = False
+        self.pending = []
+        self.send_runtest_some = self.pending.extend
+
+    def shutdown(self):
+        self.shutting_down = True
+
+
+@pytest.mark.parametrize("process_count", [1, 3, 5])
+@pytest.mark.parametrize(("on_servers", "computing"), [(20, 4), (4, 20), (0, 9), (9, 0), (1, 1)])
+def test_each_test_runs_once_and_none_on_servers_has_a_low_priority(process_count, on_servers, computing):
+    tests = [f"tests/integration/test_{number}.py::test" for number in range(on_servers)]
+    tests += [f"tests/simulation/test_{number}.py::test" for number in range(computing)]
+    config = Mock(getvalue=lambda _: [f"{process_count}*popen"], option=SimpleNamespace(loadscopereorder=False))
+    scheduling = Scheduling(config, Mock())
+    processes = list(map(Process, range(process_count)))
+    for process in processes:
+        scheduling.add_node(process)
+        scheduling.add_node_collection(process, tests)
+
+    scheduling.schedule()
+    runs = []
+    while busy_processes := [process for process in processes if process.pending]:
+        for process in busy_processes:
+            index = process.pending.pop(0)
+            runs.append((index, process.gateway.id))
+            scheduling.mark_test_complete(process, index)
+
+    assert sorted(index for index, _ in runs) == list(range(len(tests)))
+    assert {name for index, name in runs if index < on_servers} <= {"gw0", "gw1", "gw2"}
 
 
 def test_ci_runs_both_suites():
