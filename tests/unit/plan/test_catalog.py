@@ -162,7 +162,7 @@ def test_avro_file_is_found_by_schema_name(tmp_path: Path) -> None:
 
 def test_statements_are_not_split_in_strings_and_comments() -> None:
     text = "-- one; two\nCREATE  TABLE a (\n x text); /* ; */ INSERT INTO a (x) VALUES ('it''s; -- so'); // end\n"
-    assert statements(text) == ["CREATE TABLE a ( x text)", "INSERT INTO a (x) VALUES ('it''s; -- so')"]
+    assert statements(text) == ("CREATE TABLE a ( x text)", "INSERT INTO a (x) VALUES ('it''s; -- so')")
 
 
 def test_dropped_table_is_created_again_by_its_own_statements_only() -> None:
