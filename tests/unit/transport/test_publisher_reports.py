@@ -204,7 +204,17 @@ async def test_records_that_a_stopping_producer_drops_are_not_acknowledged(
         await delivery
 
 
+@pytest.fixture
+def _default_scheduling_policy():
+    """Parallel test processes have another one, which the producer would inherit."""
+    policy = os.sched_getscheduler(0)
+    os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+    yield
+    os.sched_setscheduler(0, policy, os.sched_param(0))
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has SCHED_BATCH")
+@pytest.mark.usefixtures("_default_scheduling_policy")
 async def test_the_producer_does_not_preempt_the_event_loop(kafka: MockKafka) -> None:
     async with BulkPublisher(kafka.settings) as publisher:
         await (await publisher.publish(TOPIC, KEYS, KEYS))
