@@ -433,8 +433,9 @@ def _cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
         specs = [catalog.results[p.name].spec for p in present]
         specs += [catalog.results[view.name].spec for view in catalog.views]
         tables = TableDefinitions(session, keyspace)
-        found = [ensure_keyspace(session, settings.cassandra), *(verify_table(tables, s) for s in specs)]
-        yield from _findings("tables", found)
+        comparisons = [ensure_keyspace(session, settings.cassandra)]
+        comparisons += [verify_table(tables, spec) for spec in specs]
+        yield from _findings("tables", comparisons)
         yield from check_readability(session, settings, catalog)
         hidden = {place.strip() for place in settings.gateway.pseudonyms.split(",")}
         for p in present:
