@@ -7,21 +7,27 @@ earlier ones of its partition, and only the last one needs a delivery report. Th
 - A broker that has no batch of the producer yet accepts any sequence number. So the first record of a partition is sent alone.
 - librdkafka continues after records that have expired. So none expires there, and the publisher stops the thread instead.
 - librdkafka continues after a record that it refuses itself, such as one that is too large. So the thread stops.
+
+With five records of a partition in flight, librdkafka sends no further batch to it. If others have waited beyond their linger,
+its thread then polls the socket without a pause. So large records, of which a request has only a few, wait here instead.
 """
 
 import contextlib
 import logging
 import random
 import time
-from collections import Counter
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from itertools import chain, zip_longest
 
 import numpy as np
-from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import KafkaError, KafkaException, Message
 
 from fluvial.formats.columnar.columns import read_only, spans_from_strings
-from fluvial.formats.columnar.records import FEW_STRINGS, I64, Spans
+from fluvial.formats.columnar.records import FEW_STRINGS, I64, LONG_STRING_BYTES, Spans
 from fluvial.formats.columnar.strings import compact_strings
+from fluvial.transport.connection import BATCH_BYTES
 from fluvial.transport.deliveries import DeliveryChunk
 from fluvial.transport.outgoing import BY_KEY, OutgoingRecords
 from fluvial.transport.partitioner import NO_KEY, partition_for
@@ -37,6 +43,8 @@ from fluvial.transport.producer import (
 # What is known about a topic expires: it may get more partitions, and brokers forget a producer that is idle for a day.
 METADATA_SECONDS = 300.0
 REASON_SECONDS = 1.0
+# librdkafka's limit for each partition of an idempotent producer.
+MAX_RECORDS_IN_FLIGHT = 5
 
 # These only follow another error, which has the reason.
 _CONSEQUENCES = frozenset({KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT, KafkaError._FATAL})
@@ -44,11 +52,12 @@ _CONSEQUENCES = frozenset({KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT, 
 
 @dataclass(frozen=True, slots=True)
 class _Topic:
-    """``started_partitions`` have acknowledged a record."""
+    """``started_partitions`` have acknowledged a record. ``unacknowledged_sizes`` are those of large records, by partition."""
 
     partition_count: int
     expires_at: float
     started_partitions: set[int] = field(default_factory=set)
+    unacknowledged_sizes: dict[int, deque[int]] = field(default_factory=lambda: defaultdict(deque))
 
 
 class GaplessProducerThread(ProducerThread):
@@ -95,7 +104,8 @@ class GaplessProducerThread(ProducerThread):
         topic = self._topics[name]
         partitions = _choose_partitions(records, topic.partition_count)
         records = replace(records, partitions=partitions)
-        if len(records) <= FEW_STRINGS and topic.started_partitions.issuperset(partitions.tolist()):
+        are_large = chunk.bytes > LONG_STRING_BYTES * chunk.records
+        if not are_large and len(records) <= FEW_STRINGS and topic.started_partitions.issuperset(partitions.tolist()):
             self._send_unsorted(chunk, records, partitions.tolist())
             return
         runs = _group_rows(partitions)
@@ -103,6 +113,27 @@ class GaplessProducerThread(ProducerThread):
             self._send_and_wait(chunk, records.take(np.array([runs[partition][0] for partition in new_partitions])))
             topic.started_partitions.update(new_partitions)
             runs |= {partition: runs[partition][1:] for partition in new_partitions}
+        if are_large:
+            for row in _interleave(runs.values()):
+                self._send_large(chunk, records.take(np.array([row])), topic.unacknowledged_sizes[partitions.item(row)])
+        else:
+            self._send_sorted(chunk, records, runs)
+
+    def _send_large(self, chunk: DeliveryChunk, record: OutgoingRecords, unacknowledged_sizes: deque[int]) -> None:
+        """Pass one record on as soon as librdkafka can send it, or needs it to fill a batch."""
+        while len(unacknowledged_sizes) >= MAX_RECORDS_IN_FLIGHT and sum(unacknowledged_sizes) > BATCH_BYTES:
+            self._poll(POLL_SECONDS)
+        count_report = self._new_callback(chunk, 1)
+
+        def make_room(error: KafkaError | None, message: Message) -> None:
+            unacknowledged_sizes.popleft()
+            count_report(error, message)
+
+        unacknowledged_sizes.append(record.count_bytes())
+        self._produce(chunk, record, [make_room])
+
+    def _send_sorted(self, chunk: DeliveryChunk, records: OutgoingRecords, runs: dict[int, I64]) -> None:
+        """Send the rows of one partition after those of the other."""
         callbacks: list[ReportCallback | None] = []
         for rows in filter(len, runs.values()):
             callbacks += [None] * (len(rows) - 1)
@@ -172,6 +203,12 @@ def _group_rows(partitions: I64) -> dict[int, I64]:
     rows = np.argsort(narrow if (narrow == partitions).all() else partitions, kind="stable")
     starts = np.flatnonzero(np.diff(partitions[rows])) + 1
     return {int(partitions[run[0]]): run for run in np.split(rows, starts)}
+
+
+def _interleave(runs: Iterable[I64]) -> list[int]:
+    """Return the rows of all partitions in turns, so that all have requests in flight."""
+    turns = zip_longest(*(rows.tolist() for rows in runs))
+    return [row for row in chain.from_iterable(turns) if row is not None]
 
 
 def compile_partitioner() -> None:

@@ -184,13 +184,16 @@ class ProducerThread:
     def _skip_linger(self) -> None:
         self._skips_linger = True
 
-    def _poll(self) -> None:
-        """Wait briefly for delivery reports, and pass the chunks that they complete to the event loop."""
+    def _poll(self, busy_seconds: float = 0) -> None:
+        """Wait briefly for delivery reports, and pass the chunks that they complete to the event loop.
+
+        While jobs are queued, it waits only for ``busy_seconds``.
+        """
         self._raise_if_stopped()
         if self._skips_linger:
             self._skips_linger = self._client.flush(POLL_SECONDS) > 0
         else:
-            self._client.poll(POLL_SECONDS if len(self._client) and self._jobs.empty() else 0)
+            self._client.poll(POLL_SECONDS if len(self._client) and self._jobs.empty() else busy_seconds)
         if self._settled_chunks:
             self._report_settled()
         self._raise_if_stopped()

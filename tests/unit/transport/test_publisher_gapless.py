@@ -11,6 +11,7 @@ from confluent_kafka import Consumer, TopicPartition
 from fluvial.errors import PublishError
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
+from fluvial.transport.gapless import MAX_RECORDS_IN_FLIGHT, GaplessProducerThread
 from fluvial.transport.producer import RECORDS_PER_TURN
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.record_batches import TICK_HEADER
@@ -62,6 +63,34 @@ async def test_records_of_several_turns_keep_their_order(kafka: MockKafka) -> No
         await (await publisher.publish(TOPIC, None, spans_from_strings(values), partition=0))
 
     assert log_of(kafka) == values
+
+
+async def test_large_records_wait_outside_librdkafka_and_keep_their_order(kafka: MockKafka, monkeypatch) -> None:
+    queue_lengths = []
+    produce = GaplessProducerThread._produce
+
+    def produce_and_count(thread, *arguments):
+        produce(thread, *arguments)
+        queue_lengths.append(len(thread._client))
+
+    monkeypatch.setattr(GaplessProducerThread, "_produce", produce_and_count)
+    values = [bytes([number]) * (100_000 if number % 7 else 8) for number in range(40)]
+    async with Publisher(kafka.settings, gapless=True) as publisher:
+        await publisher.publish_records(TOPIC, [ProducerRecord(None, value, partition=0) for value in values])
+        await publisher.publish_records(TOPIC, [TICK])
+
+    assert log_of(kafka) == [*values, None]
+    # The length also counts reports and lines of the log.
+    assert max(queue_lengths) <= 4 * MAX_RECORDS_IN_FLIGHT
+
+
+async def test_large_records_that_wait_fail_at_the_timeout(kafka: MockKafka) -> None:
+    record = ProducerRecord(None, bytes(100_000), partition=0)
+    async with Publisher(kafka.settings, gapless=True, timeout_seconds=2) as publisher:
+        await (await publisher.publish_records(TOPIC, [TICK, TICK]))
+        kafka.take_away(TOPIC)
+        with pytest.raises(PublishError, match="did not acknowledge"):
+            await (await publisher.publish_records(TOPIC, [record] * 2 * MAX_RECORDS_IN_FLIGHT))
 
 
 async def test_no_record_follows_an_unacknowledged_one(kafka: MockKafka) -> None:
