@@ -24,14 +24,22 @@ import pyarrow.ipc
 import pyarrow.parquet as pq
 
 from fluvial.formats.columnar.flat_rows import flatten_table
+from fluvial.formats.columnar.integers import find_remainders, list_distinct
 from fluvial.formats.columnar.interval_structs import INTERVAL, intervals_to_structs, structs_to_intervals
 from fluvial.formats.columnar.records import F64, I64
 from fluvial.formats.versions import FORMAT_FIELD, ROW_FILE
 from fluvial.stream_apps.views.plan.nodes import ID, SCOPE, SIGN
-from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, hash_rows
+from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, hash_rows, view_texts
 
 # So many values decide the encoding of a column. Smaller files are not worth a reduction.
 SAMPLE_ROWS = 2048
+# Of long texts, fewer do. If such a text repeats beyond them, the compression finds that.
+_SAMPLE_TEXT_BYTES = 48 << 10
+_MIN_SAMPLE_ROWS = 128
+# Arrow's writer has a fixed cost for each portion of a column.
+_WRITTEN_ROWS = 8192
+# zstd takes several microseconds to begin a page, and shrinks so few encoded numbers hardly more than Snappy does.
+_SHORT_BLOCK_ROWS = 512
 # For so few values, NumPy keeps the GIL. Getting it back would take longer than the work.
 _DIFFERENCE_ROWS = 500
 # Equal neighbours are a run from this mean length on.
@@ -64,11 +72,10 @@ _DELTA = "DELTA_BINARY_PACKED"
 _PLAIN = "PLAIN"
 _WORD_TYPES = (pa.int64(), pa.timestamp("us"), pa.timestamp("us", "UTC"))
 _TEXT_TYPES = (pa.large_string(), pa.large_binary())
-# Parquet is known to keep these. Files with other types are checked.
+# Parquet is known to keep these, and lists of them. Files with other types are checked.
 _EXACT_TYPES = frozenset(
     (*_WORD_TYPES, pa.bool_(), pa.int8(), pa.int32(), pa.float64(), pa.date32(), pa.large_string(), pa.large_binary())
 )
-_EXACT_TYPES |= {pa.large_list(kind) for kind in (pa.int64(), pa.float64())}  # the usual columns of packs
 
 _Reduction = dict[str, Any]
 
@@ -120,14 +127,25 @@ def _read_schema(header: bytes) -> pa.Schema | None:
 
 def pack_rows(rows: pa.Table, block_rows: int | None = None) -> pa.Buffer:
     """Return the packed file of some rows. With ``block_rows``, each data page has so many, and their places are listed."""
-    unchecked = [number for number, kind in enumerate(rows.schema.types) if kind not in _EXACT_TYPES]
+    unchecked = {field.name for field in rows.schema if not _is_exact(field.type)}
     with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError, OSError):
         content = _write_parquet(rows, block_rows)
-        if not unchecked or _as_sent(unpack_rows(content).select(unchecked)) == _as_sent(rows.select(unchecked)):
+        if not unchecked or _has_same_columns(content, rows, unchecked):
             return content
     sink = pa.BufferOutputStream()
     _write_rows(rows, sink, pa.ipc.IpcWriteOptions(compression="zstd", use_threads=False))
     return sink.getvalue()
+
+
+def _is_exact(kind: pa.DataType) -> bool:
+    item_type = kind.value_type if pa.types.is_large_list(kind) else kind
+    return item_type in _EXACT_TYPES
+
+
+def _has_same_columns(content: pa.Buffer, rows: pa.Table, names: Collection[str]) -> bool:
+    """Return whether a packed file has kept the columns with some names, which several may share."""
+    numbers = [number for number, name in enumerate(rows.schema.names) if name in names]
+    return bool(_as_sent(unpack_rows(content, names)) == _as_sent(rows.select(numbers)))
 
 
 def is_parquet(content: pa.Buffer) -> bool:
@@ -224,11 +242,12 @@ def _write_parquet(rows: pa.Table, block_rows: int | None) -> pa.Buffer:
         reductions |= _reduce_columns(columns)
     encodings = {name: _choose_encoding(values) for name, values in columns.items()}
     compression: str | dict[str, str] = "zstd"
+    level: int | dict[str, int] = 1
     if block_rows is not None:
         encodings = {name: _adapt_to_blocks(columns[name], encodings[name]) for name in names}
-        # Codecs are chosen by path, and only the paths of flat columns are known here.
-        if not any(values.type.num_fields for values in columns.values()):
-            compression = {name: "zstd" for name in names if not _is_incompressible(columns[name])}
+        codecs = {name: _choose_codec(columns[name], encodings[name], block_rows) for name in names}
+        compression = {path: codecs[name] for name in names for path in _list_paths(name, columns[name].type)}
+        level = {path: 1 for path, codec in compression.items() if codec == "zstd"}
     # Parquet spends time on each value of an optional column. Declared ones must be alike in all files, for other readers.
     fields = [pa.field(name, one.type, bool(one.null_count) or not _is_internal(name)) for name, one in columns.items()]
     stored = pa.table(columns, pa.schema(fields))
@@ -237,7 +256,8 @@ def _write_parquet(rows: pa.Table, block_rows: int | None) -> pa.Buffer:
         sink,
         stored.schema,
         compression=compression,
-        compression_level=dict.fromkeys(compression, 1) if isinstance(compression, dict) else 1,
+        compression_level=level,
+        write_batch_size=_WRITTEN_ROWS,
         max_rows_per_page=block_rows,
         data_page_size=None if block_rows is None else _MAX_PAGE_BYTES,
         write_page_index=block_rows is not None,
@@ -303,14 +323,14 @@ def _find_step(words: I64) -> int:
     """Return a common divisor of all differences. Parquet would spend bits on it in each value."""
     sample = np.append(words[:64], words[:: max(len(words) // 256, 1)])
     step = int(np.gcd.reduce(np.diff(sample)))
-    return step if step > 1 and (words - words // step * step == int(words[0]) % step).all() else 1
+    return step if step > 1 and (find_remainders(words, step) == int(words[0]) % step).all() else 1
 
 
 def _choose_encoding(values: pa.Array) -> str:
     kind = values.type
     if pa.types.is_nested(kind) or pa.types.is_boolean(kind) or values.null_count == len(values):
         return _PLAIN
-    sample = values[:SAMPLE_ROWS].drop_null() if values.null_count else values[:SAMPLE_ROWS]
+    sample = _take_sample(values)
     if not (pa.types.is_integer(kind) or pa.types.is_timestamp(kind) or pa.types.is_date32(kind)):
         return _DICTIONARY if len(sample.unique()) < 0.95 * len(sample) else _PLAIN
     if len(sample) < 2:
@@ -320,10 +340,19 @@ def _choose_encoding(values: pa.Array) -> str:
     if _RUN_ROWS * np.count_nonzero(differences) < len(differences):  # the compression finds such runs faster
         return _PLAIN
     delta_bits = np.log2(1 + 4 * _find_median(np.abs(differences - _find_median(differences))))
-    if delta_bits and (distinct := len(sample.unique())) < 0.5 * len(sample) and np.log2(distinct) < delta_bits:
+    if delta_bits and (distinct := len(list_distinct(numbers))) < 0.5 * len(sample) and np.log2(distinct) < delta_bits:
         return _DICTIONARY
     is_hash = delta_bits > 56
     return _PLAIN if is_hash else _DELTA
+
+
+def _take_sample(values: pa.Array) -> pa.Array:
+    """Return the first values of a column, without nulls."""
+    sample = values[:SAMPLE_ROWS].drop_null() if values.null_count else values[:SAMPLE_ROWS]
+    if sample.type not in _TEXT_TYPES or len(sample) <= _MIN_SAMPLE_ROWS:
+        return sample
+    _, offsets = view_texts(sample)
+    return sample[: max(int(offsets.searchsorted(offsets[0] + _SAMPLE_TEXT_BYTES)), _MIN_SAMPLE_ROWS)]
 
 
 def _adapt_to_blocks(values: pa.Array, encoding: str) -> str:
@@ -335,6 +364,24 @@ def _adapt_to_blocks(values: pa.Array, encoding: str) -> str:
     # Most dictionaries that are too large show that in the sample already.
     is_small = all(part.unique().nbytes <= MAX_DICTIONARY_BYTES for part in (values[:SAMPLE_ROWS], values))
     return _DICTIONARY if is_small else _PLAIN
+
+
+def _choose_codec(values: pa.Array, encoding: str, block_rows: int) -> str:
+    """Return the compression of a column in a file with blocks."""
+    if _is_incompressible(values):
+        return "none"
+    is_compact = encoding != _PLAIN or (pa.types.is_primitive(values.type) and not pa.types.is_floating(values.type))
+    return "snappy" if is_compact and block_rows <= _SHORT_BLOCK_ROWS else "zstd"
+
+
+@lru_cache(_CACHED_SCHEMAS)
+def _list_paths(name: str, kind: pa.DataType) -> list[str]:
+    """Return the names under which Parquet has the leaves of a column."""
+    if not kind.num_fields:
+        return [name]
+    sink = pa.BufferOutputStream()
+    pq.ParquetWriter(sink, pa.schema([(name, kind)])).close()
+    return [leaf.path for leaf in pq.read_metadata(pa.BufferReader(sink.getvalue())).schema]
 
 
 def _is_incompressible(values: pa.Array) -> bool:

@@ -3,6 +3,7 @@
 import duckdb
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
@@ -36,6 +37,8 @@ PARQUET_VALUES = [
     "encode(n::VARCHAR)",
     "md5(n::VARCHAR)::UUID",
     "[[n, NULL], [], NULL]",
+    *(f"[(n % 100)::{name}, NULL][:n % 3]" for name in ("BOOLEAN", "TINYINT", "INTEGER", "VARCHAR", "VARCHAR::BLOB")),
+    *(f"[make_timestamp(n)::{name}, NULL][:n % 3]" for name in ("DATE", "TIMESTAMP", "TIMESTAMPTZ")),
     "{'a': n, 'b': [{'c': 'x', 'd': true}, NULL]}",
     "MAP {'a': [n], 'b': NULL}",
     "[MAP {'a': {'b': 'c'}}]",
@@ -79,12 +82,22 @@ def test_internal_columns_cost_little_and_declared_ones_stay_readable(tmp_path):
     assert pa.table(duckdb.read_parquet(str(tmp_path / "rows.parquet")).select("time")) == declared
 
 
-@pytest.mark.parametrize("items", [[-(1 << 63), None, 7], [float("nan"), None, -0.0]])
+@pytest.mark.parametrize("items", [[-(1 << 63), None, 7], [float("nan"), None, -0.0], [True, None]])
 def test_lists_of_numbers_are_exact_without_a_check(items, monkeypatch):
     monkeypatch.delattr("fluvial.stream_apps.views.storage.file_format._as_sent")
     rows = pa.table({"lists": pa.array([items, [], None], pa.large_list(pa.array(items).type))})
     numbers = np.arange(len(rows))
     assert serialize_rows(unpack_rows(pack_rows(rows)).take(numbers)) == serialize_rows(rows.take(numbers))
+
+
+def test_short_blocks_use_zstd_only_for_texts_also_beside_lists(monkeypatch):
+    monkeypatch.delattr("fluvial.stream_apps.views.storage.file_format._as_sent")
+    texts = pa.array([[str(number)] for number in range(ROWS)], pa.large_list(pa.field("l", pa.large_string())))
+    rows = pa.table({"constant": np.ones(ROWS, np.int64), "number": np.arange(ROWS), "texts": texts})
+    content = pack_rows(rows, 128)
+    chunks = pq.read_metadata(pa.BufferReader(content)).row_group(0).to_dict()["columns"]
+    assert [chunk["compression"] for chunk in chunks] == ["UNCOMPRESSED", "SNAPPY", "ZSTD"]
+    assert unpack_rows(content) == rows
 
 
 @pytest.mark.parametrize("count", [0, 9, 50_000])
