@@ -6,15 +6,16 @@ For a stage, it is one event with one offset. Each record in it has a *slot*: th
 import io
 import struct
 import sys
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any, Self
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Any
 
 import fastavro
 import numpy as np
 
 from fluvial.errors import CorruptRecordBatchError
-from fluvial.formats.columnar.records import I64, U8, RecordColumns, RowError, Spans, take_records
+from fluvial.formats.columnar.records import I64, U8, Mask, RecordColumns, RowError, Spans, take_records
 from fluvial.formats.columnar.strings import compact_strings
 from fluvial.formats.division import MAX_PACK_RECORDS, PACK_SCHEMA, SLOT_BITS
 from fluvial.transport.record_batches import parse, walk
@@ -28,6 +29,7 @@ ENTRY = np.dtype([("offset", "<i8"), ("timestamp", "<i8"), ("partition", "<i4"),
 KEY, VALUE, HEADERS = range(3)
 _PARSED_SCHEMA = fastavro.parse_schema(PACK_SCHEMA)
 _STORED_FIELDS = [stored["name"] for stored in PACK_SCHEMA["fields"]]
+_ARRAY_TYPES: dict[str, Any] = {"first_offsets": "<i8", "next_offsets": "<i8", "entries": ENTRY, "contents": "u1"}
 _FRAME = struct.Struct(">BI")
 _MAX_VARINT_BYTES = 5
 
@@ -36,8 +38,7 @@ _MAX_VARINT_BYTES = 5
 class Pack:
     """All records for one task between two offsets of each partition. See `PACK_SCHEMA`.
 
-    Attributes:
-        starts: where the keys, values and headers of a decoded pack are in its contents, as int64[3, n]. It is not stored.
+    Once it is *opened*, it has an entry for each record of its record batches. Its contents stay as they are stored.
     """
 
     generation: int
@@ -47,7 +48,6 @@ class Pack:
     next_offsets: I64
     entries: np.ndarray
     contents: U8
-    starts: I64 = field(default_factory=lambda: np.zeros((3, 0), np.int64))
 
     def encode(self, schema_id: int) -> bytes:
         """Return the value of its record."""
@@ -58,64 +58,10 @@ class Pack:
         fastavro.schemaless_writer(stream, _PARSED_SCHEMA, fields)
         return stream.getvalue()
 
-    @classmethod
-    def decode(cls, value: bytes) -> Self:
-        """Return the pack in a value. Raises `ValueError` if there is none."""
-        stream = io.BytesIO(value)
-        stream.seek(_FRAME.size)
-        try:
-            fields: Any = fastavro.schemaless_reader(stream, _PARSED_SCHEMA, None)
-            types: dict[str, Any] = {"first_offsets": "<i8", "next_offsets": "<i8", "entries": ENTRY, "contents": "u1"}
-            pack = cls(**fields | {name: np.frombuffer(fields[name], kind) for name, kind in types.items()})
-            pack._check_partitions()
-            return pack._locate_records()._open_record_batches()
-        except (EOFError, IndexError, OverflowError) as error:
-            raise ValueError("it is incomplete") from error
-        except CorruptRecordBatchError as error:
-            raise ValueError(error.message) from error
-
-    def _check_partitions(self) -> None:
-        partitions = self.entries["partition"]
-        if len(self.first_offsets) != len(self.next_offsets) or len(partitions) > MAX_PACK_RECORDS:
-            raise ValueError("its sizes are invalid")
-        if ((partitions < 0) | (partitions >= len(self.next_offsets))).any():
-            raise ValueError("a partition is invalid")
-
-    def _locate_records(self) -> Self:
-        """Compiled code reads the contents without checks."""
-        lengths = _list_lengths(self.entries)
-        if np.maximum(lengths, 0).sum() != len(self.contents):
-            raise ValueError("its lengths do not match its contents")
-        starts = _find_starts(lengths)
-        if lengths[HEADERS].any():
-            header_lengths = measure_headers(self.contents, starts[HEADERS])
-            if not np.array_equal(header_lengths, lengths[HEADERS]):
-                raise ValueError("its headers are invalid")
-        return replace(self, starts=starts)
-
-    def _open_record_batches(self) -> Self:
-        """Return a located pack with an entry for each record of its batches."""
-        is_batch = self.entries["lengths"][:, KEY] == RECORD_BATCH
-        if not is_batch.any():
-            return self
-        sizes = self.entries["lengths"][is_batch, VALUE].astype(np.int64)
-        batches = compact_strings(Spans(self.contents, self.starts[VALUE, is_batch], sizes)).buffer.tobytes()
-        headers = walk(batches)
-        record_count = headers.records.sum() + np.count_nonzero(~is_batch)
-        if not np.array_equal(headers.end - headers.start, sizes) or record_count > MAX_PACK_RECORDS:
-            raise ValueError("a record batch is invalid")
-        records = parse("its origin", 0, 0, batches, headers, np.arange(len(headers)), 0)
-        entries = _list_entries(records, np.repeat(self.entries["partition"][is_batch], headers.records))
-        starts = np.stack([records.key.start, records.value.start, records.header_start])
-        if is_batch.all():
-            return replace(self, entries=entries, contents=records.value.buffer, starts=starts)
-        places = np.cumsum(np.append(0, headers.records))[np.cumsum(is_batch)[~is_batch]]
-        return replace(
-            self,
-            entries=np.insert(entries, places, self.entries[~is_batch]),
-            contents=np.concatenate([self.contents, records.value.buffer]),
-            starts=np.insert(starts + len(self.contents), places, self.starts[:, ~is_batch], axis=1),
-        )
+    @staticmethod
+    def decode(value: bytes) -> "Pack":
+        """Return the opened pack in a value. Raises `ValueError` if there is none."""
+        return _open_values({0: value}).packs[0]
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,38 +86,133 @@ class PackedRecords:
 
 def open_packs(records: RecordColumns, origin_topic: str) -> tuple[PackedRecords, list[RowError]]:
     """Return the contents of a batch of a task topic, and an error for each value that is no pack."""
-    has_value = records.value.length >= 0
-    packs = {}
+    rows = np.flatnonzero(records.value.length >= 0).tolist()
+    values = {records.offset.item(row): records.value.bytes_at(row) or b"" for row in rows}
     errors = []
-    for row in np.flatnonzero(has_value).tolist():
-        try:
-            packs[int(records.offset[row])] = Pack.decode(records.value.bytes_at(row) or b"")
-        except ValueError as error:
-            errors.append(RowError(row, "decode", "InvalidPack", f"only routers may write to this topic: {error}"))
-    entries = np.frombuffer(b"".join(pack.entries.view(np.uint8).data for pack in packs.values()), ENTRY)
-    contents = np.concatenate([*(pack.contents for pack in packs.values()), np.zeros(1, np.uint8)])
-    slots = [(offset << SLOT_BITS) + np.arange(len(pack.entries)) for offset, pack in packs.items()]
+    try:
+        packed = _open_values(values)
+    except ValueError:
+        for row, offset in zip(rows, list(values), strict=True):
+            try:
+                Pack.decode(values[offset])
+            except ValueError as error:
+                errors.append(RowError(row, "decode", "InvalidPack", f"only routers may write to this topic: {error}"))
+                del values[offset]
+        packed = _open_values(values)
+    next_slot = records.next_offset << SLOT_BITS
+    unpacked = replace(packed.records, topic=origin_topic, partition=records.partition, next_offset=next_slot)
+    return replace(packed, records=unpacked), errors
+
+
+def _open_values(values: Mapping[int, bytes]) -> PackedRecords:
+    """Open the packs at some offsets together, so that their records are not copied again.
+
+    Raises:
+        ValueError: a value is no pack. That does not depend on the other values.
+    """
+    try:
+        stored_packs = {offset: _read_pack(value) for offset, value in values.items()}
+        return _open_stored_packs(stored_packs)
+    except (EOFError, IndexError, OverflowError) as error:
+        raise ValueError("it is incomplete") from error
+    except CorruptRecordBatchError as error:
+        raise ValueError(error.message) from error
+
+
+def _read_pack(value: bytes) -> Pack:
+    """Return a pack as it is stored."""
+    stream = io.BytesIO(value)
+    stream.seek(_FRAME.size)
+    fields: Any = fastavro.schemaless_reader(stream, _PARSED_SCHEMA, None)
+    pack = Pack(**fields | {name: np.frombuffer(fields[name], kind) for name, kind in _ARRAY_TYPES.items()})
+    partitions = pack.entries["partition"]
+    if len(pack.first_offsets) != len(pack.next_offsets) or len(partitions) > MAX_PACK_RECORDS:
+        raise ValueError("its sizes are invalid")
+    if ((partitions < 0) | (partitions >= len(pack.next_offsets))).any():
+        raise ValueError("a partition is invalid")
+    # Compiled code reads the contents without checks.
+    if np.maximum(_list_lengths(pack.entries), 0).sum() != len(pack.contents):
+        raise ValueError("its lengths do not match its contents")
+    return pack
+
+
+def _open_stored_packs(stored_packs: Mapping[int, Pack]) -> PackedRecords:
+    entries = np.frombuffer(b"".join(pack.entries.view(np.uint8).data for pack in stored_packs.values()), ENTRY)
+    contents = np.concatenate([*(pack.contents for pack in stored_packs.values()), np.zeros(1, np.uint8)])
+    bounds = np.cumsum([0, *(len(pack.entries) for pack in stored_packs.values())])
+    records = _locate_records(entries, contents)
+    if (entries["lengths"][:, KEY] == RECORD_BATCH).any():
+        records, entries, bounds = _open_record_batches(records, entries, bounds)
+    packs = {}
+    slots = np.arange(len(entries))
+    for (offset, pack), (begin, end) in zip(stored_packs.items(), pairwise(bounds.tolist()), strict=True):
+        packs[offset] = replace(pack, entries=entries[begin:end])
+        slots[begin:end] += (offset << SLOT_BITS) - begin
+    return PackedRecords(packs, replace(records, offset=slots), entries)
+
+
+def _locate_records(entries: np.ndarray, contents: U8) -> RecordColumns:
+    """Return a row for each stored entry."""
     lengths = _list_lengths(entries)
+    starts = _find_starts(lengths)
+    if lengths[HEADERS].any() and not np.array_equal(measure_headers(contents, starts[HEADERS]), lengths[HEADERS]):
+        raise ValueError("its headers are invalid")
     np.maximum(lengths, -1, out=lengths)
-    starts = _join_starts(list(packs.values()))
-    unpacked = RecordColumns(
-        topic=origin_topic,
-        partition=records.partition,
-        offset=np.concatenate([np.zeros(0, np.int64), *slots]),
-        timestamp=entries["timestamp"].copy(),
-        key=Spans(contents, starts[KEY], lengths[KEY]),
-        value=Spans(contents, starts[VALUE], lengths[VALUE]),
-        header_start=starts[HEADERS],
-        next_offset=records.next_offset << SLOT_BITS,
+    keys = Spans(contents, starts[KEY], lengths[KEY])
+    values = Spans(contents, starts[VALUE], lengths[VALUE])
+    return RecordColumns("", 0, entries["offset"], entries["timestamp"].copy(), keys, values, starts[HEADERS], 0)
+
+
+def _open_record_batches(
+    stored: RecordColumns, stored_entries: np.ndarray, pack_bounds: I64
+) -> tuple[RecordColumns, np.ndarray, I64]:
+    """Return the arguments with the records of each record batch in its place."""
+    is_batch = stored_entries["lengths"][:, KEY] == RECORD_BATCH
+    batches = compact_strings(stored.value.take(is_batch)).buffer.tobytes()
+    headers = walk(batches)
+    if not np.array_equal(headers.end - headers.start, stored.value.length[is_batch]):
+        raise ValueError("a record batch is invalid")
+    counts = np.ones(len(stored), np.int64)
+    counts[is_batch] = headers.records
+    bounds = np.append(0, np.cumsum(counts))[pack_bounds]
+    if np.diff(bounds).max() > MAX_PACK_RECORDS:
+        raise ValueError("a record batch is invalid")
+    records = parse("its origin", 0, 0, batches, headers, np.arange(len(headers)), 0)
+    if len(records) != headers.records.sum() or not headers.records.all():
+        raise ValueError("a record batch is invalid")
+    is_single = np.repeat(~is_batch, counts)
+    if not is_batch.all():
+        records = _insert_records(records, compact_records(stored, np.flatnonzero(~is_batch)), is_single)
+    entries = _list_entries(records, np.repeat(stored_entries["partition"], counts))
+    entries[is_single] = stored_entries[~is_batch]  # only these show `TOO_LARGE`
+    return records, entries, bounds
+
+
+def _insert_records(records: RecordColumns, added: RecordColumns, is_added: Mask) -> RecordColumns:
+    """Return the records of both in one buffer. The mask has an item for each row of the result."""
+    is_former = ~is_added
+
+    def mix(former_values: I64, added_values: I64) -> I64:
+        values = np.empty(len(is_added), np.int64)
+        values[is_former] = former_values
+        values[is_added] = added_values
+        return values
+
+    buffer = np.concatenate([records.value.buffer, added.value.buffer])
+    shift = len(records.value.buffer)
+
+    def mix_spans(former_spans: Spans, added_spans: Spans) -> Spans:
+        starts = mix(former_spans.start, added_spans.start + shift)
+        return Spans(buffer, starts, mix(former_spans.length, added_spans.length))
+
+    return replace(
+        records,
+        offset=mix(records.offset, added.offset),
+        timestamp=mix(records.timestamp, added.timestamp),
+        key=mix_spans(records.key, added.key),
+        value=mix_spans(records.value, added.value),
+        header_start=mix(records.header_start, np.where(added.header_start < 0, -1, added.header_start + shift)),
     )
-    return PackedRecords(packs, unpacked, entries), errors
-
-
-def _join_starts(packs: Sequence[Pack]) -> I64:
-    """Return `Pack.starts` in the concatenated contents."""
-    shifts = np.cumsum([0, *(len(pack.contents) for pack in packs)]).tolist()
-    parts = (np.where(pack.starts < 0, -1, pack.starts + shift) for pack, shift in zip(packs, shifts, strict=False))
-    return np.concatenate([np.zeros((3, 0), np.int64), *parts], axis=1)
 
 
 def compact_records(records: RecordColumns, rows: I64) -> RecordColumns:

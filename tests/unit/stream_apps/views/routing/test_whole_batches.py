@@ -139,3 +139,22 @@ def test_damaged_batch_is_no_pack(damage):
     damaged = Pack(0, "", 0, pack.first_offsets, pack.next_offsets, entry, np.frombuffer(damage(batch), np.uint8))
     with pytest.raises(ValueError, match="record batch"):
         Pack.decode(damaged.encode(1))
+
+    values = [record.value, damaged.encode(1), record.value]
+    stored = [PlainRecord(offset, NOW_MS, None, value) for offset, value in enumerate(values)]
+    packed, errors = open_packs(columns_of("t", 0, stored, len(stored)), "t")
+    assert [error.row for error in errors] == [1]
+    assert (packed.records.offset // MAX_PACK_RECORDS).tolist() == [0, 0, 0, 2, 2, 2]
+
+
+def test_oversized_record_between_batches_becomes_a_dead_letter(monkeypatch):
+    monkeypatch.setattr(packing, "MAX_PACK_BYTES", 3_000)
+    tasks = Tasks(tasks=1)
+    keys_by_offset = {0: "aaa", 3: ["b" * 3_000], 4: "ccc"}
+    log = [build(encode_batch(tasks, keys, offset), base_offset=offset) for offset, keys in keys_by_offset.items()]
+    packs = route(tasks, [log])
+    tasks.deliver(packs)
+
+    assert count_whole_batches(packs) == 2
+    assert tasks.read("n") == [0, 1, 2, 4, 5, 6]
+    assert len(tasks.letters) == 1
