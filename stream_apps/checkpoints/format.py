@@ -17,6 +17,7 @@ import json
 import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from math import prod
 from typing import Any, NamedTuple
 
@@ -120,6 +121,7 @@ def pack_manifest(m: Manifest) -> bytes:
     return _HEAD.pack(_MAGIC, FORMAT, hashlib.blake2b(body, digest_size=16).digest()) + body
 
 
+@lru_cache(16)
 def require_known_manifest(data: bytes, location: str) -> None:
     """Raise `UnknownFormatError` for the manifest of a newer release. A damaged one passes."""
     try:

@@ -8,7 +8,7 @@ import json
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any
 
 from numpy.typing import NDArray
@@ -23,18 +23,21 @@ from fluvial.stream_apps.checkpoints.format import (
     unpack_block,
     unpack_manifest,
 )
-from fluvial.stream_apps.checkpoints.index import ReadTopic, StoredRecord
+from fluvial.stream_apps.checkpoints.index import OffsetSpans, ReadTopic, StoredRecord
 from fluvial.stream_apps.checkpoints.kafka_files import segment_topic
 from fluvial.stream_apps.checkpoints.keys import MANIFEST, StateId, checkpoint_topic, index_chunks
 from fluvial.stream_apps.checkpoints.links import LINKS, link_key, released_link_key
+from fluvial.stream_apps.checkpoints.recent_reads import read_partitions
 from fluvial.stream_apps.checkpoints.segments import SegmentStore
 from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS
 from fluvial.transport.admin import count_partitions
+from fluvial.transport.client_pool import CLIENT_POOL
 from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 
 log = logging.getLogger(__name__)
 
 READ_TIMEOUT_SECONDS = 60.0
+REUSED_MANIFESTS = 32
 # The arrays with clocks (`Aggregation.state`, `EventRepartition.state`): a small part of a checkpoint.
 CLOCKS = frozenset({"windows.first_keys", "time", *RELEASED_CLOCKS})
 CLOCK_PREFIXES = ("keys.", "record_keys.", "windows.partition", "windows.keys")
@@ -114,9 +117,13 @@ class StoredCheckpoints:
 
     def unpack_manifests(self) -> None:
         """Decode the new manifests. Until Kafka compacts the topic, it has thousands that later ones replace."""
+        # The steps of a command share them. In the pool, they take no memory of a service for long.
+        lease = CLIENT_POOL.lease(Manifest, lambda: lru_cache(REUSED_MANIFESTS)(unpack_manifest))
+        unpack = lease.client
+        lease.release()  # it is thread-safe
         for key, (writer, value) in self._packed.items():
             try:
-                self.manifests[key] = StoredManifest(key, writer, unpack_manifest(value, str(self.place)))
+                self.manifests[key] = StoredManifest(key, writer, unpack(value, str(self.place)))
             except UnknownFormatError:
                 raise
             except CheckpointError as e:
@@ -314,6 +321,13 @@ def read_topic(kafka: KafkaSettings, topic: str, spans: Mapping[int, tuple[int, 
     Raises:
         CheckpointError: the topic cannot be read.
     """
+    read = partial(_fetch_records, kafka, topic)
+    if set(spans.values()) == {(0, None)} and not topic.endswith(segment_topic("")):
+        return read_partitions(read, (kafka, topic), spans)
+    return read(spans)
+
+
+def _fetch_records(kafka: KafkaSettings, topic: str, spans: OffsetSpans) -> Iterator[StoredRecord]:
     ranges = {partition: (first, None if last is None else last + 1) for partition, (first, last) in spans.items()}
     # Both topics are read in the name of one group, which permissions list.
     options = ReadOptions(f"{topic.removesuffix(segment_topic(''))}-reader", LARGE_FETCHES, READ_TIMEOUT_SECONDS)

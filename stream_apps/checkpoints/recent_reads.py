@@ -1,0 +1,70 @@
+"""Lets the steps of a command share what they have read of the checkpoint topic. `fluvial apply` reads it twenty times.
+
+Each read still asks Kafka for the records since the last. The earlier ones are kept in the `CLIENT_POOL`, which drops them long
+before Kafka removes a tombstone. So no deletion is missed.
+"""
+
+import time
+from collections.abc import Collection, Hashable, Iterator
+from dataclasses import dataclass, field
+
+from fluvial.stream_apps.checkpoints.index import ReadTopic, StoredRecord
+from fluvial.transport.client_pool import CLIENT_POOL
+
+# A larger topic is read anew each time.
+MAX_BYTES = 16 << 20
+# The pool does not suffice in a process that was suspended. Tombstones stay for a minute.
+MAX_AGE_SECONDS = 30.0
+# What Python needs for a record, besides its key and value.
+_RECORD_BYTES = 250
+
+
+@dataclass(slots=True)
+class _CompactedLog:
+    """The newest record of each key of a partition, also tombstones, in the order of their offsets."""
+
+    began_at: float
+    records: dict[bytes, StoredRecord] = field(default_factory=dict)
+    size_bytes: int = 0
+
+    def add(self, record: StoredRecord) -> int:
+        """Return by how many bytes it grows."""
+        replaced = self.records.pop(record.key, None)
+        self.records[record.key] = record
+        added_bytes = _measure(record) - (_measure(replaced) if replaced else 0)
+        self.size_bytes += added_bytes
+        return added_bytes
+
+
+def _measure(record: StoredRecord) -> int:
+    return _RECORD_BYTES + len(record.key) + len(record.value or b"")
+
+
+def read_partitions(read: ReadTopic, topic: Hashable, partitions: Collection[int]) -> Iterator[StoredRecord]:
+    """Yield all records of some partitions, perhaps without those that compaction would remove. Blocking."""
+    whole_spans = dict.fromkeys(partitions, (0, None))
+    lease = CLIENT_POOL.lease((_CompactedLog, topic), dict)
+    if lease.find_pool() is None:
+        yield from read(whole_spans)
+        return
+    logs: dict[int, _CompactedLog] = lease.client
+    wanted = {number: logs.setdefault(number, _CompactedLog(time.time())) for number in partitions}
+    # The last known records are read again. If they differ, the topic was truncated or created again.
+    unconfirmed = {number: next(reversed(log.records.values())) for number, log in wanted.items() if log.records}
+    news = read({**whole_spans, **{number: (record.offset, None) for number, record in unconfirmed.items()}})
+    size_bytes = sum(log.size_bytes for log in logs.values())
+    for record in news:
+        if unconfirmed.get(record.partition, record) != record:
+            break
+        unconfirmed.pop(record.partition, None)
+        size_bytes += wanted[record.partition].add(record)
+        if size_bytes > MAX_BYTES:
+            break
+    if unconfirmed or any(time.time() - log.began_at > MAX_AGE_SECONDS for log in wanted.values()):
+        yield from read(whole_spans)
+        return
+    records = [record for log in wanted.values() for record in log.records.values()]
+    if size_bytes <= MAX_BYTES:
+        lease.release()
+    yield from records
+    yield from news
