@@ -218,16 +218,18 @@ class Assignment:
     async def reload(self, state: PartitionState) -> None:
         """Give a partition a stage of the present factory, between two batches.
 
-        Tables and views are restored from a snapshot, which shares their files. Pipelines move over as they are.
+        Tables and views are restored from a snapshot, which shares their files. Pipelines move over as they are, and so do
+        the runners of unchanged views.
         """
         former = state.stage
-        stage = await asyncio.to_thread(self.context.factory.new_stage, *state.tp)
-        stage.branches = [branch for branch in stage.branches if branch.step.name in stage.plan.erasing_steps]
-        seeds = await self._load_seeds(state.tp, stage.rebuilds.list_seeds_since(former.rebuilds))
+        factory = self.context.factory
+        rebuilds = await asyncio.to_thread(factory.describe_rebuilds, *state.tp)
+        seeds = await self._load_seeds(state.tp, rebuilds.list_seeds_since(former.rebuilds))
         async with state.checkpointing, state.lock:
             if state.broken:
                 return
-            snapshot = await asyncio.to_thread(former.state)
+            snapshot, stage = await asyncio.to_thread(lambda: (former.state(), factory.new_stage(*state.tp, former)))
+            stage.branches = [branch for branch in stage.branches if branch.step.name in stage.plan.erasing_steps]
             snapshot["read_offset"] = former.live_offset  # all operators may be new, and so behind the consumer
             snapshot[USAGE] = former.usage.report()
             for component in snapshot["components"].values():

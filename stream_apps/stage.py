@@ -69,8 +69,12 @@ class PartitionStage:
         partitions: Mapping[str, int] | None = None,
         settings: WorkerSettings | None = None,
         branches: Sequence[Branch] | None = None,
+        former: "PartitionStage | None" = None,
     ) -> None:
-        """Create a stage with an empty state, unless it gets ``branches``."""
+        """Create a stage with an empty state, unless it gets ``branches``.
+
+        It may take parts of a ``former`` stage. It must then `restore` the present state of that, which must not run again.
+        """
         self.plan = plan
         self.partition = partition
         self._decoder = decoder
@@ -108,7 +112,10 @@ class PartitionStage:
         # The live offset, in case all branches are suspended.
         self._read_offset = 0
         self._validated_ahead: dict[int, tuple[RecordColumns, tuple[StageBatch, list[RowError]]]] = {}
-        self.branches = list(map(self.new_branch, plan.steps) if branches is None else branches)
+        predecessors = {branch.step.name: branch.head for branch in former.branches} if former else {}
+        if branches is None:
+            branches = [self.new_branch(step, predecessors.get(step.name)) for step in plan.steps]
+        self.branches = list(branches)
         #: The invalidations of the operators that have any, by the owner of their step.
         self.repairs: dict[str, Repairs] = {
             branch.step.owner: branch.head.repairs for branch in self.branches if branch.head.repairs is not None
@@ -119,12 +126,13 @@ class PartitionStage:
         operators = [operator for branch in self._publishing_branches() for operator in branch.operators]
         return [operator for operator in operators if isinstance(operator, kind)]
 
-    def new_branch(self, step: Step) -> Branch:
-        """Return a branch with an empty state."""
+    def new_branch(self, step: Step, predecessor: Operator | None = None) -> Branch:
+        """Return a branch with an empty state; but see `OperatorContext.predecessor`."""
 
         def build(step: Step, head: Operator | None) -> Operator:
             generation = self.rebuilds.deployment.generation(step.owner)
-            return build_operator(step, replace(self._context, generation=generation, head=head))
+            context = replace(self._context, generation=generation, head=head, predecessor=predecessor)
+            return build_operator(step, context)
 
         head = build(step, None)
         followers = [cast(Follower, build(follower, head)) for follower in step.followers]

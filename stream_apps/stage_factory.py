@@ -43,8 +43,19 @@ class StageFactory:
     first_offsets: FirstOffsets = field(default_factory=dict)
     table_logs: TableLogs = field(default_factory=TableLogs)
 
-    def new_stage(self, topic: str, partition: int) -> PartitionStage:
-        """Return a stage with an empty state."""
+    def describe_rebuilds(self, topic: str, partition: int) -> StageRebuilds:
+        """Return what the recorded rebuilds mean for a partition."""
+        return StageRebuilds(
+            self.plans[topic],
+            partition,
+            self.deployment,
+            self.erased_for_rebuilds,
+            self.skipped_by_views,
+            first_offsets=self.first_offsets,
+        )
+
+    def new_stage(self, topic: str, partition: int, former: PartitionStage | None = None) -> PartitionStage:
+        """Return a stage with an empty state; for ``former``, see `PartitionStage`."""
         plan = self.plans[topic]
         key_field = self.key_fields.get(topic)
         return PartitionStage(
@@ -56,15 +67,9 @@ class StageFactory:
             generation=self.settings.generation,
             upstream_partitions=plan.upstream_partitions(self.partitions),
             partitioning=Partitioning(key_field, self.partitions[topic]) if key_field else None,
-            rebuilds=StageRebuilds(
-                plan,
-                partition,
-                self.deployment,
-                self.erased_for_rebuilds,
-                self.skipped_by_views,
-                first_offsets=self.first_offsets,
-            ),
+            rebuilds=self.describe_rebuilds(topic, partition),
             lookups=self.lookups,
             partitions=self.partitions,
             settings=self.settings,
+            former=former,
         )

@@ -191,6 +191,7 @@ class OperatorContext:
         settings: those of the worker.
         head: for a follower, the operator whose rows it reads.
         usage: where views note what they cost.
+        predecessor: during a reload, the operator whose state it is about to get. That one never runs again.
     """
 
     plan: TopicPlan
@@ -203,6 +204,7 @@ class OperatorContext:
     settings: WorkerSettings
     head: "Operator | None" = None
     usage: PartitionUsage = field(default_factory=PartitionUsage)
+    predecessor: "Operator | None" = None
 
 
 class Operator(ABC):

@@ -102,8 +102,10 @@ class Reloader:
                     break
                 self._revision = revision
                 running = selected
-                for reload in reloads:
-                    await reload(running)
+                # Each mostly waits for servers. As in separate processes, they need no order.
+                errors = await asyncio.gather(*(reload(running) for reload in reloads), return_exceptions=True)
+                for failure in filter(None, errors):
+                    raise failure
                 log.info("continuing with revision %d of the deployment", running.deployment.revision)
         except Exception as error:
             log.warning("cannot reload: %s", error, exc_info=not isinstance(error, FluvialError))

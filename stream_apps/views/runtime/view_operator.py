@@ -84,6 +84,8 @@ class ViewOperator(Operator):
         return cls(step, _with_former_generations(context) if step.is_former else context)
 
     def __init__(self, step: ViewStep, context: OperatorContext) -> None:
+        predecessor = context.predecessor
+        context = replace(context, predecessor=None)  # or all former operators would stay in memory
         view = self.view = step.view
         settings = context.settings
         self.name = step.name
@@ -100,7 +102,12 @@ class ViewOperator(Operator):
         self._differs_from = -1
         recipient = name_recipient(view.name, context.generation)
         parts = list_parts(view, view.topics[step.place])
-        self.runners = [self.runner_class(part, step.place, recipient, context, self.workspace) for part in parts]
+        kept_runners = self._take_runners(predecessor) if isinstance(predecessor, ViewOperator) else {}
+        self._kept_names = set(kept_runners)
+        self.runners = [
+            kept_runners.get(part.name) or self.runner_class(part, step.place, recipient, context, self.workspace)
+            for part in parts
+        ]
         # Its name among the recipients of each runner. For one that it has found running, that is another view's.
         self._addresses = dict.fromkeys((part.name for part in parts), recipient)
         self.paid_runners = self.runners
@@ -111,6 +118,25 @@ class ViewOperator(Operator):
         self.counts = Counter[str]()
         self._newest_event_ms = 0
         self._update_progress()
+
+    def _take_runners(self, predecessor: "ViewOperator") -> dict[str, ViewRunner]:
+        """Return its runners that need not be opened and restored again, by name.
+
+        As after any restore, no two views have the same runner until the graph joins them.
+        """
+        context = self._context
+        former = predecessor._context
+        has_same_state = predecessor.view.digest == self.view.digest and former.generation == context.generation
+        has_same_table = [step.table for step in former.plan.tables] == [step.table for step in context.plan.tables]
+        has_same_partitions = former.partitions == context.partitions
+        if self.runner_class is not ViewRunner or not (has_same_state and has_same_table and has_same_partitions):
+            return {}
+        parts = {part.name: part for part in self.view.parts}
+        return {
+            runner.view.name: runner
+            for runner in predecessor.runners
+            if runner.view.name in parts and runner.try_move(parts[runner.view.name], context)
+        }
 
     def begin_with(
         self,
@@ -380,7 +406,10 @@ class ViewOperator(Operator):
             self._update_progress()
 
     def _restore_runner(self, runner: ViewRunner, arrays: Arrays) -> None:
-        runner.restore(arrays)
+        if runner.view.name in self._kept_names:
+            self._kept_names.remove(runner.view.name)
+        else:
+            runner.restore(arrays)
         self._addresses[runner.view.name] = arrays["address"].tobytes().decode()
 
 

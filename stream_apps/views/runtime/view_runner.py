@@ -141,6 +141,11 @@ def _locate_failure(failure: Failure, table: StoredTable | None) -> Failure:
     return replace(failure, offset=table.offset_of(failure.offset))
 
 
+def _describe_plan(view: PlannedView) -> tuple[object, ...]:
+    """The digest leaves out what changes no state, such as the names of columns."""
+    return view.digest, view.version, view.declared, view.upstream, view.tables, view.outputs, view.division
+
+
 class ViewRunner:
     """Runs the plan of one view in one partition, as a vertex of the `ViewGraph`.
 
@@ -237,6 +242,17 @@ class ViewRunner:
     def add_recipients(self, recipients: Sequence[str]) -> None:
         """Send and receive for those of an equal runner too, from now on."""
         self.recipients = tuple(dict.fromkeys([*self.recipients, *recipients]))
+
+    def try_move(self, view: PlannedView, context: OperatorContext) -> bool:
+        """Continue in the stage of a new revision if its view is unchanged there, and no other operator has taken it."""
+        is_taken = self._context.plan is context.plan
+        is_unchanged = _describe_plan(view) == _describe_plan(self.view)
+        # Alerts follow the record of their rebuild.
+        if is_taken or not is_unchanged or self.alerts is not None:
+            return False
+        self._context = context
+        self.awaits_mark = False  # the mark may name another generation
+        return True
 
     def copy_for(self, recipients: Sequence[str]) -> Self:
         """Return a runner with the same state and files."""
