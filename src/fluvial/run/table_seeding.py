@@ -502,7 +502,8 @@ def _write_seeds(
     offsets: dict[str, list[int]] = {}
 
     async def write() -> None:
-        async with Publisher(settings.kafka) as publisher:
+        # A checkpoint takes several round trips, each of which would linger.
+        async with Publisher(settings.kafka, linger_ms=1) as publisher:
             for stage in stages:
                 stage.join_views()
                 place = StateId(seed_name(stage.plan.topic, number), stage.partition, settings.worker.generation)

@@ -38,6 +38,7 @@ from fluvial.transport.gaps import (
 )
 from fluvial.transport.groups import MAX_METADATA_BYTES, add_revision
 from fluvial.transport.lag import PartitionStatus, build_stall_error
+from fluvial.transport.polling import growing_pauses
 from fluvial.transport.thread import ConsumerThread, RebalanceListener
 from fluvial.transport.timeouts import running_timeout
 
@@ -92,10 +93,11 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         A new subscription would start one too, but aiokafka would drop the partitions before their hand-over.
         """
         self._switch_topics = switch_topics
+        pauses = growing_pauses(REJOIN_SECONDS)
         while self._switch_topics is not None:
             if not self._joining:
                 self._thread.request_rejoin()
-            await asyncio.sleep(REJOIN_SECONDS)
+            await asyncio.sleep(next(pauses))
 
     # --- positions
 

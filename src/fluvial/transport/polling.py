@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-FIRST_PAUSE_SECONDS = 0.05
+FIRST_PAUSE_SECONDS = 0.03
 GROWTH = 1.1
 
 

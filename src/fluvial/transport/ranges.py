@@ -32,7 +32,7 @@ _CONSUMER_OPTIONS = {
     # The end of a partition is a separate event, because transaction markers use offsets without a record.
     "enable.partition.eof": True,
     # The broker reports the end by an empty response, after waiting for this time.
-    "fetch.wait.max.ms": 5,
+    "fetch.wait.max.ms": 1,
     # By default, a full queue stops fetching for a second.
     "fetch.queue.backoff.ms": 10,
 }
@@ -109,7 +109,8 @@ class RecordReader:
         silent_seconds = 0.0
         while unfinished:
             polled_at = time.monotonic()
-            messages = consumer.consume(RECORDS_PER_POLL, timeout=POLL_SECONDS)
+            # With a time limit, the call would wait for a full list.
+            messages = consumer.consume(RECORDS_PER_POLL, timeout=0) or consumer.consume(1, timeout=POLL_SECONDS)
             silent_seconds += min(time.monotonic() - polled_at, MAX_POLL_SECONDS)
             for message in messages:
                 place = message.topic(), message.partition()

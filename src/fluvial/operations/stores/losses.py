@@ -6,9 +6,10 @@ higher generation, or what was lost is back.
 
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Literal
 
 from fluvial.errors import FluvialError
@@ -45,6 +46,9 @@ CONFIRM_SECONDS = 2.0
 TIMEOUT_SECONDS = 10.0
 # Fewer missing rows may have been rejected by Cassandra, or deleted by hand.
 LOST_SHARE = 0.5
+# The check of a table mostly waits for the servers. So many tables are worth threads, each of which connects to Kafka.
+MANY_TABLES = 20
+THREADS = 3
 
 LossKind = Literal["topic recreated", "log truncated", "partitions added", "table lost"]
 
@@ -144,6 +148,7 @@ class StoreCheck:
         self._keyspace = settings.cassandra.keyspace
         self._checkpoint_topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
         self._clients = ExitStack()
+        self._idle_readers: list[RecordReader] = []
         self._decoders: dict[str, Decoder] = {}
         # A backup of the keyspace brings back older marks, which fit its rows.
         self._last_written: dict[str, WrittenMark] = {}
@@ -200,18 +205,26 @@ class StoreCheck:
             places = partitions_of({topic: len(current[topic].ends) for topic in result_topics})
             self._committed_offsets = self._committed.read(places, TIMEOUT_SECONDS)
             self._first_offsets = self._admin.first_offsets(places)
-            for pipeline in pipelines:
-                marks = stored.get(pipeline.name) or Marks(self._deployment.generation(pipeline.name), {})
-                own = [loss for loss in losses if loss.pipeline == pipeline.name]
-                if own or not current.keys() >= set(topics[pipeline.name]):
-                    continue
-                written, own = self._check_results(pipeline, marks, current[pipeline.result_topic])
-                new_topics = {topic: current[topic] for topic in topics[pipeline.name]}
-                new_topics |= {loss.topic: marks.topics[loss.topic] for loss in own if loss.topic}
-                if marks.generation == self._deployment.generation(pipeline.name):
-                    self._marks[pipeline.name] = Marks(marks.generation, new_topics, written)
-                losses += own
+            lost_names = {loss.pipeline for loss in losses}
+            intact = [p for p in pipelines if p.name not in lost_names and current.keys() >= set(topics[p.name])]
+            check = partial(self._check_pipeline, stored, current)
+            with ThreadPoolExecutor(THREADS, "fluvial-stores") as pool:
+                for own in pool.map(check, intact) if len(intact) >= MANY_TABLES else map(check, intact):
+                    losses += own
             return self._drop_rebuilt(losses) if any(loss.stops_services for loss in losses) else losses
+
+    def _check_pipeline(
+        self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark], pipeline: ResultTable
+    ) -> list[Loss]:
+        """Return the losses of its results, and prepare its marks. Other threads may check other pipelines."""
+        generation = self._deployment.generation(pipeline.name)
+        marks = stored.get(pipeline.name) or Marks(generation, {})
+        written, losses = self._check_results(pipeline, marks, current[pipeline.result_topic])
+        new_topics = {topic: current[topic] for topic in (*self._inputs(pipeline), pipeline.result_topic)}
+        new_topics |= {loss.topic: marks.topics[loss.topic] for loss in losses if loss.topic}
+        if marks.generation == generation:
+            self._marks[pipeline.name] = Marks(generation, new_topics, written)
+        return losses
 
     def _drop_rebuilt(self, losses: Sequence[Loss]) -> list[Loss]:
         """A sink that has slept through the start of a rebuild sees the topics that `fluvial apply` has created again."""
@@ -240,10 +253,17 @@ class StoreCheck:
     def _committed(self) -> CommittedOffsets:
         return self._clients.enter_context(closing(CommittedOffsets(self._settings.kafka, self._settings.sink.group)))
 
-    @cached_property
-    def _reader(self) -> RecordReader:
-        options = ReadOptions(fetches=SMALL_FETCHES, silence_seconds=TIMEOUT_SECONDS)
-        return self._clients.enter_context(closing(RecordReader(self._settings.kafka, options)))
+    @contextmanager
+    def _borrow_reader(self) -> Iterator[RecordReader]:
+        try:
+            reader = self._idle_readers.pop()
+        except IndexError:
+            options = ReadOptions(fetches=SMALL_FETCHES, silence_seconds=TIMEOUT_SECONDS)
+            reader = self._clients.enter_context(closing(RecordReader(self._settings.kafka, options)))
+        try:
+            yield reader
+        finally:
+            self._idle_readers.append(reader)
 
     def _read_marks(self, pipelines: Sequence[ResultTable]) -> dict[str, Marks]:
         """Return the marks by pipeline, except those that a higher generation has outdated."""
@@ -300,12 +320,15 @@ class StoreCheck:
             )
         if not has_table(self._session, self._keyspace, pipeline.name):
             return marks.written, losses
-        written = self._check_table(pipeline, marks, current)
+        with self._borrow_reader() as reader:
+            written = self._check_table(pipeline, marks, current, reader)
         if written is not None and written.is_lost:
             losses.append(describe_lost_table(self._keyspace, pipeline.name, marks.generation))
         return written, losses
 
-    def _check_table(self, pipeline: ResultTable, marks: Marks, current: TopicMark) -> WrittenMark | None:
+    def _check_table(
+        self, pipeline: ResultTable, marks: Marks, current: TopicMark, reader: RecordReader
+    ) -> WrittenMark | None:
         """Return the first mark whose rows are missing, or else the newest one."""
         topic, partitions = pipeline.result_topic, len(current.ends)
         earlier = [m for m in (marks.written, self._last_written.get(pipeline.name)) if m and m.topic_id == current.id]
@@ -322,7 +345,7 @@ class StoreCheck:
         sampler = RowSampler(
             self._settings,
             self._session,
-            self._reader,
+            reader,
             self._decoders[topic],
             pipeline,
             marks.generation,
