@@ -67,12 +67,13 @@ def load_or_plan_view(
     earlier: Sequence[View],
     result_topic: str,
     materialized: Sequence[PlannedView],
+    variant: Variant | None = None,
 ) -> PlannedView:
-    """Like `plan_view`, but from the cache if possible. ``materialized`` must be the plain plans of ``earlier`` views."""
-    plan = partial(plan_view, view, tables, earlier, result_topic, materialized)
+    """Like `plan_view`, but from the cache if possible. ``materialized`` must follow from ``earlier`` and ``variant``."""
+    plan = partial(plan_view, view, tables, earlier, result_topic, materialized, variant)
     if view.functions:  # planning defines them in DuckDB, and their code is not among the inputs
         return plan()
-    inputs = (view, tables, earlier, result_topic, [other.name for other in materialized])
+    inputs = (view, tables, earlier, result_topic, [other.name for other in materialized], variant)
     other_plans = [version for other in materialized for version in (*other.versions, other.compact)]
     # The copy has none of the cached properties.
     return load_or_compute(lambda: replace(plan()), inputs, [view, *tables, *earlier, *other_plans])

@@ -65,7 +65,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
     from fluvial.stream_apps.views.plan.complexity import refusing_oversized
     from fluvial.stream_apps.views.plan.order_advice import describe_unstored_order
     from fluvial.stream_apps.views.plan.partition_sizes import describe_partition_risks
-    from fluvial.stream_apps.views.plan.planner import load_or_plan_view, plan_view
+    from fluvial.stream_apps.views.plan.planner import load_or_plan_view
     from fluvial.stream_apps.views.plan.reading_hints import describe_lost_order
     from fluvial.stream_apps.views.plan.rereads import describe_slow_steps
     from fluvial.stream_apps.views.plan.syntax import PlanTooLargeError
@@ -97,7 +97,7 @@ def _start_planning(graph: GraphDraft, views: Sequence[View], resolver: "ViewRes
         materialized = [plan_variant(other.name, variant) for other in resolved.upstream if other.name in by_name]
         with suppress(NotDivisibleError, PlanTooLargeError):
             topic = plan(name).result_topic
-            varied = plan_view(resolved.view, resolved.tables, resolved.upstream, topic, materialized, variant)
+            varied = load_or_plan_view(resolved.view, resolved.tables, resolved.upstream, topic, materialized, variant)
             if varied.variant and varied.topics == plan(name).topics:
                 return varied
         return plan(name)
