@@ -26,7 +26,8 @@ def explain(
     pipelines: Annotated[
         list[str] | None,
         typer.Argument(
-            help="Only these pipelines, tables or views, and their sources. [default: all that are declared]"
+            help="Only these pipelines, tables or views, and their sources. Files replace worker.declarations. "
+            "[default: all that are declared]"
         ),
     ] = None,
     output: TextOrJsonOption = "text",
@@ -42,6 +43,8 @@ def explain(
     --analyze needs a server: Kafka.
 
     Example: fluvial explain building_day
+
+    Example: fluvial explain views.sql
     """
 
     from fluvial.cli.explain_saved import describe_saved, format_saved
@@ -49,14 +52,16 @@ def explain(
     from fluvial.settings import merge_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
-    settings = merge_settings()
+    files = [name for name in pipelines or () if name.lower().endswith((".sql", ".py"))]
+    pipelines = [name for name in pipelines or () if name not in files]
+    settings = merge_settings({"worker.declarations": ",".join(files) or None})
     catalog = load_catalog(settings)
     try_user_code(catalog)
-    saved = describe_saved(catalog, pipelines or ())
+    saved = describe_saved(catalog, pipelines)
     saved_names = {*catalog.saved_views, *catalog.macros} - {
         name.lower() for name in (*catalog.results, *catalog.tables)
     }
-    names = ",".join(name for name in pipelines or () if name.lower() not in saved_names)
+    names = ",".join(name for name in pipelines if name.lower() not in saved_names)
     graph = []
     described = []
     if names or not pipelines:

@@ -66,3 +66,11 @@ def test_init_warns_about_what_it_creates(settings, capsys):
     findings = (Finding("topic", "sales", "verified"), Finding("topic", "fluvial.prices", "created"))
     warn_of_created(load_catalog(settings), ProvisioningReport(findings))
     assert list_subjects(capsys.readouterr().err) == ["prices"]
+
+
+@pytest.mark.usefixtures("settings")
+def test_explain_takes_a_file_like_up(tmp_path, capsys):
+    (tmp_path / "draft.sql").write_text(SQL.replace("medians", "typical"))
+    with pytest.raises(SystemExit, match="0"):
+        main(["explain", "draft.sql", "typical"])
+    assert list_subjects(capsys.readouterr().err) == ["typical"]
