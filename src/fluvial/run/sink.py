@@ -181,7 +181,7 @@ def build_sink(
     require_deployed(settings, catalog, deployment)
     results = catalog.select_results(settings.worker.pipelines)
     if held_names := [result.name for result in results if deployment.is_held(result.name)]:
-        log.warning("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held_names))
+        log.info("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held_names))
     topics = _list_topics(Revision(settings, catalog, deployment), registry)
     session: Any = connect(settings.cassandra, "write")
     try:
