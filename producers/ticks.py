@@ -19,6 +19,7 @@ more than an hour stays open if its tick would be in the future: that would make
 """
 
 import asyncio
+import logging
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,7 +29,6 @@ from dataclasses import dataclass
 
 import numpy as np
 import pyarrow as pa
-import structlog
 
 from fluvial.declare.durations import HOUR_MS
 from fluvial.diagnostics import metrics
@@ -45,7 +45,7 @@ from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.record_batches import TICK_HEADER
 
-log = structlog.get_logger()
+log = logging.getLogger(__name__)
 
 TIMEOUT_SECONDS = 10.0
 WARN_BEHIND_MS = 60_000
@@ -114,7 +114,7 @@ def event_clock(kafka: KafkaSettings, partitions: Mapping[str, int]) -> Callable
             newest_ms = pool.submit(asyncio.run, _probe_time(kafka, min(partitions))).result()
     behind_ms = newest_ms - time.time_ns() // 1_000_000
     if behind_ms > WARN_BEHIND_MS:
-        log.warning("clock is behind Kafka's newest record: synchronise it", behind_seconds=behind_ms // 1000)
+        log.warning("clock is behind Kafka's newest record by %d s: synchronise it", behind_ms // 1000)
     return clock_from(newest_ms)
 
 
@@ -138,7 +138,7 @@ def read_newest_timestamp(kafka: KafkaSettings, partitions: Mapping[str, int]) -
         timestamps = KafkaAdmin.connect(kafka, TIMEOUT_SECONDS).newest_timestamps(partitions_of(partitions))
         return max([0, *timestamps.values()])
     except TransportError as e:
-        log.info("cannot read the time of Kafka's newest records", error=str(e))
+        log.info("cannot read the time of Kafka's newest records: %s", e)
         return 0
 
 
@@ -339,7 +339,7 @@ class Ticker:
                     )
                 self._count_ticks(len(deliveries))
             except PublishError as e:
-                log.warning("ticks were not acknowledged; the next ones replace them", error=str(e))
+                log.warning("ticks were not acknowledged; the next ones replace them: %s", e)
             with suppress(TimeoutError):
                 await asyncio.wait_for(stop.wait(), self._tick_seconds)
 
@@ -358,7 +358,7 @@ class Ticker:
         if here - kafka > CLOCK_DIFFERENCE_MS and not self._warned:
             self._warned = True
             log.warning(
-                "this machine's clock is ahead of Kafka's; ticks follow Kafka's", seconds=(here - kafka) // 1000
+                "this machine's clock is ahead of Kafka's by %d s; ticks follow Kafka's", (here - kafka) // 1000
             )
         instant = min(here, kafka) - self._delay_ms
         if self._last is not None and instant <= self._last:

@@ -2,12 +2,16 @@
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.plan.copy_names import letter_topic
-from fluvial.producers.external.conversion import Conversion, Converter
-from fluvial.producers.external.time_order import Portion
+
+if TYPE_CHECKING:
+    from fluvial.producers.external.conversion import Conversion, Converter
+    from fluvial.producers.external.time_order import Portion
+
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +71,7 @@ def offsets_between(offsets: Mapping[int, int], ends: Mapping[int, int]) -> int:
 class CopyCounts:
     """Counts the records of one source, and warns if they suggest a wrong declaration."""
 
-    def __init__(self, converter: Converter, now_ms: Callable[[], int]) -> None:
+    def __init__(self, converter: "Converter", now_ms: Callable[[], int]) -> None:
         self.topic = converter.topic.name
         self.events = self.dead_letters = self.skipped = 0
         self._converter = converter
@@ -79,7 +83,7 @@ class CopyCounts:
         self._mixed_units: set[str] = set()
         self._warned_ms: dict[str, int] = {}
 
-    def note_conversion(self, conversion: Conversion) -> None:
+    def note_conversion(self, conversion: "Conversion") -> None:
         """Count what is skipped, and warn."""
         source = self._converter.source
         self.skipped += conversion.skipped
@@ -112,7 +116,7 @@ class CopyCounts:
             if source.where and not self._converted:
                 log.warning("no record of %s has matched where=%r so far", source.topic, source.where)
 
-    def note_commit(self, portion: Portion) -> None:
+    def note_commit(self, portion: "Portion") -> None:
         """Count what a transaction has copied."""
         self.events += 0 if portion.events is None else len(portion.events)
         self.dead_letters += len(portion.letters)

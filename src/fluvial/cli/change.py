@@ -11,6 +11,7 @@ from fluvial.cli.console import confirm, print_error, progress
 from fluvial.cli.garbage import resume_collections
 from fluvial.cli.notices import warn_of_changed
 from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive, names
+from fluvial.cli.preloading import WorkerPreloader, preload_parser
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
@@ -131,6 +132,8 @@ def apply(
 
     Example: fluvial apply --rebuild building_day
     """
+    if ".sql" in settings_for({}).worker.declarations:
+        preload_parser()
     from fluvial.operations.rebuild.changes import PlanOptions
 
     options = PlanOptions(
@@ -162,7 +165,13 @@ def apply_changes(
     from fluvial.operations.snapshots.schema_ids import record_schemas
     from fluvial.run.applying import Application
 
-    settings, catalog, changes = _plan(archive, options, settle_division)
+    preloader = WorkerPreloader()
+
+    def prepare(settings: "Settings", catalog: "Catalog") -> None:
+        preloader.import_faust(settings)
+        settle_division(settings, catalog)
+
+    settings, catalog, changes = _plan(archive, options, prepare)
     _print_plan(changes)
     warn_of_changed(settings, catalog, changes)
     if review is not None:
@@ -174,6 +183,8 @@ def apply_changes(
         typer.echo(note)
     if ask is not None:
         ask(changes)
+    if options.waits and catalog.views and any(change.action in ("add", "rebuild") for change in changes.changes):
+        preloader.load_kernels(settings)
     try:
         with progress() as report:
             application = Application(settings, catalog, changes, report)
@@ -182,6 +193,7 @@ def apply_changes(
                 record_declarations(settings, declarations)
                 record_schemas(settings, catalog, () if options.restored else changes.unchanged)
                 record_pending_restore(settings, "")
+            preloader.close()
             applied = application.finish() if options.waits else None
     except UnfinishedError as e:
         print_error(e.message, e.hint)

@@ -7,8 +7,8 @@ private to the user.
 
 import atexit
 import dataclasses
-import hashlib
 import marshal
+import zlib
 from contextlib import suppress
 from importlib.util import MAGIC_NUMBER
 from pathlib import Path
@@ -19,7 +19,7 @@ from fluvial.paths import private_folder
 
 # With more, the cache starts again: most are then those of other releases.
 MAX_ENTRIES = 10_000
-_CHECKSUM_BYTES = 32
+_CHECKSUM_BYTES = 4
 
 
 class CodeCache:
@@ -56,10 +56,10 @@ class CodeCache:
 def cache_dataclass_methods() -> None:
     """Let all further dataclasses of this process use the cache."""
     with suppress(OSError, FluvialError):
-        cache = CodeCache(private_folder("bytecode") / f"dataclasses-{MAGIC_NUMBER.hex()}")
+        cache = CodeCache(private_folder("bytecode") / f"dataclass-methods-{MAGIC_NUMBER.hex()}")
         vars(dataclasses)["exec"] = cache.execute
         atexit.register(cache.save)
 
 
 def _compute_checksum(content: bytes) -> bytes:
-    return hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest()
+    return zlib.crc32(content).to_bytes(_CHECKSUM_BYTES)

@@ -28,12 +28,13 @@ def register(app: typer.Typer) -> None:
 def settings_for(flags: Mapping[str, Any]) -> "Settings":
     """Load the settings with a command's options applied, and set up logging."""
     from fluvial.diagnostics import failpoints
-    from fluvial.diagnostics.logs import set_up_logging
+    from fluvial.diagnostics.logs import defer_logging, set_up_logging
     from fluvial.settings import merge_settings, secrets_of
 
     settings = merge_settings(flags)
     failpoints.arm(os.environ)
-    set_up_logging(_choose_log_level(settings), settings.log_format, secrets_of(settings))
+    start_logging = defer_logging if CURRENT_COMMAND.get() in _QUIET_COMMANDS else set_up_logging
+    start_logging(_choose_log_level(settings), settings.log_format, secrets_of(settings))
     return settings
 
 

@@ -11,6 +11,7 @@ import typer
 
 from fluvial.cli.console import print_error
 from fluvial.cli.options import ZoneOption
+from fluvial.cli.preloading import preload_parser
 from fluvial.cli.query import FormatOption, OutputOption, WaitOption, check_output, format_of
 from fluvial.cli.settings import query_settings, settings_for
 from fluvial.errors import FluvialError
@@ -67,6 +68,7 @@ def sql(
     load_settings = query_settings if is_one_query else settings_for
     settings = load_settings({"sql.timeout_seconds": timeout})
     with starting_sandbox_early(settings.sql.memory_mb), ExitStack() as connections:
+        preload_parser()
         from fluvial.cli.sql_catalog import SqlCatalogs
         from fluvial.cli.sql_session import SqlSession
         from fluvial.serving.output.tabular import BINARY

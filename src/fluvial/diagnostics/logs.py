@@ -73,6 +73,10 @@ def is_library(record: logging.LogRecord) -> bool:
     return _FAUST_SERVICE.search(record.pathname) is not None
 
 
+def _is_ignored(text: str) -> bool:
+    return any(fragment in text for fragment in _IGNORED)
+
+
 def is_server_unavailable(error: BaseException | None) -> bool:
     """Return whether a client's error is caused by its server or the network; a traceback does not help then."""
     return isinstance(error, OSError) or type(error).__module__.partition(".")[0] in _CLIENTS
@@ -107,7 +111,7 @@ class LibraryFilter(logging.Filter):
         if record.levelno < logging.WARNING:
             return False  # each start and stop of Faust's services
         text = record.getMessage()
-        if any(fragment in text for fragment in _IGNORED):
+        if _is_ignored(text):
             return False
         now = self._clock()
         with self._lock:
@@ -189,6 +193,8 @@ def defer_logging(level: Level, fmt: Format, secrets: Iterable[str] = ()) -> Non
 
     class Deferred(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
+            if level != "debug" and is_library(record) and _is_ignored(record.getMessage()):
+                return
             set_up_logging(level, fmt, secrets)
             logging.getLogger().handle(record)
 

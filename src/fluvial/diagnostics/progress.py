@@ -4,9 +4,10 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
-from fluvial.diagnostics import metrics
-from fluvial.diagnostics.metrics import MetricFamily
+if TYPE_CHECKING:
+    from fluvial.diagnostics.metrics import MetricFamily
 
 REPORT_SECONDS = 0.25
 
@@ -99,8 +100,10 @@ class ProgressMetrics:
             self._steps[(step.subject,)] = replace(known, done=known.total)
         self._report(step)
 
-    def collect(self) -> Iterator[MetricFamily]:
+    def collect(self) -> "Iterator[MetricFamily]":
         """Yield the progress of every step."""
+        from fluvial.diagnostics import metrics  # queries do without its library
+
         steps = dict(self._steps)
-        yield MetricFamily(metrics.REPLAY_DONE, {at: s.done for at, s in steps.items()})
-        yield MetricFamily(metrics.REPLAY_GOAL, {at: s.total for at, s in steps.items()})
+        yield metrics.MetricFamily(metrics.REPLAY_DONE, {at: s.done for at, s in steps.items()})
+        yield metrics.MetricFamily(metrics.REPLAY_GOAL, {at: s.total for at, s in steps.items()})

@@ -40,7 +40,6 @@ from fluvial.operations.snapshots.erasures import spread_erasure_number
 from fluvial.operations.snapshots.schema_ids import list_settled_topics, read_recorded_schemas
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
-from fluvial.run.recopying import Recopying, keep_copy
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import cassandra_errors, connected
@@ -63,6 +62,7 @@ from fluvial.transport.deployment import RebuildInput, Status, deployment_topic,
 from fluvial.transport.groups import GroupProgress
 
 if TYPE_CHECKING:
+    from fluvial.run.recopying import Recopying
     from fluvial.sinks.app import Sink
 
 
@@ -97,9 +97,14 @@ class Application:
         self._views_without_old_rows: set[str] = set()
         removed = [change.name for change in plan.changes if change.action == "remove"]
         self._removed_tables = [name for name in removed if name.startswith(TABLE_PREFIX)]
-        self._new_copies = {
-            change.topic.name: Recopying(settings, catalog, change.topic, change.new_copy, report)
-            for change in plan.copies
+        self._new_copies = self._prepare_new_copies(catalog) if plan.copies else {}
+
+    def _prepare_new_copies(self, catalog: Catalog) -> "dict[str, Recopying]":
+        from fluvial.run.recopying import Recopying  # loads the converters of all formats
+
+        return {
+            change.topic.name: Recopying(self._settings, catalog, change.topic, change.new_copy, self._report)
+            for change in self._plan.copies
             if change.new_copy is not None
         }
 
@@ -123,6 +128,8 @@ class Application:
         self._store_seeds()
         for change in self._plan.copies:
             if change.new_copy is None:
+                from fluvial.run.recopying import keep_copy  # loads the converters of all formats
+
                 keep_copy(self._settings, self._catalog, change.topic)
         removes_anything = self._plan.dropped_tables or self._plan.lost_topics or self._removed_tables
         if self._names_with_status("paused") or removes_anything or self._plan.tables_to_validate:
@@ -409,6 +416,8 @@ class Application:
         self._report(ProgressStep("tables", "ready: as declared"))
 
     def _alter_tables(self, names: Sequence[str], dropped_names: Sequence[str] = ()) -> None:
+        if not names and not dropped_names:
+            return
         for view in self._catalog.views:
             rebuild = self._deployment.rebuilds[view.name] if view.name in names else None
             if rebuild and rebuild.frozen_rows and not rebuild.has_restored_rows:

@@ -2,8 +2,9 @@
 
 import json
 import re
+import threading
 from functools import cache, lru_cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import duckdb
 
@@ -19,7 +20,14 @@ from fluvial.stream_apps.views.declare.tokens import Token, tokenize
 _DEEP_LIST = re.compile(r"(\[[\s\d]*\]\s*){100}")
 
 
-_database = cache(connect_duckdb)
+_connect_once = cache(connect_duckdb)
+_connecting = threading.Lock()
+
+
+def open_parser_cursor() -> Any:
+    """Return a cursor of a shared, empty database. Commands begin to open that in another thread."""
+    with _connecting:
+        return _connect_once().cursor()
 
 
 class BuiltIn(NamedTuple):
@@ -39,7 +47,7 @@ def list_built_ins() -> list[BuiltIn]:
 
 
 def _query_built_ins() -> list[BuiltIn]:
-    with _database().cursor() as cursor:
+    with open_parser_cursor() as cursor:
         cursor.execute(
             "SELECT function_name, function_type, (stability = 'VOLATILE') IS true, "
             "if(function_type = 'macro', parameters, []), coalesce(macro_definition, '') FROM duckdb_functions()"
@@ -51,7 +59,7 @@ def read_text(token: Token) -> str:
     """Return the value of a string literal."""
     if token.text.startswith("'"):
         return token.text[1:-1].replace("''", "'")
-    with _database().cursor() as cursor:
+    with open_parser_cursor() as cursor:
         try:
             return str(cursor.execute(f"SELECT {token.text}").fetchall()[0][0])
         except duckdb.Error:
@@ -79,14 +87,14 @@ def read_type(text: str, location: Location) -> str:
 
 @lru_cache(1024)
 def _print_type(text: str) -> str:
-    with _database().cursor() as cursor:
+    with open_parser_cursor() as cursor:
         return str(cursor.sql(f"SELECT CAST(NULL AS {text})").types[0])
 
 
 @lru_cache(256)
 def serialize_syntax(query: str) -> str:
     """Return the syntax tree of a query as JSON, or its error."""
-    with _database().cursor() as cursor:
+    with open_parser_cursor() as cursor:
         return str(cursor.execute(f"SELECT json_serialize_sql({quote_text(query)})").fetchall()[0][0])
 
 

@@ -4,8 +4,8 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
@@ -15,7 +15,7 @@ from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.sandbox import POLL_SECONDS
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.settings import Settings
-from fluvial.storage.duckdb_connections import connect_duckdb
+from fluvial.stream_apps.views.declare.grammar import open_parser_cursor
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION
 
 if TYPE_CHECKING:
@@ -31,12 +31,6 @@ LEASE_AFTER_SECONDS = 150.0
 IDLE_SECONDS = 300.0
 
 
-@cache
-def _open_database() -> Any:
-    """Opening one for each table would take longer than most statements."""
-    return connect_duckdb("64MB")
-
-
 class StoredTableSource(Source):
     """The rows of a table as views see them. Thread-safe: statements share one reader, but scan at the same time."""
 
@@ -48,7 +42,7 @@ class StoredTableSource(Source):
         self.key = tuple(dict.fromkeys(filter(None, (table.key, *table.scope_columns))))
         self.time = None if table.primary_key else table.time
         self.sql_types = {column.name: column.type for column in table.columns}
-        with _open_database().cursor() as cursor:
+        with open_parser_cursor() as cursor:
             nulls = ", ".join(f"NULL::{sql_type}" for sql_type in self.sql_types.values())
             arrow_types = cursor.sql(f"SELECT {nulls}").to_arrow_table().schema.types
         self.schema = pa.schema(zip(self.sql_types, arrow_types, strict=True))

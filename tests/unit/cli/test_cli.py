@@ -227,3 +227,14 @@ query_settings()
 print(column[0], *{"numba", "structlog"} & sys.modules.keys())
 """
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "a\n"
+
+
+def test_change_of_views_imports_no_converter_of_external_topics_and_no_second_http_client() -> None:
+    code = """
+import sys
+import fluvial.operations.rebuild.plan, fluvial.run.applying
+from fluvial.operations.monitoring.servers import LIBRARIES
+print(*{"fluvial.producers.external.conversion", "structlog"} & sys.modules.keys(), *LIBRARIES["registry"])
+"""
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert result.stdout == "urllib.request\n"

@@ -20,12 +20,14 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from urllib.parse import urlsplit
 from zipfile import BadZipFile, ZipFile
 
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
 from fluvial.formats.division import ROUTER_INFIX, is_task_topic
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
+from fluvial.storage.cassandra_services import unsupported_service
 
 if TYPE_CHECKING:
     from fluvial.transport.admin import KafkaAdmin
@@ -46,7 +48,7 @@ ANSWER_TIMEOUT_SECONDS = 4.0
 # What the attempts import: on a busy machine that takes seconds, which are no delay of the servers.
 LIBRARIES: dict[Server, tuple[str, ...]] = {
     "kafka": ("fluvial.transport.admin",),
-    "registry": ("httpx",),
+    "registry": ("urllib.request",),
 }
 # If all brokers refuse connections, librdkafka has tried all of their addresses within this time.
 KAFKA_STEP_SECONDS = 0.3
@@ -191,8 +193,6 @@ def _attempts(settings: Settings, server: Server) -> Iterator[Attempt]:
         if cassandra.secure_connect_bundle is not None:
             yield partial(_probe_bundle, cassandra.secure_connect_bundle)
             return
-        from fluvial.storage.cassandra import unsupported_service
-
         if (reason := unsupported_service(cassandra.contact_points)) is not None:
             yield partial(_fail, _Failure(reason, "cassandra.contact_points"))
             return
@@ -265,33 +265,45 @@ def _detail(text: str) -> str:
 
 def _probe_registry(url: str, seconds: float) -> None:
     """Request the schema types. Any HTTP response is sufficient; the actual client reports other errors."""
-    import httpx
+    # A client such as httpx would take a tenth of a second to import.
+    from http.client import HTTPException, InvalidURL
+    from urllib.error import URLError
 
     try:
-        # No credentials are sent. The actual client verifies the certificate.
-        httpx.get(f"{url.rstrip('/')}/schemas/types", timeout=seconds, verify=False)  # noqa: S501
-    except httpx.TimeoutException:
-        raise _no_answer(seconds) from None
-    except httpx.RemoteProtocolError:
-        raise _Failure(OTHER_SERVER) from None
-    except httpx.ConnectError as e:
-        cause = _cause(e)
-        if not isinstance(cause, ssl.SSLError):
-            raise _of_socket(cause) from None
-    except httpx.InvalidURL as e:
+        _request_anonymously(f"{url.rstrip('/')}/schemas/types", seconds)
+    except URLError as e:
+        if isinstance(e.reason, OSError) and not isinstance(e.reason, ssl.SSLError):
+            raise e.reason from None
+    except (InvalidURL, ValueError) as e:
         raise _Failure(str(e)) from None
-    except httpx.TransportError:
+    except HTTPException:
+        raise _Failure(OTHER_SERVER) from None
+    except (ConnectionError, ssl.SSLError):
         return  # a server answered, but closed the connection
 
 
-def _cause(error: BaseException) -> OSError:
-    """Return the socket error that caused a client's exception."""
-    at: BaseException | None = error
-    while at is not None:
-        if isinstance(at, OSError):
-            return at
-        at = at.__cause__ or at.__context__
-    return OSError(str(error))
+def _request_anonymously(url: str, seconds: float) -> None:
+    """Send a GET without credentials, through any proxy of the environment. It follows no redirect."""
+    from urllib import request
+
+    proxies = request.getproxies()
+    if "all" in proxies:
+        proxies = {"http": proxies["all"], "https": proxies["all"], **proxies}
+    opener = request.OpenerDirector()
+    opener.add_handler(request.ProxyHandler(proxies))
+    opener.add_handler(request.HTTPHandler())
+    opener.add_handler(request.HTTPSHandler(context=_create_unverified_context()))
+    opener.add_handler(request.UnknownHandler())
+    parts = urlsplit(url)
+    opener.open(parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl(), timeout=seconds).close()
+
+
+def _create_unverified_context() -> ssl.SSLContext:
+    """The actual clients verify the certificates."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
 
 
 def _probe_bundle(bundle: Path, seconds: float) -> None:
@@ -310,10 +322,8 @@ def _probe_cassandra(host: str, cassandra: CassandraSettings, seconds: float) ->
     """Request the protocol options. With TLS, the start of a handshake is sufficient."""
     with socket.create_connection((host, cassandra.port), seconds) as connection:
         if cassandra.ssl_ca_location is not None:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
             with suppress(ssl.SSLError):
-                context.wrap_socket(connection).close()
+                _create_unverified_context().wrap_socket(connection).close()
             return
         connection.sendall(CASSANDRA_OPTIONS)
         answer = connection.recv(1)

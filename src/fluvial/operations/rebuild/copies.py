@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from typing import TYPE_CHECKING
 from uuid import UUID
 
 from fluvial.declare.durations import DAY_MS
@@ -33,7 +34,6 @@ from fluvial.plan.copy_names import letter_topic
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import event_fields
-from fluvial.producers.external.conversion import Converter, record_format
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.external.positions import Position
@@ -43,6 +43,9 @@ from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of
 from fluvial.transport.erased import read_erased
+
+if TYPE_CHECKING:
+    from fluvial.producers.external.conversion import Converter
 
 # With other values of these options, records can have events that had none.
 _SELECTING_OPTIONS = ("topic", "format", "where", "explode", "values", "texts", "ignore", "start")
@@ -282,7 +285,9 @@ class CopyPlanner:
             for partition in self._shortened_partitions(source):
                 yield min(in_source.first_times.get(partition, latest_ms), now_ms()) - 1
 
-    def _new_converter(self, declaration: CopyDeclaration, privacy: PrivacyRules = NO_PRIVACY_RULES) -> Converter:
+    def _new_converter(self, declaration: CopyDeclaration, privacy: PrivacyRules = NO_PRIVACY_RULES) -> "Converter":
+        from fluvial.producers.external.conversion import Converter, record_format  # loads all formats
+
         topic = declaration.as_topic(self._topic.name)
         assert topic.source is not None
         return Converter(

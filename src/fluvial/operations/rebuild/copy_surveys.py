@@ -8,18 +8,21 @@ to the copy directly.
 from collections import Counter
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.columnar.records import I64, Mask, RecordColumns, before_offset
 from fluvial.plan.copy_names import letter_topic
-from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, list_ids
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.storage.log.bounds import Log
 from fluvial.storage.log.sources import TopicSource
 from fluvial.transport.erased import ErasedOffsets
+
+if TYPE_CHECKING:
+    from fluvial.producers.external.conversion import Conversion, Converter
 
 SECOND_MS = 1_000
 Stretches = Mapping[int, tuple[int, int]]
@@ -43,7 +46,7 @@ class SourceSurvey:
     misfits: int = 0
     misfit_reason: str = ""
 
-    def add(self, records: RecordColumns, former: Sequence[Conversion], new: Conversion) -> None:
+    def add(self, records: RecordColumns, former: "Sequence[Conversion]", new: "Conversion") -> None:
         """Add what some records become by each former declaration, and by the new one."""
         if len(new.events):
             self.first_times.setdefault(records.partition, int(new.events.time[0]))
@@ -76,7 +79,7 @@ class CopySurvey:
 
 
 async def survey_source(
-    kafka: KafkaSettings, stretches: Stretches, former: Sequence[Converter], new: Converter
+    kafka: KafkaSettings, stretches: Stretches, former: "Sequence[Converter]", new: "Converter"
 ) -> SourceSurvey:
     """Convert some records of the source of ``new``.
 

@@ -4,7 +4,6 @@ Preparing a statement costs as much as a small read, so sessions keep the latest
 """
 
 import logging
-import re
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -33,6 +32,7 @@ from cassandra.query import named_tuple_factory
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.settings import CassandraSettings
 from fluvial.storage.cassandra.schema import limit_schema
+from fluvial.storage.cassandra_services import unsupported_service
 from fluvial.tls import client_tls
 
 # What a failed request raises. They have no common base class: `ConnectionException` means that the node died during the
@@ -56,16 +56,6 @@ ANOTHER_NODE_SECONDS = 0.5
 _CACHED_ROW_CLASSES = 1024
 # Version 5 (Cassandra 4.0 and later) has checksums. Other servers, such as Astra and ScyllaDB, have version 4.
 PROTOCOL_VERSION, OLDER_PROTOCOL_VERSION = 5, 4
-
-# Services with Cassandra's protocol that cannot be used, by their addresses.
-_UNSUPPORTED = {
-    re.compile(r"cassandra(-fips)?\.[a-z0-9-]+\.(amazonaws\.com(\.cn)?|api\.aws)"): (
-        "Amazon Keyspaces rejects write timestamps that differ from the current time, but fluvial's are offsets"
-    ),
-    re.compile(r".+\.cassandra\.cosmos(db)?\.azure\.[a-z]+"): (
-        "Azure Cosmos DB needs tables with cell-level timestamps, which `fluvial init` does not create"
-    ),
-}
 
 Purpose = Literal["read", "write"]
 
@@ -259,12 +249,6 @@ def _auth(settings: CassandraSettings) -> _Login | None:
         return None
     settings.secret("password")  # a file that cannot be read is an error here, and not one of the connection
     return _Login(settings)
-
-
-def unsupported_service(contact_points: str) -> str | None:
-    """Return why the managed service at these addresses cannot be used, None if nothing is known against it."""
-    hosts = [host.strip().lower() for host in contact_points.split(",")]
-    return next((why for name, why in _UNSUPPORTED.items() if any(map(name.fullmatch, hosts))), None)
 
 
 def _addresses(settings: CassandraSettings) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 import socket
 import sys
 import time
+import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
@@ -56,11 +57,11 @@ def test_servers_that_answer_are_reached(opened: ExitStack) -> None:
 def test_slow_import_is_no_slow_server(opened: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
     class SlowImport(MetaPathFinder):
         def find_spec(self, name: str, path: object, target: object = None) -> None:
-            if name == "httpx":
+            if name == "urllib.request":
                 time.sleep(servers.ANSWER_TIMEOUT_SECONDS)
 
-    for name in [n for n in sys.modules if n.partition(".")[0] == "httpx"]:
-        monkeypatch.delitem(sys.modules, name)
+    monkeypatch.delitem(sys.modules, "urllib.request")
+    monkeypatch.delattr(urllib, "request")
     monkeypatch.setattr(sys, "meta_path", [SlowImport(), *sys.meta_path])
     monkeypatch.setattr(servers, "ANSWER_TIMEOUT_SECONDS", 1.5)
     assert reasons(at(registry=opened.enter_context(http_port())), "registry") == {}

@@ -1,0 +1,49 @@
+"""Loads what a command will need in a thread, while the command waits for servers or imports other modules.
+
+Errors are ignored: they recur where the command itself does that work.
+"""
+
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from fluvial.settings import Settings
+
+
+def preload_parser() -> None:
+    """DuckDB takes a tenth of a second for its first statement, and needs no GIL for that."""
+    from fluvial.stream_apps.views.declare.grammar import serialize_syntax
+
+    pool = ThreadPoolExecutor(1, "fluvial-preload")
+    pool.submit(serialize_syntax, "SELECT 1")
+    pool.shutdown(wait=False)
+
+
+class WorkerPreloader:
+    """Prepares `fluvial apply` for doing the work of the workers, if none are running."""
+
+    def __init__(self) -> None:
+        self._pool = ThreadPoolExecutor(1, "fluvial-preload")
+        self._is_needed = False
+
+    def import_faust(self, settings: "Settings") -> None:
+        """Begin with what is quick, and so costs little if there turns out to be no change."""
+        self._pool.submit(self._import_faust, settings)
+
+    def load_kernels(self, settings: "Settings") -> None:
+        """Continue with the kernels of views."""
+        from fluvial.stream_apps.warm_up import compile_views
+
+        self._pool.submit(lambda: compile_views(settings.worker) if self._is_needed else None)
+
+    def close(self) -> None:
+        """Wait for the thread."""
+        self._pool.shutdown()
+
+    def _import_faust(self, settings: "Settings") -> None:
+        from fluvial.transport.admin import KafkaAdmin
+
+        self._is_needed = not KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members
+        if self._is_needed:
+            import_module("fluvial.transport.app")
