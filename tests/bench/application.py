@@ -16,7 +16,7 @@ import load
 import processes
 import pyarrow as pa
 import pyarrow.parquet as pq
-from application_history import ROWS_PER_FILE, HistoryFiles, draw_batches, list_filled, name_file
+from application_history import ROWS_PER_FILE, HistoryFiles, draw_batches, list_filled, name_file, split_evenly
 from application_input import ApplicationInput, History, RowsByTable
 from application_live import BATCHES_PER_SECOND, EVENTS_PER_SECOND, LiveRun, LiveTraffic, Probes, Traffic, open_counters
 from application_rows import compute_views
@@ -110,13 +110,14 @@ class Application:
 
     def prepare_traffic(self, traffic: Traffic) -> LiveTraffic:
         """Draw the next events. From now on, `check` expects them."""
-        end = self.events + traffic.seconds * traffic.events_per_second
-        batches = list(self._draw_until(end, traffic.events_per_second // BATCHES_PER_SECOND))
+        events = traffic.seconds * traffic.events_per_second
+        [rows_by_table] = self._draw_until(self.events + events, events)
         probes = self._draw_probes(1 + traffic.seconds)
         self._keep_copy(probes.table, probes.rows)
-        for table in batches[0]:
-            self._keep_copy(table, pa.concat_tables(batch[table] for batch in batches))
-        encoders = {table: self._prepare_encoder(table) for table in batches[0]}
+        for table, rows in rows_by_table.items():
+            self._keep_copy(table, rows)
+        encoders = {table: self._prepare_encoder(table) for table in rows_by_table}
+        batches = list(split_evenly(rows_by_table, traffic.seconds * BATCHES_PER_SECOND))
         return LiveTraffic(self.deployment, self.catalog, encoders, probes, traffic, batches)
 
     async def send_traffic(self, should_stop: Callable[[], bool]) -> None:

@@ -48,6 +48,15 @@ def draw_batches(source: ApplicationInput, history: History, numbers: range, siz
         yield source.draw_events(numbers[first : first + size], history)
 
 
+def split_evenly(rows_by_table: RowsByTable, count: int) -> Iterator[RowsByTable]:
+    """Yield so many batches, each with the next rows of every table."""
+    for number in range(count):
+        yield {
+            table: rows[len(rows) * number // count : len(rows) * (number + 1) // count]
+            for table, rows in rows_by_table.items()
+        }
+
+
 def list_filled(batches: Iterable[RowsByTable]) -> Iterator[tuple[str, pa.Table]]:
     """Return the tables of each batch that have rows."""
     return ((table, rows) for batch in batches for table, rows in batch.items() if len(rows))

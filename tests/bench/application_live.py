@@ -54,6 +54,8 @@ class Traffic:
     idle_seconds: int = IDLE_SECONDS
     #: These begin with it.
     meanwhile: Sequence[Callable[[], Awaitable[None]]] = ()
+    #: It is abandoned when a view is so far behind.
+    patience_seconds: float = PATIENCE_SECONDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +163,7 @@ class LiveTraffic:
         async with Publisher(self._deployment.settings.kafka) as publisher:
             await self._publish(publisher, probes.table, probes.rows[:1])
             for read_count in counters.values():
-                await _watch(service, read_count, probes.counts[:1])
+                await _watch(service, read_count, probes.counts[:1], PATIENCE_SECONDS)
             start_seconds = time.monotonic() - started_at
             idle_cores = None
             if traffic.idle_seconds:
@@ -172,7 +174,10 @@ class LiveTraffic:
             _, cores, *seen_at = await asyncio.gather(
                 asyncio.gather(sending, *(begin() for begin in traffic.meanwhile)),
                 _measure_cores(service, traffic.seconds),
-                *(_watch(service, read_count, probes.counts[1:]) for read_count in counters.values()),
+                *(
+                    _watch(service, read_count, probes.counts[1:], traffic.patience_seconds)
+                    for read_count in counters.values()
+                ),
             )
         delays_ms = {
             view: [1000 * (at - began - _time_probe(second)) for second, at in enumerate(times)]
@@ -221,14 +226,16 @@ async def _measure_cores(service: processes.Service, seconds: int) -> list[float
     return [after - before for before, after in pairwise(totals)]
 
 
-async def _watch(service: processes.Service, read_count: Callable[[], float], counts: range) -> list[float]:
-    """Return when a view has first reached each of some ascending counts."""
-    deadline = time.monotonic() + len(counts) + PATIENCE_SECONDS
+async def _watch(
+    service: processes.Service, read_count: Callable[[], float], counts: range, patience_seconds: float
+) -> list[float]:
+    """Return when a view has first reached each of some ascending counts, of which one is sent per second."""
+    began = time.monotonic()
     seen_at: list[float] = []
     while len(seen_at) < len(counts):
         service.require_running()
-        if time.monotonic() > deadline:
-            raise MissingProbeError(f"a view lacks a probe after {PATIENCE_SECONDS} s; see {service.log}")
+        if time.monotonic() > began + len(seen_at) + patience_seconds:
+            raise MissingProbeError(f"a view lacks a probe after {patience_seconds:g} s; see {service.log}")
         await asyncio.sleep(POLL_SECONDS)
         reached = await asyncio.to_thread(read_count)
         seen_at += [time.monotonic() for count in counts[len(seen_at) :] if count <= reached]

@@ -13,7 +13,6 @@ import load
 import nexmark_rows
 from application import Application, open_application
 from application_live import (
-    EVENTS_PER_SECOND,
     LONGEST_DELAY,
     Counters,
     LiveRun,
@@ -32,9 +31,11 @@ from fluvial.stream_apps.views.plan.results import view_schema
 
 APPLICATION = "social"
 MAX_P99_MS = 5_000
+FIRST_RATE = 1_600
 # These are shares of the full trial's duration.
 SEARCH_SHARE = 0.1
 WARM_UP_SHARE = 0.02
+SPARE_SECONDS = 5
 QUIET_SECONDS = 10
 BACKLOG_PATIENCE_SECONDS = 3_600
 # With the 2 s of a backfill, Flink's buffers alone would take most of the allowed delay.
@@ -62,7 +63,9 @@ def measure_rate(start_system: StartSystem, bench: Bench) -> Result:
     seconds = bench.sizes.rate_seconds
     for rate in list_falling_rates(bench.sizes.first_rate or _estimate_rate(start_system, bench)):
         with start_system(bench) as system:
-            run = _try_rate(bench, system, seconds, rate)
+            # One such delay means that more than a hundredth of the probes after the warm-up are too late.
+            patience_seconds = MAX_P99_MS / 1_000 + (WARM_UP_SHARE + 0.01) * seconds + SPARE_SECONDS
+            run = _try_rate(bench, system, Traffic(rate, seconds, patience_seconds=patience_seconds))
             if run is None:
                 continue
             _wait_until_quiet(system.application, system.service, system.result_topics)
@@ -75,16 +78,16 @@ def measure_rate(start_system: StartSystem, bench: Bench) -> Result:
 def _estimate_rate(start_system: StartSystem, bench: Bench) -> int:
     seconds = max(round(SEARCH_SHARE * bench.sizes.rate_seconds), 1)
     with start_system(bench) as system:
-        return search_rate(lambda rate: _try_rate(bench, system, seconds, rate) is not None, EVENTS_PER_SECOND)
+        return search_rate(lambda rate: _try_rate(bench, system, Traffic(rate, seconds)) is not None, FIRST_RATE)
 
 
-def _try_rate(bench: Bench, system: LiveSystem, seconds: int, rate: int) -> LiveRun | None:
+def _try_rate(bench: Bench, system: LiveSystem, traffic: Traffic) -> LiveRun | None:
     """Return the measurements of a trial, or None if the views were too far behind."""
     application = system.application
     _wait_until_quiet(application, system.service, system.result_topics)
-    trial = f"{rate:,} likes/s for {seconds} s after {application.events:,} likes"
+    trial = f"{traffic.events_per_second:,} likes/s for {traffic.seconds} s after {application.events:,} likes"
     warm_up_seconds = round(WARM_UP_SHARE * bench.sizes.rate_seconds)
-    traffic = Traffic(rate, warm_up_seconds + seconds, idle_seconds=0)
+    traffic = replace(traffic, seconds=warm_up_seconds + traffic.seconds, idle_seconds=0)
     try:
         run = application.prepare_traffic(traffic).measure(system.service, system.counters)
     except MissingProbeError as error:
@@ -149,7 +152,9 @@ def start_flink(bench: Bench) -> Iterator[LiveSystem]:
     workload = open_workload(APPLICATION, bench)
     with (
         _open_feed(bench, flink_sql.PARTITIONS) as application,
-        flink_sql.start_application_session(bench, {**workload.flink_settings, **FLINK_SETTINGS}) as flink,
+        flink_sql.start_application_session(
+            bench, {**workload.flink_settings, **FLINK_SETTINGS}, flink_sql.SHORT_PAUSES
+        ) as flink,
     ):
         settings = application.deployment.settings
         catalog = application.catalog

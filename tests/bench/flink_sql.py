@@ -27,6 +27,8 @@ from fluvial.transport.connection import librdkafka_config
 
 # A fixed heap. See java/JvmUsage.java for the memory that is reported.
 HEAP_OPTIONS = ("-XX:+AlwaysPreTouch", "-XX:-UseAdaptiveSizePolicy", "-XX:SurvivorRatio=6")
+# The JVM's default collector. With the one for throughput, a single full collection could exceed the allowed delay.
+SHORT_PAUSES = ("-XX:-UseParallelGC", "-XX:+UseG1GC")
 QUERY_HEAP_GB = 4
 JOB_SECONDS = 1_800
 # Of its topics. With one, only one of its slots could read and decode.
@@ -112,7 +114,9 @@ class FlinkSession:
 
 
 @contextmanager
-def start_application_session(bench: Bench, settings: Mapping[str, str]) -> Iterator[FlinkSession]:
+def start_application_session(
+    bench: Bench, settings: Mapping[str, str], java_options: Sequence[str] = ()
+) -> Iterator[FlinkSession]:
     """Run Flink with checkpoints, the chosen state backend and further settings."""
     with tempfile.TemporaryDirectory(dir=bench.build) as folder:
         state_settings = {
@@ -121,17 +125,20 @@ def start_application_session(bench: Bench, settings: Mapping[str, str]) -> Iter
             "io.tmp.dirs": folder,
         }
         all_settings = {**APPLICATION_SETTINGS, **state_settings, **settings}
-        with start_session(bench, bench.sizes.flink_heap_gb, all_settings) as session:
+        with start_session(bench, bench.sizes.flink_heap_gb, all_settings, java_options) as session:
             yield session
 
 
 @contextmanager
 def start_session(
-    bench: Bench, heap_gb: int = QUERY_HEAP_GB, settings: Mapping[str, str] | None = None
+    bench: Bench,
+    heap_gb: int = QUERY_HEAP_GB,
+    settings: Mapping[str, str] | None = None,
+    java_options: Sequence[str] = (),
 ) -> Iterator[FlinkSession]:
     """Run Flink during a ``with`` block. ``settings`` replace those of ``java/FlinkSql.java``."""
     *java, main_class = jvm.command(("flink", "flink-sql"), "FlinkSql", bench.build / "bench-classes")
-    command = [*java, f"-Xms{heap_gb}g", f"-Xmx{heap_gb}g", *HEAP_OPTIONS, main_class]
+    command = [*java, f"-Xms{heap_gb}g", f"-Xmx{heap_gb}g", *HEAP_OPTIONS, *java_options, main_class]
     command += [str(bench.sizes.flink_slots[-1]), str(SIDE_INPUT_ROWS)]
     command += [f"{name}={value}" for name, value in (settings or {}).items()]
     log = bench.log("flink-sql")
