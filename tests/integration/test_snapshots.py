@@ -179,6 +179,7 @@ def test_workers_keep_a_week_of_snapshots_and_report_the_backup(views, monkeypat
         clients=SimpleNamespace(is_simulated=True, wall_clock=clock.time),
         factory=SimpleNamespace(plans=plans),
         stages={topic: SimpleNamespace(plan=plan, partition=0) for topic, plan in plans.items()},
+        list_states=list,
     )
     tasks = SnapshotTasks(SimpleNamespace(context=context), views.settings)
     for days, count in ((0, 1), (0.5, 1), (1.1, 2), (7.1, 2), (15, 1)):

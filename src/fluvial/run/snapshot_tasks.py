@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 from collections.abc import Iterator
 
 from fluvial.diagnostics import metrics
@@ -12,6 +13,7 @@ from fluvial.operations.snapshots.records import LastBackup, read_last_backup
 from fluvial.operations.snapshots.schema_ids import record_schemas
 from fluvial.settings import Settings
 from fluvial.stream_apps.extensions import WorkerExtension
+from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.worker import Worker
 
 log = logging.getLogger(__name__)
@@ -20,6 +22,8 @@ log = logging.getLogger(__name__)
 POLL_SECONDS = 120.0
 # Tending reads the whole checkpoint topic.
 TEND_SECONDS = 3_600.0
+# During a backlog, a snapshot would read the unprocessed records, and mostly find them too many to keep. So it waits.
+MAX_POSTPONED_SECONDS = 3_600.0
 
 
 def remove_expired_snapshots(settings: Settings) -> None:
@@ -29,6 +33,11 @@ def remove_expired_snapshots(settings: Settings) -> None:
             keeper.remove_expired()
 
 
+def _has_backlog(state: PartitionState) -> bool:
+    """Checkpoints are postponed while a view sorts the records that it has read."""
+    return state.stage.is_backlog or state.postponed_since is not None
+
+
 class SnapshotTasks(WorkerExtension):
     """Tends the snapshots, in the worker that has the first partition of the first table."""
 
@@ -36,7 +45,9 @@ class SnapshotTasks(WorkerExtension):
         self._context = worker.context
         self._settings = settings
         self._housekeeping = Housekeeping(log, "snapshots are neither taken nor removed for now")
-        self._due_at = 0.0
+        self._tending_due_at = 0.0
+        self._snapshot_due_at = 0.0
+        self._backlog_since = math.inf
         self._last_backup: LastBackup | None = None
         if settings.storage.url and not self._context.clients.is_simulated:
             worker.app.timer(POLL_SECONDS, name="fluvial.snapshots")(self._poll)
@@ -46,15 +57,25 @@ class SnapshotTasks(WorkerExtension):
         if not any(stage.plan.topic == topic and stage.partition == 0 for stage in self._context.stages.values()):
             self._last_backup = None
             return
-        with self._housekeeping.attempt():
-            await asyncio.to_thread(self._tend)
-
-    def _tend(self) -> None:
-        self._last_backup = read_last_backup(self._settings)
         now = self._context.clients.wall_clock()
-        if now >= self._due_at and (keeper := open_keeper(self._settings)):
-            self._due_at = min(keeper.tend() / 1_000, now + TEND_SECONDS)
-            record_schemas(self._settings)  # producers may have registered further ones
+        has_backlog = any(map(_has_backlog, self._context.list_states()))
+        self._backlog_since = min(self._backlog_since, now) if has_backlog else math.inf
+        with self._housekeeping.attempt():
+            await asyncio.to_thread(self._tend, now)
+
+    def _tend(self, now: float) -> None:
+        self._last_backup = read_last_backup(self._settings)
+        is_postponed = self._backlog_since <= now < self._backlog_since + MAX_POSTPONED_SECONDS
+        due_at = self._tending_due_at if is_postponed else self._snapshot_due_at
+        if now < due_at or not (keeper := open_keeper(self._settings)):
+            return
+        keeper.tend()
+        next_due_at = now + TEND_SECONDS
+        if not is_postponed:
+            next_due_at = min(keeper.take_if_due() / 1_000, next_due_at)
+            self._snapshot_due_at = next_due_at
+        self._tending_due_at = next_due_at
+        record_schemas(self._settings)  # producers may have registered further ones
 
     def collect_metrics(self) -> Iterator[MetricFamily]:
         if (backup := self._last_backup) is not None:

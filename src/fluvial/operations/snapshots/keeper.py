@@ -91,12 +91,16 @@ class SnapshotKeeper:
         self.folder.delete_fragments()
         self._settle_links()
 
-    def tend(self) -> int:
-        """Do all periodic work, and return when the next snapshot is due or expires (epoch ms)."""
+    def tend(self) -> None:
+        """Remove the outdated snapshots, and repair the links of the others."""
         days = self._settings.storage.snapshot_days
         self.folder.delete(self.folder.list_before_erasure(read_erasure_number(self._settings, self._store)))
         self.folder.delete(self.folder.list_expired(_now_ms(), days))
         self._settle_links()
+
+    def take_if_due(self) -> int:
+        """Take the daily snapshot, and return when the next one is due or any expires (epoch ms)."""
+        days = self._settings.storage.snapshot_days
         summaries = self.folder.list_summaries()
         if not summaries or summaries[-1].taken_ms + DAY_MS <= _now_ms():
             summaries += filter(None, [self.take("daily")])
