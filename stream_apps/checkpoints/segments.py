@@ -45,6 +45,8 @@ GROUP_PREFIX = ":group:"
 # So many bytes of segments are packed at a time, and so many files are uploaded at once.
 BATCH_BYTES = 32 << 20
 CONCURRENT_UPLOADS = 4
+# After a backlog, packing takes many seconds. A bounded run has little else to do by then.
+CONCURRENT_BATCHES = 2
 # Of the segments whose files are in the wrong place, one checkpoint moves so many bytes.
 MOVED_BYTES = 64 << 20
 # Most new files are soon merged, so each gets a link of its own. More than so many small links are combined.
@@ -373,15 +375,35 @@ class SegmentStore:
         return links
 
     async def _upload(self, publisher: Publisher, uploads: Uploads, folders: Mapping[Immutable, str]) -> _Files:
+        batches = list(_form_batches(folders, BATCH_BYTES))
+        upload_remaining = partial(self._upload_batches, publisher, uploads, folders, iter(batches))
+        if len(batches) <= 1 or self._storage is None:  # a file in Kafka has to predict its offset
+            return await upload_remaining()
+        lanes = [asyncio.create_task(upload_remaining()) for _ in range(CONCURRENT_BATCHES)]
+        try:
+            return {segment: file for files in await asyncio.gather(*lanes) for segment, file in files.items()}
+        finally:
+            for lane in lanes:
+                lane.cancel()
+            await asyncio.wait(lanes)
+
+    async def _upload_batches(
+        self,
+        publisher: Publisher,
+        uploads: Uploads,
+        folders: Mapping[Immutable, str],
+        batches: Iterator[list[Immutable]],
+    ) -> _Files:
         files: _Files = {}
-        for segments in _form_batches(folders, BATCH_BYTES):
+        for segments in batches:
             if self._storage is not None:
                 await asyncio.to_thread(self._storage.require_marker)
             contents = {}
             for segment in segments:
                 content = await asyncio.to_thread(segment.pack)
                 contents[self._name_file(uploads, folders[segment], len(content))] = content
-            uploads.links |= await self._write_links(publisher, uploads, _divide_names(list(contents), 1))
+            links = await self._write_links(publisher, uploads, _divide_names(list(contents), 1))
+            uploads.links |= links
             if self._storage is None:
                 new_files = await self._in_kafka[uploads.partition].upload(publisher, contents)
             else:

@@ -1,6 +1,7 @@
 """Files in storage.url: who keeps them, who removes them, and what the list of a table saves."""
 
 import asyncio
+import threading
 import time
 from unittest.mock import Mock
 
@@ -12,7 +13,7 @@ from fluvial.stream_apps.checkpoints.index import write_keys
 from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.list_writer import LIST_SECONDS
 from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS, SURVEY_SECONDS
-from support.checkpoint_owners import CHECKPOINTS, HERE, Bucket, Kafka, Owner
+from support.checkpoint_owners import CHECKPOINTS, HERE, Bucket, Kafka, Owner, SegmentInMemory
 
 
 @pytest.fixture
@@ -42,6 +43,38 @@ def test_takeover_transfers_no_file_and_writes_few_records(kafka, bucket, take_o
     take_over().write(2, names)
     assert bucket.requests["upload"] == bucket.requests["download"] == 0
     assert kafka.offset - first_offset < 10
+
+
+def test_large_upload_packs_two_batches_at_a_time(bucket, take_over, monkeypatch):
+    both_packing = threading.Barrier(2, timeout=30)
+
+    def pack(segment):
+        both_packing.wait()
+        return segment.read()
+
+    monkeypatch.setattr(segments, "BATCH_BYTES", 1)
+    monkeypatch.setattr(SegmentInMemory, "pack", pack)
+    owner = take_over()
+    owner.write(1, "abcd")
+    owner.idle(SURVEY_SECONDS)
+    assert bucket.contents() == take_over().content() == b"abcd"
+
+
+def test_large_upload_can_be_repeated_after_one_batch_has_failed(bucket, take_over, monkeypatch):
+    def pack(segment):
+        if segment.read() == b"c":
+            raise StorageError("it is full", hint="make room")
+        return segment.read()
+
+    monkeypatch.setattr(segments, "BATCH_BYTES", 1)
+    owner = take_over()
+    with monkeypatch.context() as patch:
+        patch.setattr(SegmentInMemory, "pack", pack)
+        with pytest.raises(StorageError, match="full"):
+            owner.write(1, "abcdef")
+    owner.write(2, "abcdef")
+    owner.idle(SURVEY_SECONDS)
+    assert bucket.contents() == take_over().content() == b"abcdef"
 
 
 def test_unused_file_stays_for_the_grace_period_and_during_a_lease(kafka, bucket, take_over):
