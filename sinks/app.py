@@ -5,7 +5,7 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
@@ -321,8 +321,21 @@ class Sink:
 
     def _awaits_rest_of_burst(self, topic: str) -> bool:
         """A large epoch of a view should become a few SSTables. Written as it arrives, most of it would need CQL."""
-        is_streamed_view = topic in self._loaders and not self._topics[topic].target.has_final_rows
-        return is_streamed_view and self._waiting.is_filling_quickly(topic)
+        return self._is_streamed_view(topic) and self._waiting.is_filling_quickly(topic)
+
+    def _is_streamed_view(self, topic: str) -> bool:
+        return topic in self._loaders and not self._topics[topic].target.has_final_rows
+
+    @contextlib.asynccontextmanager
+    async def collecting_streams(self) -> AsyncIterator[None]:
+        """Prefer full streams to short delays during a block, and hold no other rows back. It replaces `expects_more`."""
+        self.expects_more = lambda topic: self._is_streamed_view(topic) and self._waiting.is_filling(topic)
+        await self._start_all_lanes()
+        try:
+            yield
+        finally:
+            self.expects_more = lambda topic: False
+        await self._start_all_lanes()
 
     def _end_lane(self, batches: Sequence[FetchedBatch], lane: "asyncio.Task[None]") -> None:
         topic = batches[0].topic
@@ -404,12 +417,11 @@ class Sink:
             reporting.cancel()
 
     async def _load_series(self, slices: list[_PreparedSlice], now_ms: int) -> list[_PreparedSlice]:
-        """Return slices without the rows for the catalogue that it could stream. With many keys, these outnumber the others."""
+        """Return slices without their new series if it could stream these. With many keys, each row has one."""
         parts = [prepared.new_series for prepared in slices if prepared.new_series is not None]
-        if self._catalogue is None or not parts:
+        if self._catalogue is None or not await self._catalogue.try_load(parts, now_ms):
             return slices
-        remaining_parts = iter(await self._catalogue.try_load(parts, now_ms))
-        return [one if one.new_series is None else replace(one, new_series=next(remaining_parts)) for one in slices]
+        return [replace(prepared, new_series=None) for prepared in slices]
 
     async def _prepare_slice(self, records: RecordColumns, rows: I64, now_ms: int | None = None) -> _PreparedSlice:
         def prepare() -> _PreparedSlice:

@@ -200,8 +200,7 @@ class InsertPlan:
     ``columns`` are the statement's parameters in order, as (name, CQL type), without the write timestamp and the time to live,
     which come last (the latter only if ``expires``). ``bucket`` is the column that is computed. ``statement`` is a reference to
     the driver's prepared statement: without one, the driver forgets it, and cannot prepare it again on a restarted node.
-    ``delete`` is the DELETE of one row, which rows need that replace others. ``omitted_columns`` are the other ones of
-    the table, if the statement leaves these as they are.
+    ``delete`` is the DELETE of one row, which rows need that replace others.
     """
 
     keyspace: str
@@ -214,7 +213,6 @@ class InsertPlan:
     expires: bool
     statement: Any = field(default=None, repr=False, compare=False)
     delete: "InsertPlan | None" = None
-    omitted_columns: frozenset[str] = frozenset()
 
     @property
     def prefix(self) -> bytes:

@@ -12,12 +12,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import date
 from functools import partial
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from threading import Lock
 from typing import Any
 from zlib import crc32
 
 import numpy as np
+import pyarrow as pa
 
 from fluvial.declare.durations import HOUR_MS
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
@@ -31,6 +32,7 @@ from fluvial.serving.query.tables import CATALOGUE, FORMER_CATALOGUE, SHARDS, ca
 from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.bulk.loader import BulkLoader
+from fluvial.sinks.bulk.series_rows import SeriesRows, build_series_sstable
 from fluvial.sinks.rows import (
     MAX_TIME_MS,
     InsertPlan,
@@ -44,6 +46,7 @@ from fluvial.sinks.rows import (
 )
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, lifetime_of, read_around_expired, select_partitions
 from fluvial.sinks.tables import replica_owner
+from fluvial.sinks.waiting_batches import SMALL_RECORDS
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import DRIVER_ERRORS, connected, prepare_cached
 from fluvial.stream_apps.views.results.layout import CATALOGUED_MS
@@ -70,10 +73,18 @@ _Series = tuple[_Key, int, int]
 
 @dataclass(frozen=True, slots=True)
 class NewSeries:
-    """Series and hours that this process has not written yet: ``batches`` to write, then ``seen`` to cache."""
+    """Series of a table with hours that this process has not written yet.
 
-    batches: tuple[RowBatches, ...]
+    Attributes:
+        texts: the `key_text` of each, in UTF-8.
+        seen: the array of these series, to cache after the write.
+        is_new: bool[2, n], whether the first and the last hour must be written.
+    """
+
+    table: str
+    texts: list[bytes]
     seen: I64
+    is_new: Mask
 
 
 # The rows of an array of series, int64[4, n]. Hours are epoch ms.
@@ -142,11 +153,12 @@ class SeriesCatalogue:
         self._owner = owner
         self._seen = _SeriesCache()
         self._lock = Lock()
-        self._loaders: dict[InsertPlan, BulkLoader] = {}
+        self._loader: BulkLoader | None = None
 
     def enable_bulk_loads(self, open_loader: Callable[[InsertPlan], BulkLoader]) -> None:
         """Let `try_load` stream rows."""
-        self._loaders = {plan: open_loader(plan) for plan in self._plans}
+        first, last = self._plans
+        self._loader = open_loader(replace(first, columns=(*first.columns, last.columns[-1])))
 
     @property
     def paused(self) -> bool:
@@ -186,15 +198,11 @@ class SeriesCatalogue:
         np.maximum.at(last, groups, last_hours)
         sample = np.empty(count, np.int64)
         sample[groups[::-1]] = np.arange(len(rows))[::-1]
-        prefix = plan.name.encode() + b"\0"
-        body = packed.buffer.tobytes()
         # 64 bits with a random key per process: producers cannot choose series that hide each other.
-        hashes = [
-            hash(prefix + body[a : a + n])
-            for a, n in zip(packed.start[sample].tolist(), packed.length[sample].tolist(), strict=True)
-        ]
+        hashes = np.fromiter(map(hash, packed.take(sample).as_iterable()), np.int64, count)
+        hashes ^= hash((plan.name,))  # not the hash of any key, even of one that equals the name
         with self._lock:
-            known = self._seen.get(np.array(hashes, np.int64))
+            known = self._seen.get(hashes)
         later = last > known[_LAST]
         # After a rejection, both rows are written again with the next hour, not with every batch: most causes persist.
         earlier = (first < known[_FIRST]) | (later & (known[_REJECTED] == 1))
@@ -203,21 +211,23 @@ class SeriesCatalogue:
             return None
         texts = _texts(keys, rows[sample[new]])
         low, high = np.minimum(first[new], known[_FIRST, new]), np.maximum(last[new], known[_LAST, new])
-        batches = self._batches(plan.name, texts, (low, high), (earlier[new], later[new]))
-        return NewSeries(batches, np.stack([known[_HASH, new], low, high, np.zeros_like(low)]))
+        seen = np.stack([known[_HASH, new], low, high, np.zeros_like(low)])
+        return NewSeries(plan.name, texts, seen, np.stack([earlier[new], later[new]]))
 
-    async def try_load(self, parts: Sequence[NewSeries], now_ms: int) -> list[NewSeries]:
-        """Stream the first and the last hours of new series, if they are many. Return what is left to `write` of each part."""
-        loaded_plans = set()
-        for plan, loader in self._loaders.items():
-            slices = [batches for part in parts for batches in part.batches if batches.plan is plan]
-            if await loader.try_load(slices, now_ms):
-                loaded_plans.add(plan)
-                for batches in slices:
-                    self.writer.counts.add_bulk_loaded(batches)
-        return [
-            replace(part, batches=tuple(one for one in part.batches if one.plan not in loaded_plans)) for part in parts
-        ]
+    async def try_load(self, parts: Sequence[NewSeries], now_ms: int) -> bool:
+        """Stream new series of one table, if they are many. Return False if they are left to `write`."""
+        if self._loader is None or not self._loader.accepts(sum(len(part.texts) for part in parts)):
+            return False
+        rows, seen = await asyncio.to_thread(_combine, parts)
+        if not await self._loader.try_stream(len(rows.series), partial(build_series_sstable, rows, now_ms=now_ms)):
+            return False
+        self.writer.counts.rows += sum(int(part.is_new.sum()) for part in parts)
+        await asyncio.to_thread(self._remember, seen)
+        return True
+
+    def _remember(self, seen: I64) -> None:
+        with self._lock:
+            self._seen.add(seen)
 
     async def write(self, new: NewSeries) -> int:
         """Write new series; return of how many Cassandra rejects a row.
@@ -225,15 +235,21 @@ class SeriesCatalogue:
         Raises:
             SinkError: Cassandra returns a permanent error.
         """
-        errors = [e for batches in new.batches for e in await self.writer.try_write(batches)]
+        rejected = await self._write_hours(new.table, new.texts, new.seen[[_FIRST, _LAST]], new.is_new)
+        new.seen[_REJECTED] = np.isin(np.arange(len(new.texts)), list(rejected))
+        self._remember(new.seen)
+        return len(rejected)
+
+    async def _write_hours(self, table: str, texts: list[bytes], hours: I64, is_new: Mask) -> set[int]:
+        """Return the numbers of the series of which Cassandra rejects a row."""
+        encode = partial(self._batches, table, texts, hours, is_new)
+        encoded = encode() if len(texts) <= SMALL_RECORDS else await asyncio.to_thread(encode)
+        errors = [e for batches in encoded for e in await self.writer.try_write(batches)]
         rejected = {e.row for e in errors}
         if errors:
             message = "Cassandra rejects rows of %d series for the catalogue, which `fluvial series` reads: %s"
             log.warning(message, len(rejected), errors[0].message)
-        new.seen[_REJECTED] = np.isin(np.arange(new.seen.shape[1]), list(rejected))
-        with self._lock:
-            self._seen.add(new.seen)
-        return len(rejected)
+        return rejected
 
     async def write_all(self, table: str, keys: Sequence[Sequence[Any]], first_ms: I64, last_ms: I64) -> int:
         """Write keys of a table with the times of their first and last rows (epoch ms), without using the cache.
@@ -243,23 +259,18 @@ class SeriesCatalogue:
         Raises:
             SinkError: Cassandra returns a permanent error.
         """
-        everything = np.ones(len(keys), np.bool_)
-        first, last = (np.floor_divide(ms, HOUR_MS) * HOUR_MS for ms in (first_ms, last_ms))
-        batches = self._batches(table, [key_text(k) for k in keys], (first, last), (everything, everything))
-        return await self.write(NewSeries(batches, _NO_SERIES))
+        hours = np.stack([first_ms, last_ms]) // HOUR_MS * HOUR_MS
+        texts = [key_text(key).encode() for key in keys]
+        return len(await self._write_hours(table, texts, hours, np.ones(hours.shape, np.bool_)))
 
-    def _batches(
-        self, table: str, texts: list[str], hours: tuple[I64, I64], which: tuple[Mask, Mask]
-    ) -> tuple[RowBatches, ...]:
+    def _batches(self, table: str, texts: list[bytes], hours: I64, is_new: Mask) -> tuple[RowBatches, ...]:
         columns: dict[str, Column] = {
             "table_name": repeat_text(table, len(texts)),
-            "shard": longs([crc32(text.encode()) % SHARDS for text in texts]),
+            "shard": longs(_choose_shards(texts)),
             "series": spans_from_strings(texts),
             "first_seen": longs(hours[0]),
             "last_seen": longs(hours[1]),
         }
-        # The last hour's own time in µs: a series that was deleted appears again with a later hour.
-        written = (_FIRST_TIMESTAMP - hours[0] // HOUR_MS, hours[1] * 1000)
         return tuple(
             row_batches(
                 plan,
@@ -270,9 +281,32 @@ class SeriesCatalogue:
                 rows_per_batch=ROWS_PER_BATCH,
                 owner=self._owner,
             )
-            for plan, stamp, chosen in zip(self._plans, written, which, strict=True)
+            for plan, stamp, chosen in zip(self._plans, _compute_timestamps(hours), is_new, strict=True)
             if chosen.any()
         )
+
+
+def _choose_shards(texts: Sequence[bytes]) -> I64:
+    return np.fromiter(map(crc32, texts), np.int64, len(texts)) % SHARDS
+
+
+def _compute_timestamps(hours: I64) -> I64:
+    """The last hour is written at its own time in µs: a series that was deleted appears again with a later hour."""
+    return np.stack([_FIRST_TIMESTAMP - hours[0] // HOUR_MS, hours[1] * 1000])
+
+
+def _combine(parts: Sequence[NewSeries]) -> tuple[SeriesRows, I64]:
+    """Return each series once with the hours of all parts, as rows and for the cache."""
+    texts = list(chain.from_iterable(part.texts for part in parts))
+    all_seen = np.concatenate([part.seen for part in parts], axis=1)
+    _, first_places, groups = np.unique(all_seen[_HASH], return_index=True, return_inverse=True)
+    seen = all_seen.take(first_places, axis=1)
+    np.minimum.at(seen[_FIRST], groups, all_seen[_FIRST])
+    np.maximum.at(seen[_LAST], groups, all_seen[_LAST])
+    hours = seen[[_FIRST, _LAST]]
+    series = pa.array(texts, pa.large_binary()).take(first_places)
+    shards = _choose_shards(texts)[first_places]
+    return SeriesRows(parts[0].table, shards, series, hours, _compute_timestamps(hours)), seen
 
 
 def _as_bounds(times: I64, catalogued: range) -> tuple[I64, I64]:
@@ -310,25 +344,18 @@ def _plan(session: Any, keyspace: str, time: str) -> InsertPlan:
         f'INSERT INTO "{keyspace}".{CATALOGUE} ({names}) VALUES (?, ?, ?, ?) USING TIMESTAMP ?'  # noqa: S608 — a checked name
     )
     key = ("table_name", "shard")
-    return InsertPlan(
-        keyspace,
-        CATALOGUE,
-        prepared.query_id,
-        columns,
-        key,
-        ("series",),
-        "day",
-        False,
-        prepared,
-        omitted_columns=frozenset(_TIMES) - {time},
-    )
+    return InsertPlan(keyspace, CATALOGUE, prepared.query_id, columns, key, ("series",), "day", False, prepared)
 
 
-def _texts(keys: Sequence[tuple[Column, str]], rows: I64) -> list[str]:
+def _texts(keys: Sequence[tuple[Column, str]], rows: I64) -> list[bytes]:
+    match keys:
+        case [(Spans() as column, "text")]:
+            texts = [text or b"" for text in column.take(rows).tolist()]
+            joined = b" ".join(texts)
+            if key_text([joined.decode(errors="replace")]).encode() == joined:
+                return texts  # as usual, none has a character to escape
     parts = [_part(column, cql_type, rows) for column, cql_type in keys]
-    if [cql_type for _, cql_type in keys] == ["text"] and key_text([joined := "".join(parts[0])]) == joined:
-        return parts[0]  # as usual, none has a character to escape
-    return [key_text(part) for part in zip(*parts, strict=True)] if parts else [""] * len(rows)
+    return [key_text(part).encode() for part in zip(*parts, strict=True)] if parts else [b""] * len(rows)
 
 
 def _part(column: Column, cql_type: str, rows: I64) -> list[Any]:

@@ -29,6 +29,8 @@ MAX_WAIT_SECONDS = 30.0
 BURST_RECORDS = 10_000
 BURST_SECONDS = 0.5
 MAX_BURST_WAIT_SECONDS = 3.0
+# A worker publishes a large epoch in parts, with shorter pauses than this.
+QUIET_SECONDS = 2.0
 # So many records are decoded at a time. Their columns and cells take about 1 KB per row.
 SLICE_RECORDS = 16_000
 
@@ -43,6 +45,7 @@ class WaitingBatches:
         self._batches_of_topic = Counter[str]()
         # By topic: the time and the records of each recent batch.
         self._arrivals = defaultdict[str, deque[tuple[float, int]]](deque)
+        self._added_at: dict[str, float] = {}
         self._records = 0
         self._bytes = 0
 
@@ -65,10 +68,15 @@ class WaitingBatches:
         """Return whether a topic has a burst, which will soon add to the batches that `take` would return."""
         if sum(records for _, records in self._list_arrivals(topic)) < BURST_RECORDS or not self.has_room(topic):
             return False
-        partition, batches = next(iter(self._waiting[topic].items()))
+        partition = next(iter(self._waiting[topic]))
+        return self.is_filling(topic) and self._clock() < self._waiting_since[topic, partition] + MAX_BURST_WAIT_SECONDS
+
+    def is_filling(self, topic: str) -> bool:
+        """Return whether a waiting topic still gets records at any rate, and its next write is not full."""
+        batches = next(iter(self._waiting[topic].values()))
         has_full_write = batches[-1].next_offset - batches[0].first_offset >= TAKEN_RECORDS
         has_full_write |= sum(batch.size_bytes for batch in batches) >= TAKEN_BYTES
-        return not has_full_write and self._clock() < self._waiting_since[topic, partition] + MAX_BURST_WAIT_SECONDS
+        return not has_full_write and self._clock() < self._added_at[topic] + QUIET_SECONDS
 
     def _list_arrivals(self, topic: str) -> deque[tuple[float, int]]:
         arrivals = self._arrivals[topic]
@@ -81,6 +89,7 @@ class WaitingBatches:
         self._waiting.setdefault(batch.topic, {}).setdefault(batch.partition, deque()).append(batch)
         self._waiting_since.setdefault((batch.topic, batch.partition), self._clock())
         self._list_arrivals(batch.topic).append((self._clock(), batch.next_offset - batch.first_offset))
+        self._added_at[batch.topic] = self._clock()
         self._count([batch], 1)
 
     def take(self, topic: str) -> list[FetchedBatch]:

@@ -9,11 +9,12 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from fluvial.sinks.bulk.ring import read_ring
-from fluvial.sinks.bulk.schema import NotLoadedError, read_schema
-from fluvial.sinks.bulk.sstable import build_sstable
+from fluvial.sinks.bulk.schema import NotLoadedError, TableSchema, read_schema
+from fluvial.sinks.bulk.sstable import SSTable, build_sstable
 from fluvial.sinks.bulk.streaming import stream_sstable
 from fluvial.sinks.rows import InsertPlan, RowBatches
 from fluvial.storage.cassandra import DRIVER_ERRORS
@@ -54,11 +55,17 @@ class BulkLoader:
 
     async def try_load(self, slices: Sequence[RowBatches], now_ms: int) -> bool:
         """Return whether the rows are now stored by all of their replicas. Their times to live count from ``now_ms``."""
-        if not self.accepts(sum(batches.rows for batches in slices)):
+        filled_slices = [batches for batches in slices if batches.rows]
+        row_count = sum(batches.rows for batches in slices)
+        return await self.try_stream(row_count, partial(build_sstable, filled_slices, now_ms=now_ms))
+
+    async def try_stream(self, row_count: int, build: Callable[[TableSchema], SSTable]) -> bool:
+        """Like `try_load`, for the rows that ``build`` returns in a thread."""
+        if not self.accepts(row_count):
             return False
         self._stream_times.append(self._clock())
         try:
-            await self._load([batches for batches in slices if batches.rows], now_ms)
+            await self._load(build)
         except (NotLoadedError, *DRIVER_ERRORS) as error:
             self._paused_until = self._clock() + PAUSE_SECONDS
             if str(error) != self._logged_reason:
@@ -68,11 +75,11 @@ class BulkLoader:
         self._logged_reason = ""
         return True
 
-    async def _load(self, slices: Sequence[RowBatches], now_ms: int) -> None:
+    async def _load(self, build: Callable[[TableSchema], SSTable]) -> None:
         ring = await asyncio.to_thread(read_ring, self._session, self._plan.keyspace)
         self._share_of_node = ring.share_of_node
         schema = await asyncio.to_thread(read_schema, self._session, self._plan)
-        sstable = await asyncio.to_thread(build_sstable, slices, schema, now_ms)
+        sstable = await asyncio.to_thread(build, schema)
         streams = [
             stream_sstable(node, schema.id, sstable.select(is_replica), self._timeout_seconds)
             for node, is_replica in ring.assign(sstable.tokens).items()

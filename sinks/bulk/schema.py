@@ -88,8 +88,7 @@ def read_schema(session: Any, plan: InsertPlan) -> TableSchema:
         DRIVER_ERRORS: Cassandra does not answer.
     """
     table = session.execute(prepare_cached(session, _SELECT_TABLE), (plan.keyspace, plan.name)).one()
-    all_columns = session.execute(prepare_cached(session, _SELECT_COLUMNS), (plan.keyspace, plan.name))
-    columns = [column for column in all_columns if column.column_name not in plan.omitted_columns]
+    columns = list(session.execute(prepare_cached(session, _SELECT_COLUMNS), (plan.keyspace, plan.name)))
     # Cassandra orders regular columns by the bytes of their names, of which only the first is signed.
     columns.sort(key=lambda column: (column.position, column.column_name[0].isascii(), column.column_name.encode()))
 

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from cassandra.marshal import uvint_pack
-from cassandra.metadata import Murmur3Token
+from cassandra.murmur3 import murmur3
 from numpy.typing import NDArray
 
 from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
@@ -75,12 +75,23 @@ def build_sstable(slices: Sequence[RowBatches], schema: TableSchema, now_ms: int
             raise NotLoadedError("a row expires after 2038-01-19")
     # A row with nulls has a deletion just below its timestamp.
     base = TimeBase(min(int(batches.written.min()) for batches in slices) - 1, now_ms // 1000)
-    rows = pa.concat_tables(_convert_slice(batches, schema, base) for batches in slices)
+    return sort_rows(pa.concat_tables(_convert_slice(batches, schema, base) for batches in slices), schema, base)
 
+
+def sort_rows(rows: pa.Table, schema: TableSchema, base: TimeBase) -> SSTable:
+    """Return the newest encoded ``row`` of each primary key.
+
+    The other columns are the partition ``key``, the timestamp ``written``, and the clustering columns, named by their position.
+    """
     keys = rows["key"].combine_chunks().dictionary_encode()
     partitions = _sort_partitions(keys.dictionary)
-    partition_of_row = np.argsort(partitions["number"].to_numpy())[keys.indices.to_numpy()]
-    row_order = _sort_newest(rows.drop_columns(["key", "row"]), partition_of_row, schema)
+    places = np.empty(len(partitions), np.int64)
+    places[partitions["number"].to_numpy()] = np.arange(len(partitions))
+    partition_of_row = places[keys.indices.to_numpy()]
+    if len(partitions) == len(rows):
+        row_order = partitions["number"].to_numpy()
+    else:
+        row_order = _sort_newest(rows.drop_columns(["key", "row"]), partition_of_row, schema)
 
     # The pieces are all rows, then the start of each partition, then the end of any.
     starts = _encode_starts(partitions["key"].combine_chunks())
@@ -96,8 +107,12 @@ def build_sstable(slices: Sequence[RowBatches], schema: TableSchema, now_ms: int
 
 def _sort_partitions(keys: pa.Array) -> pa.Table:
     """Return distinct keys in the order of the ring, with their tokens and their former numbers."""
-    tokens = np.fromiter(map(Murmur3Token.hash_fn, keys.to_numpy(zero_copy_only=False)), np.int64, len(keys))
+    tokens = np.fromiter(map(murmur3, keys.to_numpy(zero_copy_only=False)), np.int64, len(keys))
+    tokens[tokens == -(2**63)] = 2**63 - 1  # Cassandra reserves the least token
     partitions = pa.table({"token": tokens, "key": keys, "number": np.arange(len(keys))})
+    order = np.argsort(tokens)  # several times as fast as Arrow
+    if np.diff(tokens[order]).all():
+        return partitions.take(order)
     return partitions.sort_by([("token", "ascending"), ("key", "ascending")])
 
 
@@ -111,7 +126,7 @@ def _encode_starts(keys: pa.Array) -> pa.Array:
 
 
 def _convert_slice(batches: RowBatches, schema: TableSchema, base: TimeBase) -> pa.Table:
-    """Return the rows with what they are sorted by. Clustering columns are named by their position."""
+    """Return the rows with what they are sorted by."""
     rows, cells = convert_rows(batches, schema, base)
 
     def join_cells(names: Sequence[str]) -> Spans:

@@ -20,7 +20,7 @@ from fluvial.serving.query.tables import SHARDS, all_series
 from fluvial.settings import CassandraSettings, KafkaSettings, Settings
 from fluvial.sinks.bulk.loader import SMALL_STREAM_ROWS, BulkLoader
 from fluvial.sinks.rows import InsertPlan
-from fluvial.sinks.series_catalogue import open_catalogue, rebuild_series
+from fluvial.sinks.series_catalogue import delete_series, open_catalogue, rebuild_series
 from fluvial.sinks.tables import result_target
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
@@ -197,16 +197,23 @@ def test_series_errors_name_the_next_step(tables: CassandraSettings, monkeypatch
 
 
 async def test_streamed_series_merge_with_written_ones(cassandra: CassandraSettings) -> None:
-    keys = [f"ü{number}" for number in range(SMALL_STREAM_ROWS)]
+    keys = [f"ü{number}" for number in range(SMALL_STREAM_ROWS)] + ["", "x" * 40_000]
     with shipped_tables(cassandra) as tables, connected(tables, "write", keyspace=tables.keyspace) as session:
         insert = InsertPlan(tables.keyspace, "streamed", b"", (("key", "text"),), ("key",), (), None, expires=False)
         catalogue = open_catalogue(session, tables.keyspace, None, max_in_flight=4, timeout_seconds=60)
         catalogue.enable_bulk_loads(lambda plan: BulkLoader(session, plan, 30, time.monotonic))
         await catalogue.write_all("streamed", [keys[:1]], np.array([TODAY - DAY]), np.array([TODAY - DAY]))
         columns = {"key": spans_from_strings(keys), "time": longs([TODAY] * len(keys))}
-        [rest] = await catalogue.try_load([catalogue.find_new(insert, "time", columns, np.arange(len(keys)))], TODAY)
-        assert not rest.batches
+        parts = [catalogue.find_new(insert, "time", columns, np.arange(len(keys)))]
+        for row, time_ms in ((1, TODAY + HOUR), (2, -HOUR)):
+            other_columns = columns | {"time": longs([time_ms] * len(keys))}
+            parts.append(catalogue.find_new(insert, "time", other_columns, np.array([row])))
+        assert await catalogue.try_load(parts, TODAY)
+        assert catalogue.find_new(insert, "time", columns, np.arange(len(keys))) is None
+        await catalogue.write_all("streamed", [keys[1:2]], np.array([TODAY - HOUR]), np.array([TODAY]))
+        delete_series(session, tables.keyspace, "streamed", keys.pop(3), TODAY)
         partitions = f"series_catalogue WHERE table_name = 'streamed' AND shard IN {tuple(range(SHARDS))}"
         rows = list(session.execute(f"SELECT series, first_seen, last_seen FROM {partitions}"))
     hours = {row.series: (ms_from_datetime(row.first_seen), ms_from_datetime(row.last_seen)) for row in rows}
-    assert hours == dict.fromkeys(keys, (TODAY, TODAY)) | {keys[0]: (TODAY - DAY, TODAY)}
+    extended = {keys[0]: (TODAY - DAY, TODAY), keys[1]: (TODAY - HOUR, TODAY + HOUR), keys[2]: (-HOUR, TODAY)}
+    assert hours == dict.fromkeys(keys, (TODAY, TODAY)) | extended

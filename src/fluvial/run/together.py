@@ -240,13 +240,13 @@ async def _caught_up(
         await asyncio.sleep(POLL_SECONDS)
     await worker.finish()
     await worker.flusher.publish_open_rows()
-    sink.expects_more = lambda topic: False
-    await pipelines.repair_all()
-    # Each round ends an epoch of the views, or does a further portion of their work.
-    has_dirty_views = any(stage.plan.views for stage in worker.stages.values())
-    while has_dirty_views:
-        await wait_for_worker()
-        has_dirty_views = await worker.extension(ViewTasks).mark_dirty_views()
+    async with sink.collecting_streams():
+        await pipelines.repair_all()
+        # Each round ends an epoch of the views, or does a further portion of their work.
+        has_dirty_views = any(stage.plan.views for stage in worker.stages.values())
+        while has_dirty_views:
+            await wait_for_worker()
+            has_dirty_views = await worker.extension(ViewTasks).mark_dirty_views()
     await worker.checkpoints.finish()  # for the ledger: a stop may leave out large states
     if sink.topics:
         await _wait_for_no_lag(

@@ -126,3 +126,16 @@ def test_burst_is_collected_until_it_ends_fills_a_write_or_has_waited_too_long()
     assert not is_filling_after(4_000, 10, idle_seconds=waiting_batches.BURST_SECONDS)
     assert not is_filling_after(TAKEN_RECORDS // 10, 10)
     assert not is_filling_after(4_000, 40)
+
+
+def test_topic_is_filling_at_any_rate_until_it_is_quiet_or_has_a_full_write():
+    now = 0.0
+    waiting = WaitingBatches(lambda: now)
+    waiting.add(batch(0, 1))
+    assert waiting.is_filling("t")
+    now += waiting_batches.QUIET_SECONDS
+    assert not waiting.is_filling("t")
+    waiting.add(batch(1, 2))
+    assert waiting.is_filling("t")
+    waiting.add(batch(2, TAKEN_RECORDS))
+    assert not waiting.is_filling("t")
