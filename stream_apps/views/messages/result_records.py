@@ -12,6 +12,7 @@ from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow import arrow_type
 from fluvial.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.formats.columnar.columns import longs, values_of
+from fluvial.formats.columnar.integers import find_remainders
 from fluvial.formats.columnar.keys import record_keys
 from fluvial.formats.columnar.records import I64, Mask, Spans, take_columns
 from fluvial.storage.log.versions import MAX_OFFSET
@@ -131,7 +132,7 @@ def _compute_published_ids(view: PlannedView, rows: pa.Table) -> I64:
     if not view.has_microsecond_ids:
         return ids
     name, direction = view.layout.sort_order[-1]
-    microseconds: I64 = rows[name].cast(pa.int64()).fill_null(0).to_numpy() % 1000
+    microseconds = find_remainders(rows[name].cast(pa.int64()).fill_null(0).to_numpy(), 1000)
     ranks = -microseconds if direction == "desc" else microseconds
     return (ranks << OWN_ID_BITS) | (ids & ((1 << OWN_ID_BITS) - 1))
 

@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from fluvial.formats.columnar.arrow import KeyTextError, arrow_type
+from fluvial.formats.columnar.arrow import UTC_MS, KeyTextError, arrow_type
 from fluvial.formats.columnar.arrow_columns import (
     as_array,
     column_to_arrow,
@@ -29,6 +29,7 @@ from fluvial.formats.columnar.arrow_columns import (
     spans_to_arrow,
 )
 from fluvial.formats.columnar.columns import doubles, longs, repeat_number
+from fluvial.formats.columnar.integers import find_remainders
 from fluvial.formats.columnar.records import I64, Column, DoubleLists, Mask, Spans, StringLists
 from fluvial.formats.quoting import quote_text
 from fluvial.storage.duckdb_connections import connect_duckdb
@@ -119,7 +120,7 @@ def compute_cells(layout: ViewLayout, values: pa.Table, ids: I64, partition: int
     if layout.shards:
         # Fibonacci hashing, because the ids of events are not random.
         hashes = (ids.view(np.uint64) * np.uint64(0x9E3779B97F4A7C15)) >> np.uint64(33)
-        cells[SHARD] = hashes.astype(np.int32) % layout.shards
+        cells[SHARD] = find_remainders(hashes.view(np.int64), layout.shards).astype(np.int32)
     cells[PARTITION] = repeat_number(partition, len(ids), np.int32)
     cells[ROW_ID] = ids
     return cells
@@ -163,7 +164,7 @@ def _store_plain_values(layout: ViewLayout, name: str, values: pa.Array) -> pa.A
         fits = not is_in_key or _are_between(spans_from_arrow(values).length, 1, MAX_KEY_BYTES)
         return values if fits else None
     if _are_ordinary_times(layout, name, values):
-        return None if np.count_nonzero(_list_numbers(values) % 1000) else _as_cells(values, cql_type)
+        return _store_milliseconds(values)
     if cql_type in ("decimal", "varint") and pa.types.is_decimal(values.type):
         # Arrow prints smaller fractions with an exponent, and DuckDB leaves out the zero of a type without whole digits.
         return _as_cells(values, cql_type) if values.type.scale <= min(6, values.type.precision - 1) else None
@@ -172,6 +173,16 @@ def _store_plain_values(layout: ViewLayout, name: str, values: pa.Array) -> pa.A
     if cql_type == "date":
         return values if _are_between(_list_numbers(values), FIRST_MS // _DAY_MS, LAST_MS // _DAY_MS) else None
     return values if sql_type in _PLAIN_TYPES and cql_type != "text" else None
+
+
+def _store_milliseconds(times: pa.Array) -> pa.Array | None:
+    """Return the cells of ordinary times; None if any has microseconds."""
+    micros = _list_numbers(times)
+    millis = micros // 1000
+    if np.count_nonzero(1000 * millis != micros):
+        return None
+    # Arrow's cast takes several times as long as that division.
+    return times.cast(UTC_MS) if times.null_count else pa.array(millis, UTC_MS)
 
 
 def _has_ambiguous_floats(values: pa.Array) -> bool:

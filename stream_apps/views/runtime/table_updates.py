@@ -7,8 +7,9 @@ from functools import cache, partial
 
 import numpy as np
 import pyarrow as pa
-from numpy.lib.stride_tricks import sliding_window_view
 
+from fluvial.formats.avro.decode_kernel import NO_VALUE, frame_ids
+from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.stream_apps.operators.batch import EVENT
@@ -37,8 +38,8 @@ log = logging.getLogger(__name__)
 
 # The type of the dead letters of events behind the horizon.
 EXPIRED = "Expired"
-# A value begins with a zero and the id of its schema.
-_SCHEMA_ID_BYTES = 4
+# No registry has this id, so a record with it may have had any field.
+UNKNOWN_SCHEMA_ID = 2**31 - 1
 # From so many changes on, all views keep the same segment until their refreshes. They collect fewer ones themselves.
 SHARED_ROWS = 1_000
 
@@ -231,9 +232,8 @@ def _apply_events(table: StoredTable, flow: Flow, rows: I64, read_events: ReadEv
 
 
 def _list_schema_ids(records: RecordColumns, rows: I64) -> set[int]:
-    values = records.value
-    starts = values.start[rows][values.length[rows] > _SCHEMA_ID_BYTES]  # a tombstone has no value
-    if not len(starts):
-        return set()
-    ids = sliding_window_view(values.buffer[1:], _SCHEMA_ID_BYTES).view(">u4")[:, 0][starts]
-    return {*ids[:1].tolist(), *ids[1:][ids[1:] != ids[:-1]].tolist()}
+    """Return the ids in front of some values, and `UNKNOWN_SCHEMA_ID` if any has its id in a header."""
+    values = records.value.take(rows)
+    ids = frame_ids(read_only(values.buffer), values.start, values.length)
+    distinct_ids = {*ids[:1].tolist(), *ids[1:][ids[1:] != ids[:-1]].tolist()} - {NO_VALUE}  # a tombstone has no value
+    return {UNKNOWN_SCHEMA_ID if schema_id < 0 else schema_id for schema_id in distinct_ids}

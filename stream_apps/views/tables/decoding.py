@@ -6,7 +6,8 @@ import pyarrow as pa
 from fluvial.formats.avro.sql_arrow import join_time, typed_array
 from fluvial.formats.avro.sql_types import MICROS, TOMBSTONE, parse_sql_type
 from fluvial.formats.columnar.columns import longs
-from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, take
+from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Spans, take
+from fluvial.formats.columnar.strings import compact_strings
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.table_schemas import hidden_columns
 
@@ -25,9 +26,22 @@ def events_to_arrow(table: SqlTable, events: EventColumns, rows: I64, schema: pa
     for field in schema:
         column = _read_column(table, events, declared[field.name])
         column = column if len(rows) == len(column) else take(column, rows)
-        values = typed_array(column, parse_sql_type(declared[field.name].type))
+        if declared[field.name].type == "VARCHAR" and isinstance(column, Spans):
+            values = _copy_texts(column)
+        else:
+            values = typed_array(column, parse_sql_type(declared[field.name].type))
         arrays.append(values if values.type == field.type else values.cast(field.type))
     return pa.Table.from_arrays(arrays, schema=schema)
+
+
+def _copy_texts(texts: Spans) -> pa.Array:
+    """Return large strings, as tables store them. Those of `typed_array` would need a cast."""
+    compact = compact_strings(texts)
+    offsets = np.append(compact.start, len(compact.buffer))
+    is_valid = texts.length >= 0
+    bitmap = None if is_valid.all() else pa.py_buffer(np.packbits(is_valid, bitorder="little"))
+    buffers = [bitmap, pa.py_buffer(offsets), pa.py_buffer(compact.buffer)]
+    return pa.Array.from_buffers(pa.large_string(), len(texts), buffers)
 
 
 def _read_column(table: SqlTable, events: EventColumns, declared: SqlColumn) -> Column:

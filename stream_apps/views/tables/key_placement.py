@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.formats.columnar.integers import find_remainders, list_distinct
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.hashing import as_array
 from fluvial.transport.partitioner import murmur2
@@ -24,9 +25,10 @@ def include_keys(divisor: int, keys: pa.ChunkedArray, partition: int) -> int:
     """Return the divisor of a partition that also has these keys."""
     if divisor == ANY_KEY or not _is_hashed(keys.type):
         return ANY_KEY
+    keys = keys.drop_null() if keys.null_count else keys
     if pa.types.is_integer(keys.type):  # printing a number takes longer than finding its repetitions
-        keys = pa.chunked_array([keys.unique()])
-    remainders = _find_remainders(divisor, keys.drop_null(), partition)
+        keys = pa.chunked_array([list_distinct(keys.to_numpy())])
+    remainders = _find_remainders(divisor, keys, partition)
     return int(np.gcd.reduce(remainders[remainders != 0], initial=divisor))
 
 
@@ -43,4 +45,4 @@ def _is_hashed(kind: pa.DataType) -> bool:
 
 def _find_remainders(divisor: int, keys: pa.ChunkedArray, partition: int) -> I64:
     hashes = murmur2(spans_from_arrow(as_array(keys).cast(pa.large_string()))) & 0x7FFFFFFF
-    return (hashes - partition) % divisor
+    return find_remainders(hashes - partition, divisor)
