@@ -143,7 +143,8 @@ class GaplessProducerThread(ProducerThread):
         for first in range(0, len(order), RECORDS_PER_TURN):
             part = records.take(order[first : first + RECORDS_PER_TURN])
             # Strings that are adjacent in their buffer become bytes without a loop in Python.
-            part = replace(part, keys=compact_strings(part.keys), values=compact_strings(part.values))
+            values = compact_strings(part.values) if isinstance(part.values, Spans) else part.values
+            part = replace(part, keys=compact_strings(part.keys), values=values)
             self._produce(chunk, part, callbacks[first : first + RECORDS_PER_TURN])
 
     def _send_unsorted(self, chunk: DeliveryChunk, records: OutgoingRecords, partitions: list[int]) -> None:

@@ -26,20 +26,39 @@ class ProducerRecord(NamedTuple):
     timestamp: int | None = None
 
 
+class ByteStrings:
+    """Like `Spans`, for values that are objects already. Through a shared buffer, each would be copied twice."""
+
+    def __init__(self, strings: list[bytes | None]) -> None:
+        self._strings = strings
+        self.length: I64 = np.array([-1 if string is None else len(string) for string in strings], np.int64)
+
+    def __len__(self) -> int:
+        return len(self._strings)
+
+    def take(self, rows: I64) -> "ByteStrings":
+        """Return the strings with these row numbers."""
+        return ByteStrings([self._strings[row] for row in rows.tolist()])
+
+    def as_iterable(self) -> list[bytes | None]:
+        """Return all strings."""
+        return self._strings
+
+
 @dataclass(frozen=True, slots=True)
 class OutgoingRecords:
     """n records to publish.
 
     Attributes:
         keys: n spans.
-        values: n spans.
+        values: n strings.
         partitions: int64[n], a partition or `BY_KEY`; None if the key decides for all records.
         timestamps: int64[n], epoch ms or `NOW`; None if all records get the current time.
         headers: those of each record; None if no record has any.
     """
 
     keys: Spans
-    values: Spans
+    values: Spans | ByteStrings
     partitions: I64 | None
     timestamps: I64 | None
     headers: Sequence[Headers] | None
@@ -98,7 +117,7 @@ def from_records(records: Sequence[ProducerRecord]) -> OutgoingRecords:
     """Return single records as columns."""
     return OutgoingRecords(
         spans_from_strings([record.key for record in records]),
-        spans_from_strings([record.value for record in records]),
+        ByteStrings([record.value for record in records]),
         np.array([BY_KEY if record.partition is None else record.partition for record in records], np.int64),
         np.array([record.timestamp or NOW for record in records], np.int64),
         [list(record.headers) for record in records],

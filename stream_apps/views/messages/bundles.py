@@ -31,7 +31,7 @@ class _Bundle:
     first: Sending
     partition: int
     lines: dict[str, int] = field(default_factory=dict)
-    chunks: list[bytes] = field(default_factory=list)
+    chunks: list[bytes | memoryview] = field(default_factory=list)
     size_bytes: int = 0
 
     def add(self, sending: Sending, piece: SentPiece) -> None:
@@ -80,7 +80,9 @@ def route_bundles(flow: Flow) -> Routes:
     numbers = (rows, record_rows, events.longs("sender").values[rows], events.longs("sender_offset").values[rows])
     for row, record_row, partition, sender_offset in zip(*(column.tolist() for column in numbers), strict=True):
         addresses = _parse_addresses(events.spans("addresses").bytes_at(row) or b"")
-        pieces = _split_pieces(memoryview(events.spans("pieces").bytes_at(row) or b""))
+        contents = events.spans("pieces")
+        start = contents.start.item(row)
+        pieces = _split_pieces(contents.buffer.data[start : start + contents.length.item(row)])
         for number, (line, node, sequence, is_last, content) in enumerate(pieces):
             position = (sender_offset, sequence)
             piece = Piece(record_row, number, Sender(node, partition), position, is_last, content, len(content))

@@ -15,6 +15,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.formats.columnar.integers import find_remainders
 from fluvial.formats.columnar.records import I64, Column
 from fluvial.formats.versions import SHUFFLE_MESSAGE
 from fluvial.stream_apps.checkpoints.snapshots import State, pack_rows, part_of
@@ -94,7 +95,7 @@ class SentPiece(NamedTuple):
 
     partition: int
     sequence: int
-    rows: bytes
+    rows: memoryview
     is_last: bool
 
 
@@ -163,7 +164,9 @@ def decode_message(content: bytes, sender: Sender) -> Message:
 
 def choose_partitions(exchange: Exchange, changes: pa.Table, partitions: int) -> I64:
     """Return the receiver of each change. Without a key, all go to partition 0."""
-    return hash_rows(changes, exchange.key) % partitions if partitions > 1 else np.zeros(len(changes), np.int64)
+    if partitions == 1:
+        return np.zeros(len(changes), np.int64)
+    return find_remainders(hash_rows(changes, exchange.key), partitions)
 
 
 def partition_changes(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterator[tuple[int, Changes]]:
@@ -207,7 +210,7 @@ class ShuffledRecords(CollectedRecords):
         """Add messages, each after its receiver. A large one takes several pieces."""
         first = len(self._records)
         for partition, message in messages:
-            content = encode_message(message)
+            content = memoryview(message.stream if isinstance(message, Changes) else encode_message(message))
             for begin in range(0, max(len(content), 1), PIECE_BYTES):
                 end = begin + PIECE_BYTES
                 piece = SentPiece(partition, len(self._records) - first, content[begin:end], end >= len(content))
@@ -226,7 +229,11 @@ class ShuffledRecords(CollectedRecords):
 
 
 def _as_column(values: Sequence[Any]) -> Column:
-    return spans_from_strings(values) if isinstance(values[0], str | bytes) else longs(np.array(values, np.int64))
+    return (
+        spans_from_strings(values)
+        if isinstance(values[0], str | bytes | memoryview)
+        else longs(np.array(values, np.int64))
+    )
 
 
 def name_recipient(view: str, generation: int) -> str:

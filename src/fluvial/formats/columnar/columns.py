@@ -21,6 +21,7 @@ from fluvial.formats.columnar.records import (
 )
 
 _Item = TypeVar("_Item", bound=np.generic)
+_BINARY_TYPES = (bytes, memoryview)
 
 
 def read_only(buffer: NDArray[_Item]) -> NDArray[_Item]:
@@ -39,9 +40,9 @@ def repeat_number(number: float, count: int, kind: type[_Item]) -> NDArray[_Item
     return numbers
 
 
-def spans_from_strings(strings: Sequence[str | bytes | None]) -> Spans:
+def spans_from_strings(strings: Sequence[str | bytes | memoryview | None]) -> Spans:
     """Return strings (or bytes; None is null) as spans, in UTF-8."""
-    parts = [None if s is None else s if isinstance(s, bytes) else s.encode() for s in strings]
+    parts = [None if s is None else s if isinstance(s, _BINARY_TYPES) else s.encode() for s in strings]
     length = np.fromiter((-1 if p is None else len(p) for p in parts), np.int64, len(parts))
     width = np.maximum(length, 0)
     buffer = np.frombuffer(b"".join(p for p in parts if p), np.uint8)
