@@ -16,8 +16,9 @@ from fluvial.diagnostics.traces import NO_TRACING, Tracer
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.assignment import Assignment
+from fluvial.stream_apps.batches.fetch_sizes import FETCH_BYTES
 from fluvial.stream_apps.batches.path import BatchPath
-from fluvial.stream_apps.batches.scheduler import BUFFERED_BATCHES, FETCH_BYTES, BatchScheduler
+from fluvial.stream_apps.batches.scheduler import BUFFERED_BATCHES, BatchScheduler
 from fluvial.stream_apps.batches.sealed import SealedPartitions
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from fluvial.stream_apps.batches.fetch_sizes import FETCH_BYTES
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.fetch import FetchedBatch
 
@@ -42,11 +43,16 @@ class Admission:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(FLOW_CHECK_SECONDS):
                         await self._batch_finished.wait()
-            self.unfinished_bytes += batch.size_bytes
+            self.unfinished_bytes += _count_bytes(batch)
             self._metrics.unfinished += 1
 
     def release(self, batch: FetchedBatch) -> None:
         """Note that an admitted batch is acknowledged or given up."""
         self._batch_finished.set()
-        self.unfinished_bytes -= batch.size_bytes
+        self.unfinished_bytes -= _count_bytes(batch)
         self._metrics.unfinished -= 1
+
+
+def _count_bytes(batch: FetchedBatch) -> int:
+    """A larger fetch takes no more memory, and must not leave a thread without a batch. Joined batches are never larger."""
+    return min(batch.size_bytes, FETCH_BYTES)

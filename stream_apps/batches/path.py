@@ -17,6 +17,7 @@ from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import Tracer, TraceSpan
 from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.formats.columnar.records import Longs, RecordColumns
+from fluvial.stream_apps.batches.fetch_sizes import can_fetch_more
 from fluvial.stream_apps.batches.threads import BatchThreads, are_small_and_live
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.file_waits import use_waiter
@@ -112,6 +113,8 @@ class BatchPath:
         since = time.perf_counter()
         records = self.parse(batch)
         self._require_no_seal(stage, records)
+        if stage.plan.tables and not stage.plan.is_routed:  # the size of a pack says little about that of its records
+            self._choose_fetch_size(batch, records)
         span = self._start_span(batch, records) if self._traces.on else None
         try:
             is_alone = self._context.clients.is_simulated or are_small_and_live(self._context, [batch])
@@ -128,6 +131,13 @@ class BatchPath:
             if batch.next_offset >= stage.live_offset:
                 self.group_metrics.handled(batch.topic, batch.partition, int(records.timestamp[-1]))
         return BatchOutput(output, span, _has_final_rows(out))
+
+    def _choose_fetch_size(self, batch: FetchedBatch, records: RecordColumns) -> None:
+        wide_partitions = self._context.app.wide_partitions
+        if can_fetch_more(batch, records, self._context.partitions[batch.topic]):
+            wide_partitions.add((batch.topic, batch.partition))
+        else:
+            wide_partitions.discard((batch.topic, batch.partition))
 
     def _require_no_seal(self, stage: PartitionStage, records: RecordColumns) -> None:
         factory = self._context.factory

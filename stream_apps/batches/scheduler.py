@@ -14,6 +14,7 @@ from faust.types import TP
 from fluvial.errors import FluvialError
 from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.stream_apps.batches.admission import Admission
+from fluvial.stream_apps.batches.fetch_sizes import FETCH_BYTES
 from fluvial.stream_apps.batches.path import BatchOutput, BatchPath, StageMethod
 from fluvial.stream_apps.batches.sealed import SealedPartitions
 from fluvial.stream_apps.batches.threads import are_small_and_live
@@ -29,8 +30,6 @@ from fluvial.transport.publisher import Delivery
 
 # The batches that wait for their admission.
 BUFFERED_BATCHES = 2
-# Smaller fetches cost more CPU time. While a batch is processed, its columns take about twenty times its fetched size.
-FETCH_BYTES = 2 << 20
 
 
 class BatchScheduler:

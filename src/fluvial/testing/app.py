@@ -130,6 +130,7 @@ class SimulatedApp:
         self.flow_control = self.consumer = self
         self.failure: BaseException | None = None
         self.advancing_topics: set[str] = set()
+        self.wide_partitions: set[tuple[str, int]] = set()
         self.topic_ids: Mapping[str, str] = {}
         self.drain_seconds = 30.0
         self.frozen = False

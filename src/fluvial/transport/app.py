@@ -222,6 +222,8 @@ class BatchApp(faust.App):  # type: ignore[misc]
     standing_seconds: float = 0.0
     #: Topics whose slow work has advanced without acknowledging anything. The watchdog empties it.
     advancing_topics: set[str]
+    #: The topics and numbers of partitions that may fill a whole response; see `FetchOptions.request_bytes`.
+    wide_partitions: set[tuple[str, int]]
     #: Whether a regular stop leaves the group. A static member that does not leave keeps its partitions for the session.
     leaves_group: bool = True
     instance_id: str | None = None
@@ -495,6 +497,7 @@ def batch_app(
     app.kafka = kafka
     app.stall_seconds = stall_seconds
     app.advancing_topics = set()
+    app.wide_partitions = set()
     app.drain_seconds = drain_seconds
     app.fetch_options = FetchOptions(fetch_bytes)
     app.buffered_batches = buffered_batches

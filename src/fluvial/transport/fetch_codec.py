@@ -4,7 +4,7 @@ Each request and response lists all partitions, including idle ones, and aiokafk
 It still handles the versions of brokers before Kafka 2.3. Layout: https://kafka.apache.org/protocol#The_Messages_Fetch
 """
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from io import BytesIO
 from struct import Struct
 from typing import Any, Self
@@ -61,6 +61,14 @@ class _Request(FetchRequest_v11):  # type: ignore[misc]
             parts += [_REQUESTED_PARTITION.pack(*partition) for partition in partitions]
         no_forgotten_topics = Int32.encode(0)  # aiokafka opens no fetch sessions
         return b"".join([*parts, no_forgotten_topics, _TEXT.encode(self.rack_id)])
+
+
+def raise_limits(request: FetchRequest, chosen: Container[tuple[str, int]], max_bytes: int) -> None:
+    """Request more bytes of some partitions. aiokafka has one limit for all."""
+    for topic, partitions in request.topics:
+        for place, (partition, offset, _) in enumerate(partitions):
+            if (topic, partition) in chosen:
+                partitions[place] = partition, offset, max_bytes
 
 
 class PackedFetch:

@@ -21,7 +21,7 @@ from faust.types import TP
 from fluvial.errors import TransportError
 from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.fetch import enable_batches
-from fluvial.transport.fetch_codec import PackedFetch
+from fluvial.transport.fetch_codec import PackedFetch, raise_limits
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS, IDLE_WAIT_MS, FetchPace
 from fluvial.transport.group_members import MARK_FORMAT_TRAILER
 from fluvial.transport.topic_creation import forbid_topic_creation
@@ -167,6 +167,8 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
             fetcher._fetch_max_wait_ms = self._pace.choose_wait_ms([one._created for one in fetcher._records.values()])
             fetcher._fetcher_timeout = consumer._consumer_timeout
         requests, *other_actions = plan(assignment)
+        for _, request in requests:
+            raise_limits(request, self.app.wide_partitions, consumer._fetch_max_bytes)
         return [(node, PackedFetch(request)) for node, request in requests], *other_actions
 
     async def _commit_with_metadata(self, commit: Callable[[Any], Awaitable[None]], offsets: Mapping[Any, Any]) -> None:

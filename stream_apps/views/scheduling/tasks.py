@@ -8,7 +8,7 @@ from faust.types import TP
 
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import CorruptRecordBatchError
-from fluvial.stream_apps.batches.scheduler import FETCH_BYTES
+from fluvial.stream_apps.batches.fetch_sizes import FETCH_BYTES
 from fluvial.stream_apps.extensions import PublisherLimits, WorkerExtension
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedRecords
