@@ -14,7 +14,7 @@ from fluvial.stream_apps.views.storage.changes import concat_rows, consolidate, 
 from fluvial.stream_apps.views.storage.portions import can_grow
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.packing import can_wait, open_projection
+from fluvial.stream_apps.views.tables.packing import Packer, can_wait, open_projection
 from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
 
@@ -101,7 +101,7 @@ class Inbox:
         """Return whether a backlog should add changes of the table first. A view often reads only a few of their columns."""
         if TABLE not in self.changes:
             return False
-        if self._fold:
+        if isinstance(self.projection, Packer):
             return can_wait(self._open_table_changes())
         if not self._collects_events or status.is_splitting or status.is_behind:
             return False
@@ -109,7 +109,7 @@ class Inbox:
         return can_grow(len(changes), measure_rows(changes))
 
     def find_blocking_fold(self) -> Node | None:
-        """Return the node that must apply its sorted packs before it can take the removals that wait here, if any."""
+        """Return the node that must apply its sorted events before it can take the removals that wait here, if any."""
         if self._fold is None or TABLE not in self.changes:
             return None
         is_sorting = self._runners[self._view.nodes.index(self._fold)].status.is_sorting

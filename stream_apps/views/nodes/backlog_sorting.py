@@ -25,7 +25,7 @@ from fluvial.stream_apps.views.storage.external_sort import ExternalSort
 from fluvial.stream_apps.views.storage.hashing import positions_of, scopes_of
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.store import Store
-from fluvial.stream_apps.views.tables.packing import Packer
+from fluvial.stream_apps.views.tables.packing import FoldProjection
 
 # Sorting begins with a batch that has so many scopes of one time,
 MANY_SCOPES = 8_192
@@ -97,7 +97,7 @@ class BacklogSorter(RunnerWrapper):
     def _is_worth_sorting(self, inputs: Inputs) -> bool:
         """Return whether some changes should wait, if more will follow."""
         sides = (side for side, changes in enumerate(inputs) if changes is not None and len(changes) >= MANY_SCOPES)
-        return any(self._has_scattered_scopes(side, self._normalize(inputs[side])) for side in sides)
+        return any(self._has_scattered_scopes(side, inputs[side]) for side in sides)
 
     def _has_scattered_scopes(self, side: int, changes: pa.Table) -> bool:
         # The first rows are enough to tell that most batches have few scopes.
@@ -130,16 +130,11 @@ class BacklogSorter(RunnerWrapper):
         for side, changes in enumerate(inputs):
             if changes is not None:
                 self._filling = self._filling or self._open_sort()
-                changes = self._normalize(changes)
                 self._filling.add(side, changes, *self._find_keys(side, changes))
 
     def _open_sort(self) -> ExternalSort:
         schemas = [self._workspace.schema_of([ID, SIGN, *one.columns], self._types) for one in self._node.inputs]
         return ExternalSort(self._workspace, schemas)
-
-    def _normalize(self, changes: pa.Table) -> pa.Table:
-        """Return changes in a form that does not depend on how the log was fetched."""
-        return changes
 
     def _find_keys(self, side: int, changes: pa.Table) -> tuple[I64, I64]:
         """Return the time by which each change is sorted first, or zero, and its scope."""
@@ -171,22 +166,19 @@ class BacklogSorter(RunnerWrapper):
         return sort
 
 
-class PackSorter(BacklogSorter):
-    """Sorts the packs for a `Fold`. It cannot take removed packs, which cancel all earlier ones of their groups."""
+class FoldSorter(BacklogSorter):
+    """Sorts the events for a `Fold`. It cannot take removals, which cancel all earlier events of their groups."""
 
-    def __init__(self, inner: NodeRunner, packer: Packer) -> None:
+    def __init__(self, inner: NodeRunner, projection: FoldProjection) -> None:
         super().__init__(inner)
-        self._packer = packer
+        self._projection = projection
 
     def _is_worth_sorting(self, inputs: Inputs) -> bool:
-        [packs] = inputs
-        return packs is not None and not has_removals(packs) and super()._is_worth_sorting(inputs)
+        [events] = inputs
+        return events is not None and not has_removals(events) and super()._is_worth_sorting(inputs)
 
     def _open_sort(self) -> ExternalSort:
-        return ExternalSort(self._workspace, [self._packer.derive_schema(self._workspace)])
-
-    def _normalize(self, changes: pa.Table) -> pa.Table:
-        return self._packer.unite_packs(changes)
+        return ExternalSort(self._workspace, [self._projection.derive_schema(self._workspace)])
 
     def _find_keys(self, side: int, changes: pa.Table) -> tuple[I64, I64]:
-        return super()._find_keys(side, self._packer.select_groups(changes))
+        return super()._find_keys(side, self._projection.select_groups(changes))

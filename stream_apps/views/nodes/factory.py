@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 
 from fluvial.stream_apps.views.nodes.accumulating import AccumulateRunner
-from fluvial.stream_apps.views.nodes.backlog_sorting import BacklogSorter, PackSorter, can_sort
+from fluvial.stream_apps.views.nodes.backlog_sorting import BacklogSorter, FoldSorter, can_sort
 from fluvial.stream_apps.views.nodes.clock_filtering import ClockFilterRunner
 from fluvial.stream_apps.views.nodes.folding import WindowAggregateRunner
 from fluvial.stream_apps.views.nodes.frozen_totals import FrozenTotalRunner
@@ -25,7 +25,7 @@ from fluvial.stream_apps.views.nodes.totals import TotalRunner
 from fluvial.stream_apps.views.plan import nodes
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.packing import Packer
+from fluvial.stream_apps.views.tables.packing import open_fold_projection
 
 _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
     nodes.Accumulate: AccumulateRunner,
@@ -33,7 +33,6 @@ _RUNNERS: Mapping[type[nodes.Node], Callable[..., NodeRunner]] = {
     nodes.DeltaJoin: DeltaJoinRunner,
     nodes.Distinct: AccumulateRunner,
     nodes.Exchange: ExchangeRunner,
-    nodes.Fold: WindowAggregateRunner,
     nodes.Join: RecomputeRunner,
     nodes.KeptEvents: KeptEventsRunner,
     nodes.Leaders: AppendOnlyTopNRunner,
@@ -55,6 +54,10 @@ def open_runner(
     view: PlannedView, node: nodes.Node, workspace: Workspace, homes: NodeHomes, *, is_append_only: bool
 ) -> NodeRunner:
     """Return the runner of a node. If it never gets a removal, it need not store the answers of functions."""
+    if isinstance(node, nodes.Fold):
+        projection = open_fold_projection(view, node)
+        fold_runner = WindowAggregateRunner(node, view.types, workspace, homes, projection)
+        return FoldSorter(fold_runner, projection) if can_sort(node, view.types) else fold_runner
     runner_class = _RUNNERS[type(node)]
     if isinstance(node, nodes.Scan) and view.fold_of(node.table):
         runner_class = ForwardRunner
@@ -65,4 +68,4 @@ def open_runner(
     runner = runner_class(node, view.types, workspace, homes)
     if not isinstance(node, nodes.Recompute) or isinstance(node, nodes.ClockFilter) or not can_sort(node, view.types):
         return runner
-    return PackSorter(runner, Packer(view, node)) if isinstance(node, nodes.Fold) else BacklogSorter(runner)
+    return BacklogSorter(runner)

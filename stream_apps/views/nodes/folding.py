@@ -1,4 +1,4 @@
-"""Runs a `Fold`: adds the events of new packs to the stored partial results of their groups, without DuckDB."""
+"""Runs a `Fold`: adds new events to the stored partial results of their groups, without DuckDB."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -19,7 +19,7 @@ from fluvial.stream_apps.views.storage.hashing import as_array, hash_rows, posit
 from fluvial.stream_apps.views.storage.pairs import ABSENT
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.workspace import Workspace
-from fluvial.stream_apps.views.tables.packing import EVENT_IDS, floor_times, unpack_events
+from fluvial.stream_apps.views.tables.packing import FoldProjection
 
 # The number of an event's group among those of one refresh.
 _GROUP = "__group"
@@ -28,14 +28,17 @@ _GROUP = "__group"
 class WindowAggregateRunner(RecomputeRunner):
     """Aggregates events by key and tumbling window, and stores only its output.
 
-    If a pack is removed, its group starts anew: the same changes add all that remains of it.
+    If a row of its input is removed, its group starts anew: the same changes add all that remains of it.
     """
 
     _node: Fold
     traits = RunnerTraits(is_aggregate=True, needs_event_order=True)
 
-    def __init__(self, node: Fold, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
+    def __init__(
+        self, node: Fold, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes, projection: FoldProjection
+    ) -> None:
         super().__init__(node, types, workspace, homes)
+        self._projection = projection
         self._keys = [column for column in node.groups if column != node.bucket]
         self._mapper = None
         if node.mapping is not None:
@@ -43,19 +46,21 @@ class WindowAggregateRunner(RecomputeRunner):
             self._mapper = Mapper(mapping, {**types, _GROUP: "BIGINT"}, workspace)
 
     def refresh(self, inputs: Inputs, context: RefreshContext) -> pa.Table:
-        """Apply the consolidated packs of a `Packer`, and return the changes of the output."""
-        [packs] = inputs
-        groups, group_of_pack = self._find_groups(packs)
+        """Apply the consolidated results of the projection, and return the changes of the output."""
+        [changes] = inputs
+        groups, group_of_change = self._find_groups(changes)
         scopes = numbers_of(groups, SCOPE)
         positions = numbers_of(groups, POSITION)
         old = self._output.read(Regions(scopes, positions, positions).merged())
-        is_added = numbers_of(packs, SIGN) == ADDED
+        is_added = numbers_of(changes, SIGN) == ADDED
         old_rows = self._match_groups(old, groups)
         is_unchanged = np.ones(len(old), np.bool_)  # other groups with the same hash
         is_unchanged[old_rows[old_rows != ABSENT]] = False
-        old_rows[group_of_pack[~is_added]] = ABSENT
+        old_rows[group_of_change[~is_added]] = ABSENT
         previous = old.select(list(self._node.partials)).take(pa.array(old_rows, mask=old_rows == ABSENT))
-        events = self._read_events(take_rows(with_columns(packs, {_GROUP: group_of_pack}), is_added), context.failures)
+        events = self._read_events(
+            take_rows(with_columns(changes, {_GROUP: group_of_change}), is_added), context.failures
+        )
         partials = {
             column: fold_partial(partial, as_array(previous[column]), events, numbers_of(events, _GROUP))
             for column, partial in self._node.partials.items()
@@ -73,12 +78,11 @@ class WindowAggregateRunner(RecomputeRunner):
         first_rows = index.first_rows[index.numbers[len(old) :]]
         return np.where(first_rows < len(old), first_rows, ABSENT)
 
-    def _find_groups(self, packs: pa.Table) -> tuple[pa.Table, I64]:
-        """Return the groups of sorted packs with their scopes and positions, and the number of each pack's group."""
+    def _find_groups(self, changes: pa.Table) -> tuple[pa.Table, I64]:
+        """Return the groups of some changes with their scopes and positions, and the number of each change's group."""
         fold = self._node
-        buckets = floor_times(numbers_of(packs, POSITION), fold.width_us)
-        columns = {column: packs[fold.fields[column]] for column in self._keys}
-        index = group_equal_rows(pa.table(columns), numbers_of(packs, SCOPE), buckets)
+        index, buckets = self._projection.find_groups(changes)
+        columns = {column: changes[fold.fields[column]] for column in self._keys}
         columns[fold.bucket] = pa.array(buckets, self._output.schema.field(fold.bucket).type)
         groups = take_rows(pa.table(columns), index.first_rows)
         return self._with_scopes(groups), index.numbers
@@ -91,12 +95,12 @@ class WindowAggregateRunner(RecomputeRunner):
         """See `SummaryRunner.adopt_totals`."""
         self._replace(self._output.empty, [self._with_scopes(totals)])
 
-    def _read_events(self, packs: pa.Table, failures: list[Failure]) -> pa.Table:
+    def _read_events(self, changes: pa.Table, failures: list[Failure]) -> pa.Table:
         """Return the group and the arguments of each event that passes the filter."""
         fields = self._node.fields
         if self._mapper is None:
             sources = {_GROUP: _GROUP, **{column: fields[column] for column in self._node.arguments}}
         else:
-            sources = {_GROUP: _GROUP, ID: EVENT_IDS, SIGN: SIGN, **fields}
-        events = unpack_events(packs, list(sources.values())).rename_columns(list(sources))
+            sources = {_GROUP: _GROUP, ID: ID, SIGN: SIGN, **fields}
+        events = self._projection.list_events(changes, list(sources.values())).rename_columns(list(sources))
         return events if self._mapper is None else self._mapper.apply_in_parts(events, failures)

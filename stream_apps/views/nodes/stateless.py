@@ -11,7 +11,7 @@ from fluvial.stream_apps.views.storage.hashing import mix
 
 
 class ForwardRunner(NodeRunner):
-    """Passes on its input: the changes of another view, or the packs for a `Fold`."""
+    """Passes on its input: the changes of another view, or the events for a `Fold`."""
 
     traits = RunnerTraits(is_row_by_row=True)
 

@@ -21,6 +21,8 @@ from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, READ_ONCE, Stor
 from fluvial.stream_apps.views.storage.workspace import Workspace
 
 SAMPLES_PER_PORTION = 64
+# The last portion may be larger, because a small rest would become a run of its own in each store.
+LAST_PORTION_SCALE = 1.125
 
 
 class ExternalSort:
@@ -74,7 +76,7 @@ class ExternalSort:
     def _take_end(self) -> Key:
         """Return the key after the next portion; empty after the last. It only divides a scope that fills a portion."""
         samples = self._samples
-        if len(samples) <= SAMPLES_PER_PORTION:
+        if len(samples) <= LAST_PORTION_SCALE * SAMPLES_PER_PORTION:
             return ()
         time, scope, row_id = samples[SAMPLES_PER_PORTION].tolist()
         first_of_scope = int(((samples[:, 0] == time) & (samples[:, 1] == scope)).argmax())

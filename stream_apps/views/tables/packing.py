@@ -1,4 +1,6 @@
-"""Passes the events of a `Fold` in *packs*: one row for the events of a batch that share a key and a period of up to a minute.
+"""The input of a `Fold`: single events since version 6 of the planner, and *packs* before.
+
+A pack is one row for the events of a batch that share a key and a period of up to a minute.
 
     (a, 10:00:01, 5), (b, 10:00:02, 7), (a, 10:00:03, 6)    becomes    (a, 10:00, [5, 6]), (b, 10:00, [7])
 
@@ -19,11 +21,9 @@ from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     consolidate,
-    keys_of,
     measure_rows,
     number_repetitions,
     numbers_of,
-    starts_of,
     take_rows,
     with_columns,
 )
@@ -78,7 +78,7 @@ def _find_lists(packs: pa.Table) -> list[str]:
 def open_projection(view: PlannedView, table_name: str) -> Projection:
     """Return what gives the changes of a table the form that the nodes of a view read."""
     if (fold := view.fold_of(table_name)) is not None:
-        return Packer(view, fold)
+        return open_fold_projection(view, fold)
     fields = set(view.fields_of(table_name))
     if view.sorts_backlogs:  # in earlier plans, the unread fields count towards the size of a portion
         table = view.tables[table_name]
@@ -88,31 +88,92 @@ def open_projection(view: PlannedView, table_name: str) -> Projection:
     return Projection(sorted(fields))
 
 
-class Packer(Projection):
-    """A removed pack stands for its whole group, and the packs after it have all that remains of that group."""
+def open_fold_projection(view: PlannedView, fold: Fold) -> "FoldProjection":
+    """Like `open_projection`. Packing costs more than it saves, but decides the order of additions in earlier plans."""
+    return FoldProjection(view, fold) if fold.sorts_backlogs else Packer(view, fold)
 
-    only_selects = False
+
+class FoldProjection(Projection):
+    """Selects the columns of a fold. A removed row stands for its whole group, and is followed by all that remains of that."""
 
     def __init__(self, view: PlannedView, fold: Fold) -> None:
         table = view.tables[fold.traits.place]
         assert table.time is not None
-        fields = sorted(view.fields_of(table.name))
+        super().__init__(sorted(view.fields_of(table.name)))
+        self.compared = list(self.fields)  # no stored row has the id of an event
         self._fold = fold
-        self._types = {**KEY_TYPES, EVENT_IDS: "BIGINT", **{column.name: column.type for column in table.columns}}
+        self._types = {**KEY_TYPES, **{column.name: column.type for column in table.columns}}
         self._time = table.time
         self._keys = [fold.fields[column] for column in fold.groups if column != fold.bucket]
         self._width_us = fold.width_us
+
+    def derive_schema(self, workspace: Workspace) -> pa.Schema:
+        """Return that of single events."""
+        return workspace.schema_of([ID, SIGN, *self.fields], self._types)
+
+    def select_groups(self, events: pa.Table) -> pa.Table:
+        """Return the group of each event, in the columns of the fold."""
+        fold = self._fold
+        buckets = pa.array(self._floor_times(events, self._width_us), pa.timestamp("us"))
+        return pa.table({one: buckets if one == fold.bucket else events[fold.fields[one]] for one in fold.groups})
+
+    def find_groups(self, inputs: pa.Table) -> tuple[PairIndex, I64]:
+        """Return the groups of some results of `project`, and the start of each row's bucket."""
+        scopes, starts = self._find_buckets(inputs, self._width_us)
+        return group_equal_rows(inputs.select(self._keys), scopes, starts), starts
+
+    def list_events(self, inputs: pa.Table, names: Sequence[str]) -> pa.Table:
+        """Return some columns for each event in results of `project`."""
+        return inputs.select(names)
+
+    def project_erasure(self, removals: pa.Table, table: StoredTable) -> pa.Table:
+        groups = PairIndex(*self._find_buckets(removals, self._width_us))
+        erased_keys = removals.select([*self._keys, self._time])
+        inputs = [self.project(removals)]
+        for events in table.scan():
+            candidates = take_rows(events, groups.find(*self._find_buckets(events, self._width_us)) != ABSENT)
+            if len(candidates):
+                keys = pa.concat_tables([erased_keys, candidates.select(erased_keys.schema.names)])
+                index = group_equal_rows(keys.select(self._keys), *self._find_buckets(keys, self._width_us))
+                is_affected = index.first_rows[index.numbers[len(removals) :]] < len(removals)
+                inputs.append(self.project(take_rows(candidates, is_affected)))
+        return pa.concat_tables(inputs)
+
+    def consolidate(self, inputs: pa.Table) -> pa.Table:
+        removal_rows = np.flatnonzero(numbers_of(inputs, SIGN) == REMOVED)
+        if not len(removal_rows):
+            return consolidate(inputs)
+        index, _ = self.find_groups(inputs)
+        last_removals = np.full(len(index.first_rows), ABSENT)
+        np.maximum.at(last_removals, index.numbers[removal_rows], removal_rows)
+        removals = take_rows(inputs, last_removals[last_removals != ABSENT])
+        additions = take_rows(inputs, np.arange(len(inputs)) > last_removals[index.numbers])
+        return pa.concat_tables([removals, consolidate(additions)]).combine_chunks()
+
+    def _find_buckets(self, events: pa.Table, width_us: int) -> tuple[I64, I64]:
+        """Return the hash of each event's key, and the start of its bucket."""
+        return hash_rows(events, self._keys), self._floor_times(events, width_us)
+
+    def _floor_times(self, events: pa.Table, width_us: int) -> I64:
+        return floor_times(numbers_of(events, self._time).view(np.int64), width_us)
+
+
+class Packer(FoldProjection):
+    """Turns events into packs."""
+
+    only_selects = False
+
+    def __init__(self, view: PlannedView, fold: Fold) -> None:
+        super().__init__(view, fold)
         self._period_us = fold.width_us if fold.width_us < _MINUTE_US else math.gcd(fold.width_us, _MINUTE_US)
-        others = [name for name in fields if name not in self._keys]
+        others = [name for name in self.fields if name not in self._keys]
         if fold.mapping is None:
             arguments = {fold.fields.get(column) for column in fold.arguments}
             self._lists = [name for name in others if name in arguments] or [self._time]
         else:
             self._lists = [*others, EVENT_IDS]
         self._shared = [SCOPE, POSITION, ID, SIGN, *self._keys]
-        self.fields = fields
         self.names = [*self._shared, *self._lists]
-        self.compared = fields  # no stored row has the id of an event
 
     def project(self, changes: pa.Table) -> pa.Table:
         scopes, starts = self._find_buckets(changes, self._period_us)
@@ -127,50 +188,19 @@ class Packer(Projection):
         lists = {name: pa.LargeListArray.from_arrays(offsets, as_array(items[name])) for name in self._lists}
         return with_columns(packs, lists)
 
-    def derive_schema(self, workspace: Workspace) -> pa.Schema:
-        """Return that of packs."""
-        fields = workspace.schema_of(self.names, self._types)
-        return pa.schema(one.with_type(pa.large_list(one.type)) if one.name in self._lists else one for one in fields)
+    def find_groups(self, inputs: pa.Table) -> tuple[PairIndex, I64]:
+        starts = floor_times(numbers_of(inputs, POSITION), self._width_us)
+        return group_equal_rows(inputs.select(self._keys), numbers_of(inputs, SCOPE), starts), starts
 
-    def unite_packs(self, packs: pa.Table) -> pa.Table:
-        """Return sorted, added packs as if their events had been one batch."""
-        scopes, starts, _ = keys_of(packs)
-        if starts_of(scopes, starts).all():
-            return packs
-        periods = group_equal_rows(packs.select(self._keys), scopes, starts)
-        order, bounds = periods.group_rows()
-        lists = take_rows(packs.select(self._lists), order)
-        items_before = np.append(0, pc.list_value_length(lists[0]).to_numpy().cumsum())
-        items = pa.table({name: pc.list_flatten(lists[name]) for name in self._lists})
-        return self._attach_items(
-            take_rows(packs.select(self._shared), periods.first_rows), items, items_before[bounds]
-        )
-
-    def select_groups(self, packs: pa.Table) -> pa.Table:
-        """Return the group of each pack, in the columns of the fold."""
-        fold = self._fold
-        buckets = pa.array(floor_times(numbers_of(packs, POSITION), self._width_us), pa.timestamp("us"))
-        return pa.table({one: buckets if one == fold.bucket else packs[fold.fields[one]] for one in fold.groups})
-
-    def project_erasure(self, removals: pa.Table, table: StoredTable) -> pa.Table:
-        groups = PairIndex(*self._find_buckets(removals, self._width_us))
-        erased_keys = removals.select([*self._keys, self._time])
-        packs = [self.project(removals)]
-        for events in table.scan():
-            candidates = take_rows(events, groups.find(*self._find_buckets(events, self._width_us)) != ABSENT)
-            if len(candidates):
-                keys = pa.concat_tables([erased_keys, candidates.select(erased_keys.schema.names)])
-                index = group_equal_rows(keys.select(self._keys), *self._find_buckets(keys, self._width_us))
-                is_affected = index.first_rows[index.numbers[len(removals) :]] < len(removals)
-                packs.append(self.project(take_rows(candidates, is_affected)))
-        return pa.concat_tables(packs)
+    def list_events(self, inputs: pa.Table, names: Sequence[str]) -> pa.Table:
+        return unpack_events(inputs, [EVENT_IDS if name == ID else name for name in names])
 
     def consolidate(self, inputs: pa.Table) -> pa.Table:
         removal_rows = np.flatnonzero(numbers_of(inputs, SIGN) == REMOVED)
         if not len(removal_rows):
             return consolidate(inputs)
-        starts = floor_times(numbers_of(inputs, POSITION), self._width_us)
-        groups = group_equal_rows(inputs.select(self._keys), numbers_of(inputs, SCOPE), starts).numbers
+        index, starts = self.find_groups(inputs)
+        groups = index.numbers
         last_removals = np.zeros(len(inputs), np.int64)
         np.maximum.at(last_removals, groups[removal_rows], removal_rows)
         # A removal becomes the first pack of its group, so that the result can be consolidated again with later inputs.
@@ -180,7 +210,3 @@ class Packer(Projection):
         places = PairIndex(numbers_of(inputs, SCOPE)[kept_rows], starts[kept_rows]).numbers
         keys[ID][kept_rows] = np.iinfo(np.int64).min + number_repetitions(places, kept_rows)
         return consolidate(take_rows(with_columns(inputs, keys), np.arange(len(inputs)) >= last_removals[groups]))
-
-    def _find_buckets(self, events: pa.Table, width_us: int) -> tuple[I64, I64]:
-        """Return the hash of each event's key, and the start of its bucket."""
-        return hash_rows(events, self._keys), floor_times(numbers_of(events, self._time).view(np.int64), width_us)

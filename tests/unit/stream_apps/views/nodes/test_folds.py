@@ -115,12 +115,13 @@ def final_rows(view, outcomes):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("version", [5, 6], ids=["packs", "events"])
 @pytest.mark.parametrize("name", VIEWS)
-def test_rows_equal_sql_after_an_erasure_and_do_not_depend_on_batches(name, seed, monkeypatch):
+def test_rows_equal_sql_after_an_erasure_and_do_not_depend_on_batches(name, version, seed, monkeypatch):
     if seed % 2:
         use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)
-    view = plan_folded(*VIEWS[name])
+    view = plan_folded(*VIEWS[name]).in_version(version)
     events = draw_log(rng)
     remaining = [event for offset, event in enumerate(events) if offset >= 300 or event["person"] != "ann"]
 
