@@ -55,15 +55,23 @@ def _is_flat(array: Any) -> bool:
     return bool(array.ndim == 1 and array.layout == "C")
 
 
+def _as_pointer(builder: Any, address: Any, bits: int = 8) -> Any:
+    return builder.inttoptr(address, ir.IntType(bits).as_pointer())
+
+
+def _emit_prefetch(builder: Any, pointer: Any) -> None:
+    number = ir.IntType(32)
+    kind = ir.FunctionType(ir.VoidType(), [pointer.type, number, number, number])
+    hint = cgutils.get_or_insert_function(builder.module, kind, "llvm.prefetch.p0i8")
+    builder.call(hint, [pointer, number(1), number(3), number(1)])
+
+
 @intrinsic
 def prefetch(typingctx, array, row, offset):
     """Prefetch the cache line at a byte offset from a row. This is only a hint: it cannot change a result."""
 
     def codegen(context, builder, signature, args):
-        address, number = _address(context, builder, signature, args, 8), ir.IntType(32)
-        kind = ir.FunctionType(ir.VoidType(), [address.type, number, number, number])
-        hint = cgutils.get_or_insert_function(builder.module, kind, "llvm.prefetch.p0i8")
-        builder.call(hint, [address, number(1), number(3), number(1)])
+        _emit_prefetch(builder, _address(context, builder, signature, args, 8))
         return context.get_dummy_value()
 
     return types.void(array, row, offset), codegen
@@ -107,6 +115,38 @@ def copy_bytes(typingctx, target, at, source, start, length):
 
     is_bytes = all(_is_flat(array) and array.dtype == types.uint8 for array in (target, source))
     return (types.void(target, types.int64, source, types.int64, types.int64), codegen) if is_bytes else None
+
+
+@intrinsic
+def prefetch_address(typingctx, address):
+    """Like `prefetch`, for any address."""
+
+    def codegen(context, builder, signature, args):
+        _emit_prefetch(builder, _as_pointer(builder, args[0]))
+        return context.get_dummy_value()
+
+    return types.void(types.int64), codegen
+
+
+@intrinsic
+def load_integer(typingctx, address):
+    """Return the int64 at an address. The caller keeps that memory alive."""
+
+    def codegen(context, builder, signature, args):
+        return builder.load(_as_pointer(builder, args[0], 64), align=1)
+
+    return types.int64(types.int64), codegen
+
+
+@intrinsic
+def copy_memory(typingctx, target, source, length):
+    """Like `copy_bytes`, between two addresses."""
+
+    def codegen(context, builder, signature, args):
+        cgutils.raw_memcpy(builder, _as_pointer(builder, args[0]), _as_pointer(builder, args[1]), args[2], 1)
+        return context.get_dummy_value()
+
+    return types.void(types.int64, types.int64, types.int64), codegen
 
 
 @intrinsic

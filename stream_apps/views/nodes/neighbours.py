@@ -13,6 +13,7 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, UNLIMITED, Access, Recompute, is_time
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
@@ -26,8 +27,9 @@ from fluvial.stream_apps.views.plan.syntax import (
     signature,
     substitute,
 )
-from fluvial.stream_apps.views.storage.changes import measure_rows, numbers_of, starts_of, take_rows, with_columns
-from fluvial.stream_apps.views.storage.hashing import LAST
+from fluvial.stream_apps.views.storage.changes import measure_rows, numbers_of, starts_of, with_columns
+from fluvial.stream_apps.views.storage.equality import group_equal_rows
+from fluvial.stream_apps.views.storage.hashing import LAST, as_array, find_valid
 from fluvial.stream_apps.views.storage.workspace import select_list
 
 # Larger copies are left to DuckDB, which limits their memory.
@@ -64,19 +66,33 @@ class NeighbourStatement:
     def _has_colliding_keys(self, rows: pa.Table) -> bool:
         if not self.key:
             return False
-        keys = rows.select(self.key)
-        first_rows = np.flatnonzero(starts_of(numbers_of(rows, SCOPE)))
-        return not take_rows(keys, first_rows.repeat(np.diff(first_rows, append=len(rows)))).equals(keys)
+        scopes = numbers_of(rows, SCOPE)
+        key_count = len(group_equal_rows(rows.select(self.key), scopes, scopes).first_rows)
+        return bool(key_count > np.count_nonzero(starts_of(scopes)))
 
     def add_neighbours(self, rows: pa.Table) -> pa.Table:
         """Return its input for rows in the order of their store."""
         scopes = numbers_of(rows, SCOPE)
         for name, neighbour in self.neighbours.items():
-            sought_rows = np.arange(len(rows)) + neighbour.distance
-            nearest_rows = sought_rows.clip(0, len(rows) - 1)
-            is_missing = (nearest_rows != sought_rows) | (scopes[nearest_rows] != scopes)
-            rows = with_columns(rows, {name: rows[neighbour.column].take(pa.array(nearest_rows, mask=is_missing))})
+            rows = with_columns(rows, {name: _shift(as_array(rows[neighbour.column]), scopes, neighbour.distance)})
         return rows
+
+
+def _shift(values: pa.Array, scopes: I64, distance: int) -> pa.Array:
+    """Return for each row the value of its neighbour, or null."""
+    count = max(len(values) - abs(distance), 0)
+    earlier = slice(0, count)
+    later = slice(len(values) - count, len(values))
+    own, others = (earlier, later) if distance > 0 else (later, earlier)
+    has_value = np.zeros(len(values), np.bool_)
+    has_value[own] = (scopes[own] == scopes[others]) & find_valid(values)[others]
+    kind = values.type
+    if not (pa.types.is_large_string(kind) or pa.types.is_integer(kind) or pa.types.is_floating(kind)):
+        return values.take(pa.array(np.arange(len(values)) + distance, mask=~has_value))
+    # Copying the whole column takes a fraction of that time.
+    shifted = pa.concat_arrays([pa.nulls(own.start, kind), values[others], pa.nulls(len(values) - own.stop, kind)])
+    validity = pa.py_buffer(np.packbits(has_value, bitorder="little"))
+    return pa.Array.from_buffers(kind, len(values), [validity, *shifted.buffers()[1:]])
 
 
 def replace_windows(node: Recompute, types: Mapping[str, str]) -> NeighbourStatement | None:

@@ -7,7 +7,7 @@ import pyarrow as pa
 
 from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, SIGN, Partial
-from fluvial.stream_apps.views.storage.changes import numbers_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.changes import concat_rows, numbers_of, take_rows, with_columns
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import as_array, as_integers, find_valid
 
@@ -22,7 +22,7 @@ def fold_groups(
     key: Sequence[str], partials: Mapping[str, Partial], previous: pa.Table, changes: pa.Table
 ) -> tuple[pa.Table, I64]:
     """Return the previous groups and then the new ones, with their results after some changes; and the group of each change."""
-    keys = pa.concat_tables([rows.select([SCOPE, POSITION, *key]) for rows in (previous, changes)])
+    keys = concat_rows([rows.select([SCOPE, POSITION, *key]) for rows in (previous, changes)])
     index = group_equal_rows(keys.select(key), numbers_of(keys, SCOPE), numbers_of(keys, POSITION))
     new_groups = len(index.first_rows) - len(previous)
     group_of_change = index.numbers[len(previous) :]

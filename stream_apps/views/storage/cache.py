@@ -55,6 +55,7 @@ from fluvial.stream_apps.views.storage.file_format import (
     unpack_rows,
 )
 from fluvial.stream_apps.views.storage.folder import CacheFolder
+from fluvial.stream_apps.views.storage.row_streams import Content, as_buffer, write_content
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 
 log = logging.getLogger(__name__)
@@ -227,15 +228,15 @@ class DiskCache:
 
     # --- segments
 
-    def add_new(self, entry: CacheEntry, content: pa.Buffer) -> None:
+    def add_new(self, entry: CacheEntry, content: Content) -> None:
         """Store the Arrow stream of a new segment. It is only packed when a checkpoint needs it, or another copy its room."""
         if not self._add_frequent(entry, content):
-            self.pack(entry, content)
+            self.pack(entry, as_buffer(content))
 
-    def add_sealed(self, entry: CacheEntry, content: pa.Buffer) -> None:
+    def add_sealed(self, entry: CacheEntry, content: Content) -> None:
         """Like `add_new`, for a segment that will not be merged, and that only the next few batches read."""
         if not self._add_recent(entry, content):
-            self.pack(entry, content)
+            self.pack(entry, as_buffer(content))
 
     def add_cold(self, entry: CacheEntry, content: pa.Buffer) -> None:
         """Like `add_new`, for a cold segment."""
@@ -552,15 +553,15 @@ class DiskCache:
             self.fetched_bytes += len(content)
         return pa.py_buffer(content)
 
-    def _add_recent(self, entry: CacheEntry, content: pa.Buffer) -> bool:
+    def _add_recent(self, entry: CacheEntry, content: Content) -> bool:
         return self._add_decoded(self.recent, self._recent_limit, entry, content)
 
-    def _add_frequent(self, entry: CacheEntry, content: pa.Buffer) -> bool:
+    def _add_frequent(self, entry: CacheEntry, content: Content) -> bool:
         entry.is_frequent = self._add_decoded(self.frequent, self._frequent_limit, entry, content)
         self._name_for_restart(entry)
         return entry.is_frequent
 
-    def _add_decoded(self, tier: Tier[Copy], max_bytes: float, entry: CacheEntry, content: pa.Buffer) -> bool:
+    def _add_decoded(self, tier: Tier[Copy], max_bytes: float, entry: CacheEntry, content: Content) -> bool:
         if content.size > max_bytes:
             return False
         self._shrink(tier, max_bytes - content.size)
@@ -586,13 +587,13 @@ class DiskCache:
                 entry.used_at = time.monotonic()
                 tier.add(entry, copy)
 
-    def _write(self, kind: type[DecodedFile | PackedFile], suffix: str, content: pa.Buffer) -> Copy | None:
+    def _write(self, kind: type[DecodedFile | PackedFile], suffix: str, content: Content) -> Copy | None:
         """Return a new file; None if the disk does not take it."""
         self.evict(content.size)
         path = None
         try:
             path = self.folder.choose_path(suffix)
-            path.write_bytes(content)
+            write_content(path, content)
             return kind(path)
         except OSError as error:
             if path is not None:

@@ -12,13 +12,14 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.formats.columnar.columns import read_only, repeat_number
+from fluvial.formats.columnar.columns import repeat_number
 from fluvial.formats.columnar.flat_rows import flatten_table
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
-from fluvial.stream_apps.views.storage.hashing import as_array, hash_contents, view_texts
-from fluvial.stream_apps.views.storage.kernels import Keys, expand_ranges, gather_texts, sort_keys, sort_net_changes
+from fluvial.stream_apps.views.storage.gathering import gather_rows
+from fluvial.stream_apps.views.storage.hashing import hash_contents
+from fluvial.stream_apps.views.storage.kernels import Keys, are_keys_ascending, sort_keys, sort_net_changes
 from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
 
 ADDED = 1
@@ -91,51 +92,30 @@ def with_sign(rows: pa.Table, sign: int) -> pa.Table:
 
 def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
     """Return some rows, by their numbers or by a mask."""
-    if chosen.dtype == np.bool_:
-        is_all = np.count_nonzero(chosen) == len(chosen)
-        return rows if is_all else pc.call_function("filter", [rows, pa.array(chosen)])
+    is_mask = chosen.dtype == np.bool_
+    count = np.count_nonzero(chosen) if is_mask else len(chosen)
+    if count == len(rows) and (is_mask or is_ascending(chosen)):
+        return rows if is_mask else rows.combine_chunks()
+    if is_mask:
+        return pc.call_function("filter", [rows, pa.array(chosen)])
     numbers = chosen.astype(np.int64, copy=False)
-    if len(numbers) == len(rows) and is_ascending(numbers):
-        return rows.combine_chunks()
+    if count > _FEW_ROWS and len(rows) and rows.num_columns and _is_worth_gathering(rows, count):
+        return gather_rows(rows, numbers)
     # Arrow checks the bounds for each column, which takes longer than copying many numbers.
-    is_inside = len(numbers) > _FEW_ROWS and numbers.view(np.uint64).max() < len(rows)
-    if not is_inside or len(numbers) < MANY_ROWS:
-        return _TAKE.call([rows, _to_arrow(numbers)], _UNCHECKED if is_inside else None)
-    places = [place for place, column in enumerate(rows.columns) if not _has_dense_offsets(column)]
-    others = _TAKE.call([rows.select(places), _to_arrow(numbers)], _UNCHECKED)
-    if len(places) == rows.num_columns:
-        return others
-    taken = dict(zip(places, others.columns, strict=True))
-    columns = [
-        taken[place] if place in taken else _take_spans(as_array(column), numbers)
-        for place, column in enumerate(rows.columns)
-    ]
-    return pa.Table.from_arrays(columns, schema=rows.schema)
+    is_inside = count > _FEW_ROWS and numbers.view(np.uint64).max() < len(rows)
+    return _TAKE.call([rows, _to_arrow(numbers)], _UNCHECKED if is_inside else None)
 
 
-def _has_dense_offsets(column: pa.ChunkedArray) -> bool:
-    """Return whether a column has texts or lists, and no null. Arrow takes these several times more slowly."""
-    return (pa.types.is_large_string(column.type) or pa.types.is_large_list(column.type)) and not column.null_count
-
-
-def _take_spans(values: pa.Array, rows: I64) -> pa.Array:
-    if pa.types.is_large_string(values.type):
-        return take_texts(values, rows)
-    offsets = values.offsets.to_numpy()
-    begins = offsets[rows]
-    ends = offsets[rows + 1]
-    items = _TAKE.call([values.values, _to_arrow(expand_ranges(begins, ends))], _UNCHECKED)
-    return pa.LargeListArray.from_arrays(_to_arrow(np.append(0, (ends - begins).cumsum())), items, values.type)
-
-
-def take_texts(texts: pa.Array, rows: I64) -> pa.Array:
-    """Return some large strings, none of which is null. Arrow would copy each one on its own, into a growing buffer."""
-    content, offsets = gather_texts(*view_texts(texts), read_only(np.ascontiguousarray(rows)))
-    return pa.Array.from_buffers(texts.type, len(rows), [None, pa.py_buffer(offsets), pa.py_buffer(content)], 0)
+def _is_worth_gathering(rows: pa.Table | pa.RecordBatch, count: int) -> bool:
+    if not isinstance(rows, pa.Table):
+        return False
+    return count >= MANY_ROWS or (len(rows) >= MANY_ROWS and rows.column(0).num_chunks > 1)
 
 
 def is_ascending(numbers: I64) -> bool:
     """Return whether each number is greater than the one before."""
+    if len(numbers) > MANY_ROWS and not is_ascending(numbers[:_FEW_ROWS]):
+        return False
     return not np.count_nonzero(numbers[1:] <= numbers[:-1])
 
 
@@ -240,10 +220,12 @@ def ends_of(is_start: Mask) -> Mask:
 
 def consolidate(changes: pa.Table) -> pa.Table:
     """Return the net effect of changes in the order of their keys: −a +b −b +c becomes −a +c, and +a −a nothing."""
-    changes = changes.combine_chunks()
+    # Runs of a store are gathered from where they are. Changes without scopes are mostly sorted already.
+    if len(changes) < MANY_ROWS or SCOPE not in changes.schema.names:
+        changes = changes.combine_chunks()
     keys = keys_of(changes)
-    if is_ascending(keys[0]):  # as new events are
-        return changes
+    if are_keys_ascending(keys):  # as those of new events and of a sorted backlog are
+        return changes.combine_chunks()
     return take_rows(changes, sort_net_changes(keys, numbers_of(changes, SIGN) == REMOVED))
 
 
@@ -276,8 +258,20 @@ def filter_versions(changes: pa.Table, compared: Sequence[str], choose: Callable
         is_unchanged = len(rows) == len(changes) and changes.column(0).num_chunks == 1
         return changes if is_unchanged else flat.take_table(rows)
     changes = changes.combine_chunks()
-    index = group_equal_rows(changes.select(compared), hash_contents(changes, compared), numbers_of(changes, ID))
-    return take_rows(changes, choose(index.first_rows[index.numbers]))
+    return take_rows(changes, choose(find_versions(changes, compared)))
+
+
+def find_versions(changes: pa.Table, compared: Sequence[str]) -> I64:
+    """Return for each change the first one that agrees with it in the id and in some columns."""
+    ids = numbers_of(changes, ID)
+    id_numbers = PairIndex(ids, ids).numbers
+    # In a backlog, most rows are new.
+    [repeated] = (np.bincount(id_numbers)[id_numbers] > 1).nonzero()
+    values = take_rows(changes.select([ID, *(name for name in compared if name != ID)]), repeated)
+    index = group_equal_rows(values.select(compared), hash_contents(values, compared), ids[repeated])
+    versions = np.arange(len(changes))
+    versions[repeated] = repeated[index.first_rows[index.numbers]]
+    return versions
 
 
 def are_distinct(numbers: I64) -> bool:
@@ -294,14 +288,6 @@ def number_repetitions(groups: I64, contents: I64) -> I64:
     numbers = np.empty_like(places)
     numbers[order] = places - np.maximum.accumulate(places * starts_of(groups[order]))
     return numbers
-
-
-def find_difference(old: pa.Table, new: pa.Table, compared: Sequence[str]) -> pa.Table:
-    """Return the changes that turn old rows into new ones. Rows that agree in their ids and in some columns stay."""
-    if not len(old):
-        return new
-    changes = pa.concat_tables([with_sign(old, REMOVED), new])
-    return filter_versions(changes, compared, lambda versions: find_changed(versions, len(old)))
 
 
 def find_changed(versions: I64, old_rows: int) -> Mask:
@@ -330,5 +316,5 @@ def compile_changes() -> None:
     """Compile the kernels that only updates and large batches need."""
     changes = pa.table({ID: [0], "text": pa.array(["x"], pa.large_string())})
     drop_unchanged(with_sign(changes, REMOVED))
-    take_texts(as_array(changes["text"]), sort_keys(keys_of(changes)))
+    gather_rows(consolidate(changes), sort_keys(keys_of(changes)))
     is_among(numbers_of(changes, ID), numbers_of(changes, ID))

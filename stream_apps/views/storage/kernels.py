@@ -6,29 +6,34 @@ from numpy.typing import NDArray
 from fluvial.compiling import (
     allocating,
     brief_kernel,
-    copy_bytes,
     inlined,
     kernel,
     leading_zeros,
     load_word,
     non_negative,
+    prefetch,
 )
 from fluvial.formats.columnar.columns import read_only
 from fluvial.formats.columnar.hashing import xxh64
 from fluvial.formats.columnar.records import I64, U8, Mask
 
 Keys = tuple[I64, I64, I64]
-_MOST_STRETCHES: int = 8
+_MOST_STRETCHES: int = 4
+# Series are sorted as wholes if they have so many rows on average.
+_SERIES_ROWS: int = 8
 # Ties of up to so many rows are sorted by insertion, and those of more than so many by their further bits.
 _SMALL_TIE_ROWS: int = 16
 _LARGE_TIE_ROWS: int = 4_096
 _FEW_ROWS: int = 512
+_PREFETCHED_ROWS: int = 16
 _LEAST_ID: int = -(1 << 63)
 
 
 def sort_keys(keys: Keys) -> I64:
     """Return the rows in the order of their keys; equal ones keep their order. Sorted stretches are only merged."""
     scopes, positions, ids = map(read_only, keys)
+    if len(ids) > _LARGE_TIE_ROWS:
+        scopes, positions, ids = _drop_sorted_keys(scopes, positions, ids)
     order = np.arange(len(ids))
     row_bits = len(ids).bit_length()
     # NumPy sorts single words several times as fast.
@@ -43,6 +48,23 @@ def sort_keys(keys: Keys) -> I64:
     return order
 
 
+def _drop_sorted_keys(scopes: I64, positions: I64, ids: I64) -> Keys:
+    """Return keys with the same stable order, in which other arrays stand for those that decide nothing.
+
+    Each distinct array costs a cache miss for each row that ties.
+    """
+    if scopes[0] == scopes[-1] and (scopes == scopes[0]).all():
+        scopes = positions
+    if _are_ascending(positions, ids, ids):
+        return scopes, scopes, scopes
+    return scopes, positions, positions if _are_ascending(ids, ids, ids) else ids
+
+
+def are_keys_ascending(keys: Keys) -> bool:
+    """Return whether each key is greater than the one before."""
+    return bool(_are_ascending(*map(read_only, keys)))
+
+
 def search_keys(keys: Keys, sought: Keys) -> I64:
     """Return for each sought key how many of the sorted ``keys`` are smaller."""
     counts: I64 = _search(*map(read_only, (*keys, *sought)))
@@ -52,11 +74,38 @@ def search_keys(keys: Keys, sought: Keys) -> I64:
 def sort_net_changes(keys: Keys, is_removal: Mask) -> I64:
     """Like `sort_keys`, but without the changes that cancel each other."""
     scopes, positions, ids = map(read_only, keys)
-    order: I64 | None = _merge_net_changes(scopes, positions, ids, is_removal)
+    order: I64 | None = _sort_series(scopes, positions, ids) if len(ids) > _LARGE_TIE_ROWS else None
+    if order is None:
+        order = _merge_net_changes(scopes, positions, ids, is_removal)
     if order is None:
         order = sort_keys(keys)
         order = order[: _drop_cancelled(scopes, positions, ids, is_removal, order)]
     return order
+
+
+def _sort_series(scopes: I64, positions: I64, ids: I64) -> I64 | None:
+    """Return the order of distinct keys by sorting *series*: consecutive rows of one scope. None if these are short or overlap.
+
+    The runs of a store of events usually have a series for each scope, and a later run has later positions.
+    """
+    sample = scopes[-_FEW_ROWS:]
+    if not 0 < _SERIES_ROWS * np.count_nonzero(sample[1:] != sample[:-1]) < len(sample):
+        return None
+    is_start = np.append(True, scopes[1:] != scopes[:-1])
+    is_later = positions[1:] > positions[:-1]
+    is_later |= (positions[1:] == positions[:-1]) & (ids[1:] > ids[:-1])
+    if not (is_start[1:] | is_later).all():
+        return None
+    begins = np.flatnonzero(is_start)
+    ends = np.append(begins[1:], len(ids))
+    order = sort_keys((scopes[begins], positions[begins], ids[begins]))
+    # The first and the last row of each series, which may be the same.
+    edges = np.column_stack([begins[order], ends[order] - 1]).ravel()
+    edges = edges[np.append(True, edges[1:] != edges[:-1])]
+    if not are_keys_ascending((scopes[edges], positions[edges], ids[edges])):
+        return None
+    rows: I64 = expand_ranges(begins[order], ends[order])
+    return rows
 
 
 @inlined
@@ -66,6 +115,14 @@ def _is_less(scope: int, position: int, row_id: int, other_scope: int, other_pos
     if position != other_position:
         return position < other_position
     return row_id < other_id
+
+
+@kernel
+def _are_ascending(scopes: I64, positions: I64, ids: I64) -> bool:
+    for row in range(len(ids) - 1):
+        if not _is_less(scopes[row], positions[row], ids[row], scopes[row + 1], positions[row + 1], ids[row + 1]):
+            return False
+    return True
 
 
 @inlined
@@ -148,18 +205,36 @@ def _insertion_sort(scopes: I64, positions: I64, ids: I64, order: I64, begin: in
         order[place] = row
 
 
+@inlined
+def _is_tie_sorted(scopes: I64, positions: I64, ids: I64, row_mask: int, order: I64, begin: int, end: int) -> bool:
+    """Most are, because the rows of a scope arrive in their order."""
+    for place in range(begin + 1, end):
+        ahead = order[non_negative(min(place + _PREFETCHED_ROWS, len(order) - 1))] & row_mask
+        prefetch(scopes, ahead, 0)
+        prefetch(positions, ahead, 0)
+        prefetch(ids, ahead, 0)
+        row = non_negative(order[non_negative(place)])
+        before = non_negative(order[non_negative(place - 1)])
+        if _is_less(scopes[row], positions[row], ids[row], scopes[before], positions[before], ids[before]):
+            return False
+    return True
+
+
 @allocating
 def _sort_ties(scopes: I64, positions: I64, ids: I64, row_bits: int, max_rows: int, order: I64) -> I64:
     """Remove sorted prefixes, and sort the rows that had the same. Return the begin and end of each tie with more rows."""
     large_ties = np.empty((len(order) // (max_rows + 1), 2), np.int64)
+    row_mask = (1 << row_bits) - 1
     count = 0
     end = 0
     while end < len(order):
         begin = end
         prefix = order[begin] >> row_bits
         while end < len(order) and order[end] >> row_bits == prefix:
-            order[end] &= (1 << row_bits) - 1
+            order[end] &= row_mask
             end += 1
+        if _is_tie_sorted(scopes, positions, ids, row_mask, order, begin, end):
+            continue
         if end - begin > max_rows:
             large_ties[count, 0] = begin
             large_ties[count, 1] = end
@@ -168,7 +243,7 @@ def _sort_ties(scopes: I64, positions: I64, ids: I64, row_bits: int, max_rows: i
             merged = _merge_sort(scopes, positions, ids, order[begin:end])
             for place in range(len(merged)):
                 order[begin + place] = merged[place]
-        elif end - begin > 1:
+        else:
             _insertion_sort(scopes, positions, ids, order, begin, end)
     return large_ties[:count]
 
@@ -403,11 +478,16 @@ def mark_slots(firsts: I64, lasts: I64, slot_bits: int, bitmap: U8) -> tuple[int
 
 
 @inlined
-def _probe(slots: NDArray[np.int32], hashes: I64, times: I64, hashed: int, time: int) -> int:
-    """Return the slot of a pair, or the free one for it."""
+def _choose_slot(slots: NDArray[np.int32], hashed: int, time: int) -> int:
     word = (np.uint64(hashed) + np.uint64(time)) * np.uint64(0x9E3779B97F4A7C15)
     word = (word ^ (word >> np.uint64(32))) * np.uint64(0xBF58476D1CE4E5B9)
-    slot = int(np.int64(word >> np.uint64(32))) & (len(slots) - 1)
+    return int(np.int64(word >> np.uint64(32))) & (len(slots) - 1)
+
+
+@inlined
+def _probe(slots: NDArray[np.int32], hashes: I64, times: I64, hashed: int, time: int) -> int:
+    """Return the slot of a pair, or the free one for it."""
+    slot: int = _choose_slot(slots, hashed, time)
     while True:
         row = slots[non_negative(slot)]
         if row < 0 or (hashes[row] == hashed and times[row] == time):
@@ -422,7 +502,13 @@ def insert_pairs(slots: NDArray[np.int32], hashes: I64, times: I64, numbers: I64
     first_rows = np.empty(len(hashes), np.int64)
     count = 0
     for row in range(len(hashes)):
-        slot = _probe(slots, hashes, times, hashes[row], times[row])
+        if row and hashes[row] == hashes[row - 1] and times[row] == times[row - 1]:
+            numbers[row] = numbers[row - 1]
+            continue
+        ahead = row + _PREFETCHED_ROWS
+        if ahead < len(hashes):
+            prefetch(slots, _choose_slot(slots, hashes[ahead], times[ahead]), 0)
+        slot = non_negative(_probe(slots, hashes, times, hashes[row], times[row]))
         if slots[slot] < 0:
             slots[slot] = row
             first_rows[count] = row
@@ -487,31 +573,17 @@ def mix_into(hashes: I64, values: I64) -> None:
         hashes[row] = _mix(hashes[row], values[row])
 
 
+_inlined_xxh64 = inlined(xxh64.py_func)
+
+
 @kernel
 def mix_strings_into(hashes: I64, text: U8, offsets: I64, seed: int) -> None:
     """Let each hash also cover the XXH64 of the text between two offsets."""
     hashed = np.uint64(0)
     for row in range(len(hashes)):
         if row == 0 or not _are_texts_equal(text, offsets, row, row - 1):  # stored rows mostly repeat their keys
-            hashed = xxh64(text, offsets[row], offsets[row + 1] - offsets[row], np.uint64(seed))
+            hashed = _inlined_xxh64(text, offsets[row], offsets[row + 1] - offsets[row], np.uint64(seed))
         hashes[row] = _mix(hashes[row], hashed)
-
-
-@allocating
-def gather_texts(text: U8, offsets: I64, rows: I64) -> tuple[U8, I64]:
-    """Return the bytes and the offsets of the texts in some rows. Consecutive ones are copied together."""
-    ends = np.empty(len(rows) + 1, np.int64)
-    ends[0] = size = 0
-    for number in range(len(rows)):
-        size += offsets[non_negative(rows[number] + 1)] - offsets[non_negative(rows[number])]
-        ends[number + 1] = size
-    content = np.empty(size, np.uint8)
-    first = 0
-    for end in range(1, len(rows) + 1):
-        if end == len(rows) or rows[end] != rows[end - 1] + 1:
-            copy_bytes(content, ends[first], text, offsets[non_negative(rows[first])], ends[end] - ends[first])
-            first = end
-    return content, ends
 
 
 @kernel

@@ -106,7 +106,10 @@ class _Collector:
     def _select(self, batch: pa.RecordBatch, rows: SortedRows, hits: I64) -> list[pa.RecordBatch]:
         if len(hits) <= MAX_SLICES:
             return [batch.slice(begin, end - begin) for _, begin, end in hits.tolist()]
-        numbers = np.empty((hits[:, 2] - hits[:, 1]).sum(), np.int64)
+        count = (hits[:, 2] - hits[:, 1]).sum()
+        if count >= MANY_ROWS and np.array_equal(hits[1:, 1], hits[:-1, 2]):  # a backlog reads what it has just written
+            return [batch.slice(hits[0, 1], count)]
+        numbers = np.empty(count, np.int64)
         list_hit_rows(hits, numbers)
         if rows.size_bytes <= CONCATENATED_BYTES and len(self._whole_pages) < _MAX_WHOLE_PAGES:
             self._whole_pages.append((self._row_count, self._row_count + len(batch), numbers))
@@ -168,7 +171,8 @@ def read_rows(pages: Sequence[Page], regions: Regions, columns: Sequence[str] | 
     if (selection := _find_net_changes(pages, regions, columns)) is None:
         return None
     changes, numbers = selection
-    return take_rows(changes, numbers[numbers_of(changes, SIGN)[numbers] == ADDED])
+    is_added = numbers_of(changes, SIGN) == ADDED
+    return take_rows(changes, numbers if is_added.all() else numbers[is_added[numbers]])
 
 
 def _read_small_pages(pages: Sequence[Page], regions: Regions) -> pa.Table | None:

@@ -13,15 +13,20 @@ from fluvial.stream_apps.views.storage.changes import (
     REMOVED,
     consolidate,
     find_changed,
-    find_difference,
+    find_versions,
     keys_of,
     numbers_of,
+    take_rows,
     with_sign,
 )
 from fluvial.stream_apps.views.storage.file_format import serialize_rows
 from fluvial.stream_apps.views.storage.kernels import Keys, gather_keys, sort_net_changes
 from fluvial.stream_apps.views.storage.page_format import KEY_COLUMNS, PageFormat
+from fluvial.stream_apps.views.storage.row_streams import Content, DeferredStream
 from fluvial.stream_apps.views.storage.runs import Page, are_few_and_small
+
+# From this size on, a page is only serialized into its file.
+DEFERRED_BYTES = 1 << 20
 
 
 class NetChanges(NamedTuple):
@@ -49,10 +54,14 @@ class NetChanges(NamedTuple):
 
     @classmethod
     def of_difference(cls, page_format: PageFormat, old: pa.Table, new: pa.Table, names: Sequence[str]) -> "NetChanges":
-        """Consolidate the result of `find_difference`. A small one is copied only once."""
-        flat = flatten_table(pa.concat_tables([with_sign(old, REMOVED), new]))
+        """Consolidate the changes of `Store.write_difference`, with only one copy."""
+        changes = pa.concat_tables([with_sign(old, REMOVED), new])
+        flat = flatten_table(changes)
         if not flat or not page_format.flat or flat.schema.header != page_format.flat.header:
-            return cls.of_unsorted(page_format, find_difference(old, new, names))
+            [rows] = find_changed(find_versions(changes, names), len(old)).nonzero()
+            scopes, positions, ids = keys_of(changes)
+            order = sort_net_changes((scopes[rows], positions[rows], ids[rows]), rows < len(old))
+            return cls.of_sorted(page_format, take_rows(changes, rows[order]))
         [rows] = find_changed(flat.find_first_equal([ID, *names]), len(old)).nonzero()
         return cls._of_flat(page_format, flat, rows)
 
@@ -81,6 +90,8 @@ class NetChanges(NamedTuple):
             return self.format.flat.read_table(self.content)
         return self.content
 
-    def as_stream(self) -> pa.Buffer:
+    def as_stream(self) -> Content:
         """Return the content of a segment."""
-        return self.content if isinstance(self.content, pa.Buffer) else serialize_rows(self.content)
+        if isinstance(self.content, pa.Buffer):
+            return self.content
+        return DeferredStream(self.content) if self.value_bytes >= DEFERRED_BYTES else serialize_rows(self.content)

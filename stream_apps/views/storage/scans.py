@@ -6,7 +6,7 @@ from itertools import pairwise
 import numpy as np
 import pyarrow as pa
 
-from fluvial.stream_apps.views.storage.changes import consolidate, keys_of, take_rows
+from fluvial.stream_apps.views.storage.changes import consolidate, keys_of
 from fluvial.stream_apps.views.storage.kernels import search_keys
 from fluvial.stream_apps.views.storage.lookups import count_changes, read_net_changes
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -75,8 +75,12 @@ def merge_range(pages: Sequence[Page], keys: KeyRange, empty: pa.Table) -> pa.Ta
         else:
             page.segment.demote()
         # A slice keeps the file mapped, with more memory than the slice has. That adds up over many pages.
-        parts.append(rows[begin:end] if 8 * (end - begin) > len(rows) else take_rows(rows, np.arange(begin, end)))
+        parts.append(rows[begin:end] if 8 * (end - begin) > len(rows) else _copy_rows(rows[begin:end]))
     return consolidate(pa.concat_tables(parts))
+
+
+def _copy_rows(rows: pa.Table) -> pa.Table:
+    return pa.Table.from_batches([pa.concat_batches([batch]) for batch in rows.to_batches()], rows.schema)
 
 
 def _find_key(rows: pa.Table, key: Key | None, default: int) -> int:

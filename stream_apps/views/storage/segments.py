@@ -14,6 +14,7 @@ from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
 from fluvial.stream_apps.views.storage.block_reader import BlockReader
 from fluvial.stream_apps.views.storage.cache import CacheEntry
 from fluvial.stream_apps.views.storage.file_format import deserialize_rows, is_parquet, serialize_rows, unpack_rows
+from fluvial.stream_apps.views.storage.row_streams import Content, as_buffer
 from fluvial.stream_apps.views.storage.sorted_rows import SortedRows
 from fluvial.stream_apps.views.storage.workspace import Workspace, open_workspace
 
@@ -28,7 +29,7 @@ class Segment(Immutable):
     def __init__(
         self,
         workspace: Workspace,
-        content: pa.Buffer | StoredFile,
+        content: Content | StoredFile,
         *,
         is_brief: bool = False,
         is_cold: bool = False,
@@ -49,10 +50,10 @@ class Segment(Immutable):
         else:
             self.size_bytes = content.size
             if (self.is_small or is_brief) and workspace.segment_memory.reserve(content.size, self):
-                self._content = content
+                self._content = as_buffer(content)
                 return
             if is_cold:
-                self._cache.add_cold(self._entry, content)
+                self._cache.add_cold(self._entry, as_buffer(content))
             elif is_sealed:
                 self._cache.add_sealed(self._entry, content)
             else:
@@ -104,8 +105,13 @@ class Segment(Immutable):
 
         ``names`` replace the stored ones: an edit that keeps a view's digest, such as an unread column, renumbers its columns.
         """
-        rows = deserialize_rows(self.read())
+        rows = self._rows_in_memory if self.is_in_memory and not self.is_small else deserialize_rows(self.read())
         return rows if names is None or names == rows.schema.names else rows.rename_columns(names)
+
+    @cached_property
+    def _rows_in_memory(self) -> pa.Table:
+        """Each view opens a shared batch of a backlog several times."""
+        return deserialize_rows(self.read())
 
     def open_once(self, columns: Collection[str] | None = None) -> pa.Table:
         """Return its rows, or those of some columns that it has, and add nothing to the cache."""

@@ -189,7 +189,7 @@ class Store:
         return self._apply(NetChanges.of_unsorted(self._format, changes)) if len(changes) else changes
 
     def write_difference(self, old: pa.Table, new: pa.Table, compared: Sequence[str]) -> pa.Table:
-        """Like `write`, for the result of `find_difference`."""
+        """Like `write`, for the changes that turn old rows into new ones. Rows that agree in id and ``compared`` stay."""
         return self._apply(NetChanges.of_difference(self._format, old, new, compared)) if len(old) else self.write(new)
 
     def _apply(self, net_changes: NetChanges) -> pa.Table:
@@ -357,9 +357,10 @@ class Store:
             rows = changes.as_table()
             size = -(-len(rows) // count)
             parts = [NetChanges.of_sorted(self._format, rows.slice(first, size)) for first in range(0, len(rows), size)]
-        return [self._create_page(part, is_brief=is_brief or part.rows < SMALL_ROWS, is_cold=is_cold) for part in parts]
+        return run_jobs([partial(self._create_page, part, is_brief=is_brief, is_cold=is_cold) for part in parts])
 
     def _create_page(self, changes: NetChanges, *, is_brief: bool, is_cold: bool) -> Page:
+        is_brief = is_brief or changes.rows < SMALL_ROWS
         can_seal = self._policy.is_large(changes.rows, changes.value_bytes)
         is_cold = (is_cold or self._policy.is_only_scanned) and can_seal
         is_large = can_seal or 2 * changes.value_bytes > SEGMENT_BYTES
