@@ -5,22 +5,24 @@ from collections.abc import Mapping
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import Mask
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.nodes.homes import NodeHomes
 from fluvial.stream_apps.views.nodes.summaries import SummaryRunner
 from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in
 from fluvial.stream_apps.views.storage.changes import (
     Failure,
+    concat_rows,
     measure_each_row,
     measure_rows,
     number_repetitions,
     numbers_of,
+    starts_of,
     take_rows,
     with_columns,
 )
 from fluvial.stream_apps.views.storage.equality import group_equal_rows
 from fluvial.stream_apps.views.storage.hashing import mix, positions_of
-from fluvial.stream_apps.views.storage.kernels import find_nth_least
+from fluvial.stream_apps.views.storage.kernels import find_nth_least, sort_keys
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.portions import BYTES_PER_REFRESH, INITIAL_MEMORY_MB, count_portion_rows
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
@@ -34,7 +36,7 @@ _NUMBER = "__number"
 
 
 class AppendOnlyTopNRunner(SummaryRunner):
-    """Maintains a top N of events. Output rows are identified by their ranks. DuckDB only gets the columns that decide these."""
+    """Maintains a top N of events. Output rows are identified by their ranks. DuckDB only decides ties of positions."""
 
     def __init__(self, node: Leaders, types: Mapping[str, str], workspace: Workspace, homes: NodeHomes) -> None:
         super().__init__(node, types, workspace, homes)
@@ -49,6 +51,10 @@ class AppendOnlyTopNRunner(SummaryRunner):
         # Without ties, few scopes need not be counted first. But the portions of earlier plans follow from the counts.
         has_ties = not node.select[IDENTITY].startswith("row_number(")
         self._max_scope_rows = node.rank_limit if node.sorts_backlogs and not has_ties else np.inf
+        # If the positions in a scope differ, these functions all number its rows.
+        self._has_plain_ranks = self._access.head == node.rank_limit and all(
+            text.startswith(("row_number()", "rank()")) for text in (node.select[IDENTITY], *self._ranks.values())
+        )
         self._input_columns = [*KEY_COLUMNS, *values]
         self._waiting = ChangeQueue(workspace, self._input_columns)
         self.queues = [self._waiting]
@@ -79,10 +85,8 @@ class AppendOnlyTopNRunner(SummaryRunner):
 
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
         parts = [with_columns(previous, {ID: previous[SOURCE_ID]}), changes]
-        rows = pa.concat_tables([part.select(self._input_columns) for part in parts])
-        rows = take_rows(rows, self._find_contenders(rows))
-        numbered = with_columns(rows.select(self._deciding), {_NUMBER: np.arange(len(rows))})
-        ranked = self._workspace.run(self._query, [numbered], self._types)
+        rows = concat_rows([part.select(self._input_columns) for part in parts])
+        ranked = self._rank(rows)
         rows = take_rows(rows, numbers_of(ranked, _NUMBER))
         sources = numbers_of(rows, ID)
         ids = mix(mix(numbers_of(rows, SCOPE), self._homes.find(rows)), numbers_of(ranked, IDENTITY))
@@ -113,13 +117,36 @@ class AppendOnlyTopNRunner(SummaryRunner):
             failures.append(Failure(message, key, is_oversized=True))
         return take_rows(rows, is_fitting)
 
-    def _find_contenders(self, rows: pa.Table) -> Mask:
-        """Return which rows are among the first of their scope by position, or tie with one of these."""
+    def _rank(self, rows: pa.Table) -> pa.Table:
+        """Return the numbers of the rows that qualify, with their ranks."""
         if not self._access.head:
-            return np.ones(len(rows), np.bool_)
+            return self._run_statement(rows, np.arange(len(rows)))
+        contenders, groups, positions = self._find_contenders(rows)
+        if not self._has_plain_ranks:
+            return self._run_statement(rows, contenders)
+        order = sort_keys((groups, positions, positions))
+        contenders = contenders[order]
+        groups = groups[order]
+        has_ties = np.zeros(len(rows), np.bool_)
+        has_ties[groups[~starts_of(groups, positions[order])]] = True
+        is_decided = ~has_ties[groups]
+        ranks = 1 + np.arange(len(groups)) - np.flatnonzero(starts_of(groups))[groups]
+        rank_columns = dict.fromkeys([IDENTITY, *self._ranks], ranks[is_decided])
+        decided = pa.table({_NUMBER: contenders[is_decided], **rank_columns})
+        if is_decided.all():
+            return decided
+        return concat_rows([decided, self._run_statement(rows, contenders[~is_decided])])
+
+    def _run_statement(self, rows: pa.Table, numbers: I64) -> pa.Table:
+        numbered = with_columns(take_rows(rows.select(self._deciding), numbers), {_NUMBER: numbers})
+        return self._workspace.run(self._query, [numbered], self._types)
+
+    def _find_contenders(self, rows: pa.Table) -> tuple[I64, I64, I64]:
+        """Return the first rows of each group by position, and those that tie with them: their numbers, groups and positions."""
         scopes = numbers_of(rows, SCOPE)
         positions = positions_of(rows, self._access)
         index = group_equal_rows(rows.select(self._access.scope), scopes, np.zeros_like(scopes))
         order, bounds = index.group_rows()
-        is_contender: Mask = positions <= find_nth_least(positions[order], bounds, self._access.head)[index.numbers]
-        return is_contender
+        last_positions = find_nth_least(positions[order], bounds, self._access.head)
+        [contenders] = (positions <= last_positions[index.numbers]).nonzero()
+        return contenders, index.numbers[contenders], positions[contenders]

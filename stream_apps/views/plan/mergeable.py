@@ -8,7 +8,7 @@ bool_and(x), count_if(x)              how many values there are, and how many ar
 import re
 
 from fluvial.stream_apps.views.plan.builder import Builder
-from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Node, Partial, is_number
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Access, Node, Partial, Pick, is_number, is_time
 from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, column_of, function_of, print_expression
 from fluvial.stream_apps.views.plan.totals import MOST_CANCELLATION, TotalPlanner, is_total, only_if
 from fluvial.stream_apps.views.plan.windows import BY_ID
@@ -84,13 +84,18 @@ class MergeablePlanner(TotalPlanner):
     def _add_pick(self, aggregate: Partial, call: Tree) -> str:
         conditions = [f"{column} IS NOT NULL" for column in _list_required(call)]
         conditions += [aggregate.condition] if aggregate.condition else []
-        sort_key = self._add_extreme("min", only_if(" AND ".join(conditions), _print_sort_key(call)), "BLOB")
+        least_key = self._add_extreme("min", only_if(" AND ".join(conditions), _print_sort_key(call)), "BLOB")
+        sort_key = least_key
         if self._node.traits.is_changing:
             # An update can keep the sort key. Of the two rows, only the previous result has an id.
             sort_key = only_if(f"{SIGN} > 0", f"{sort_key} || if({ID} IS NULL, '0'::BLOB, '1'::BLOB)")
         sql_type = self._builder.types[aggregate.argument]
         picked = self._add_partial(sql_type, aggregate.argument, f"arg_min_null({{}}, {sort_key})")
         self._partials[picked] = aggregate
+        order = _list_orders(call)[0]
+        order_type = self._builder.types.get(order.position or "", "")
+        if not aggregate.condition and (is_time(order_type) or is_number(order_type)):
+            self._picks[least_key] = self._picks[picked] = Pick(order, tuple(_list_required(call)))
         return picked
 
     def _add_variance(self, aggregate: Partial) -> str:
@@ -141,17 +146,29 @@ def _list_required(call: Tree) -> list[str]:
     return columns[1:] if function.endswith("_null") else columns
 
 
-def _print_sort_key(call: Tree) -> str:
-    """Return bytes that are least for the row which an aggregate picks. Ties go to the row that DuckDB picks from a log."""
+def _list_orders(call: Tree) -> list[Access]:
+    """Return the order in which an aggregate picks the first row. Ties go to the row that DuckDB picks from a log."""
     function = function_of(call)
     orders = call["order_bys"]["orders"]
     if not orders:
         direction = "DESCENDING" if function in _DESCENDING_PICKS else "ASCENDING"
         orders = [BY_ID | {"expression": arguments_of(call)[1], "type": direction}]
     is_reversed = function == "last"
+    return [
+        Access(
+            position=print_expression(order["expression"]),
+            is_descending=(order["type"] == "DESCENDING") != is_reversed,
+            has_nulls_first=(order["null_order"] == "NULLS FIRST") != is_reversed,
+        )
+        for order in (*orders, BY_ID)
+    ]
+
+
+def _print_sort_key(call: Tree) -> str:
+    """Return bytes that are least for the row which an aggregate picks."""
     parts = []
-    for order in (*orders, BY_ID):
-        direction = "DESC" if (order["type"] == "DESCENDING") != is_reversed else "ASC"
-        nulls = "FIRST" if (order["null_order"] == "NULLS FIRST") != is_reversed else "LAST"
-        parts.append(f"{print_expression(order['expression'])}, '{direction} NULLS {nulls}'")
+    for order in _list_orders(call):
+        direction = "DESC" if order.is_descending else "ASC"
+        nulls = "FIRST" if order.has_nulls_first else "LAST"
+        parts.append(f"{order.position}, '{direction} NULLS {nulls}'")
     return f"create_sort_key({', '.join(parts)})"

@@ -308,6 +308,14 @@ class Partial:
     condition: str | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class Pick:
+    """``arg_max`` and the like pick a row with the least position in ``order``, and without a null in ``required``."""
+
+    order: Access
+    required: tuple[str, ...]
+
+
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Total(Recompute):
     """An incremental aggregate: counts, sums and extremes by group. Only a plain one also stores its input.
@@ -321,6 +329,7 @@ class Total(Recompute):
         counted_column: the one of ``groups`` whose distinct values a later total counts, if there is one.
         row_values: the value that its statement gives each of its partial columns for one row.
         double_sums: for each sum of changing doubles, the columns of its magnitude, and of its high and its low bits.
+        picks: for the columns that follow from a single row of their group, where that row is.
     """
 
     groups: tuple[str, ...]
@@ -328,6 +337,7 @@ class Total(Recompute):
     counted_column: str | None = field(default=None, repr=False)
     row_values: Mapping[str, str] = field(default_factory=dict, repr=False)
     double_sums: Mapping[str, tuple[str, str, str]] = field(default_factory=dict, repr=False)
+    picks: Mapping[str, Pick] = field(default_factory=dict, repr=False)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

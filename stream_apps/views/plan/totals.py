@@ -17,6 +17,7 @@ from fluvial.stream_apps.views.plan.nodes import (
     SIGN,
     Node,
     Partial,
+    Pick,
     Total,
     is_number,
 )
@@ -76,6 +77,7 @@ class TotalPlanner:
         self._of_row: dict[str, str] = {}
         self._merged: dict[str, str] = {}
         self._double_sums: dict[str, tuple[str, str, str]] = {}
+        self._picks: dict[str, Pick] = {}
         # Aggregates over all that is merged into a group, which the merges can read.
         self._group_values: list[str] = []
         # Only an erasure or a DELETE removes events, which is too rare to keep further columns for.
@@ -133,6 +135,7 @@ class TotalPlanner:
             partials=self._partials,
             row_values=self._of_row,
             double_sums=self._double_sums,
+            picks=self._picks,
         )
 
     def _add_partial(self, sql_type: str, of_row: str, merge: str) -> str:
