@@ -59,8 +59,7 @@ class ViewGraph(Graph):
 
         def run_group(number: int) -> None:
             started = time.perf_counter()
-            for runner in groups[number]:
-                run.run_vertex(runner, runners[runner])
+            run.run_vertices({runner: runners[runner] for runner in groups[number]})
             self._group_seconds[number] = time.perf_counter() - started
 
         order = sorted(groups, key=lambda number: -self._group_seconds[number]) if has_spare_thread() else groups
@@ -156,6 +155,21 @@ class _BatchRun:
             return updates
         plans = [runner.view for runner in runners if runner.dataflow.reads_table]
         return [share_changes(update, plans, readers[0].workspace) for update in updates]
+
+    def run_vertices(self, payers: Mapping[ViewRunner, ViewOperator]) -> None:
+        """Run vertices that are listed after their inputs. With a spare thread, the readers of a view run side by side."""
+        if not has_spare_thread():
+            for runner, payer in payers.items():
+                self.run_vertex(runner, payer)
+            return
+        waiting = dict(payers)
+        while waiting:
+            # The time of a view is measured in one thread at a time.
+            ready: dict[ViewOperator, ViewRunner] = {}
+            for runner, payer in waiting.items():
+                if waiting.keys().isdisjoint(_list_scanned(runner, payer.runners)):
+                    ready.setdefault(payer, runner)
+            run_jobs([partial(self.run_vertex, runner, waiting.pop(runner)) for runner in ready.values()])
 
     def run_vertex(self, runner: ViewRunner, payer: ViewOperator) -> None:
         """Run a vertex after its inputs, unless the batch has nothing for it."""

@@ -5,6 +5,7 @@ from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from fluvial.stream_apps.spare_thread import offer_threads
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
 from fluvial.stream_apps.views.plan.graph import number_groups
 from fluvial.stream_apps.views.plan.nodes import Recompute
+from fluvial.stream_apps.views.runtime import graph
 from fluvial.testing.memory import Deployment, MemoryWorker
 from fluvial.transport.messages import columns_of
 from support.dataflows import (
@@ -116,8 +118,17 @@ def test_application_has_the_same_output_in_two_threads():
     worker = fill_logs(Declaration.from_sql(APPLICATION.read_text()), {"readings": readings, "devices": devices})
     expected = replay(worker)
     assert len(expected[0]) == 12
-    with ThreadPoolExecutor(1) as pool, offer_threads(pool):
+    with (
+        ThreadPoolExecutor(1) as pool,
+        offer_threads(pool),
+        mock.patch.object(graph, "run_jobs", wraps=graph.run_jobs) as run_jobs,
+    ):
         assert replay(worker) == expected
+    side_by_side = [
+        {job.args[0].view.name for job in call.args[0] if job.func.__name__ == "run_vertex"}
+        for call in run_jobs.call_args_list
+    ]
+    assert {"too_warm", "states"} in side_by_side
     groups = defaultdict(list)
     for name, number in number_groups(worker._deployment.plans["readings"].views, "readings").items():
         groups[number].append(name)
