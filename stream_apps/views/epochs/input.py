@@ -18,7 +18,7 @@ from fluvial.stream_apps.views.dataflow.dataflow import Dataflow, list_ancestors
 from fluvial.stream_apps.views.dataflow.inbox import TABLE
 from fluvial.stream_apps.views.epochs.alignment import Aligner, EpochEnd
 from fluvial.stream_apps.views.epochs.horizons import Horizons
-from fluvial.stream_apps.views.epochs.recent import RecentChanges
+from fluvial.stream_apps.views.epochs.recent import RecentChanges, TakenBatch
 from fluvial.stream_apps.views.messages.epoch_numbers import time_of
 from fluvial.stream_apps.views.messages.marks import LOCAL_EPOCH, EpochMark, ErasureMark
 from fluvial.stream_apps.views.messages.shuffle import Changes, Purge, Sender
@@ -302,18 +302,34 @@ class EpochInput:
         self.skipped_epoch = self.newest_epoch
         self._aligner.give_up(self._aligner.newest)
 
-    def _end_table_epoch(self, epoch: int, batches: Sequence[pa.Table], offset: int) -> None:
+    def _end_table_epoch(self, epoch: int, batches: Sequence[TakenBatch], offset: int) -> None:
         self._pass_rows(batches)
         next_offset = self._recent.first_offset >> self._slot_bits if self._recent else offset + 1
         self._aligner.add_barrier(_TABLE_SENDER, EpochEnd(epoch, next_offset))
         self.horizons.end_table_epoch(epoch, next_offset)
 
-    def _pass_rows(self, batches: Sequence[pa.Table]) -> None:
+    def _pass_rows(self, batches: Sequence[TakenBatch]) -> None:
+        inbox = self._dataflow.inbox
         if batches and not self._dataflow.reads_table:
             self._is_epoch_open = True
+        elif self._can_admit_segments(batches):
+            for changes, segment in batches:
+                if segment is None:
+                    inbox.receive_rows(changes)
+                else:
+                    inbox.admit(TABLE, segment)
         elif batches:
-            inputs = concat_rows(list(map(self._dataflow.inbox.projection.project, batches)))
+            inputs = concat_rows([inbox.projection.project(batch.changes) for batch in batches])
             self.receive(_TABLE_SENDER, Changes(serialize_rows(inputs)))
+
+    def _can_admit_segments(self, batches: Sequence[TakenBatch]) -> bool:
+        """Return whether large batches need no copy. Behind a barrier, they must wait as one, because messages are counted."""
+        if not any(batch.segment is not None and not batch.segment.is_small for batch in batches):
+            return False
+        dataflow = self._dataflow
+        return dataflow.inbox.projection.only_selects and not (
+            dataflow.erasures.pending or self._is_blocked(_TABLE_SENDER)
+        )
 
     # --- refreshes
 

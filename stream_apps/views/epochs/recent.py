@@ -31,6 +31,13 @@ class _StoredTimes(NamedTuple):
     settled_ms: int
 
 
+class TakenBatch(NamedTuple):
+    """Some changes, and any segment that has exactly these rows. It may have further columns."""
+
+    changes: pa.Table
+    segment: Segment | None = None
+
+
 class RecentChanges:
     """A queue of a table's changes that can be cut at a broker time. What it returns does not depend on how the log was fetched.
 
@@ -84,7 +91,7 @@ class RecentChanges:
         self.newest_ms = max(self.newest_ms, time_ms)
         self.taken_ms = max(self.taken_ms, time_ms)
 
-    def take_epoch(self, time_ms: int, max_time_ms: float) -> list[pa.Table] | None:
+    def take_epoch(self, time_ms: int, max_time_ms: float) -> list[TakenBatch] | None:
         """Like `take_through`, but return None if later changes have left already. Wrong times are forgotten afterwards."""
         if time_ms < self.taken_ms <= max_time_ms:
             self.awaited_ms = self.taken_ms
@@ -97,12 +104,22 @@ class RecentChanges:
             self._settled_ms = min(self._settled_ms, time_ms)
         return batches
 
-    def take_through(self, time_ms: int, max_time_ms: float = math.inf) -> list[pa.Table]:
+    def take_through(self, time_ms: int, max_time_ms: float = math.inf) -> list[TakenBatch]:
         """Remove and return the changes before the first record with a later time. One after ``max_time_ms`` is wrong."""
         batches = []
         has_later = False
         while self._batches and not has_later:
             changes = self._open_first()
+            first = self._batches[0]
+            if (
+                isinstance(first, Segment)
+                and not self._taken_before
+                and (newest_ms := _find_newest(changes)) <= time_ms
+            ):
+                self._batches.popleft()
+                self.taken_ms = max(self.taken_ms, newest_ms)
+                batches.append(TakenBatch(changes, first))
+                continue
             times = numbers_of(changes, RECORD_TIME)
             [later_rows] = ((times > time_ms) & (times <= max_time_ms)).nonzero()
             if has_later := bool(len(later_rows)):
@@ -115,16 +132,16 @@ class RecentChanges:
                 self._taken_before = 0
             if len(changes):
                 self.note_taken(changes)
-                batches.append(changes)
+                batches.append(TakenBatch(changes))
         return batches
 
-    def take_settled(self) -> list[pa.Table]:
+    def take_settled(self) -> list[TakenBatch]:
         """Take what it had at the previous call. A barrier that cuts the newer changes may be on its way."""
         batches = self.take_through(self._settled_ms)
         self._settled_ms = self.newest_ms
         return batches
 
-    def take_all(self) -> list[pa.Table]:
+    def take_all(self) -> list[TakenBatch]:
         """Remove and return all changes."""
         return self.take_through(self.newest_ms)
 

@@ -121,3 +121,12 @@ def test_changes_wait_in_one_segment_for_all_views_also_when_a_barrier_cuts_it(c
         cluster.restart(place)
     cluster.run()
     check_views(cluster)
+
+
+def test_large_batches_reach_the_nodes_without_a_copy(cluster, monkeypatch):
+    monkeypatch.setattr("fluvial.stream_apps.views.runtime.table_updates.SHARED_ROWS", 1)
+    monkeypatch.setattr("fluvial.stream_apps.views.storage.segments.MOST_BYTES_IN_MEMORY", 0)
+    monkeypatch.setattr("fluvial.stream_apps.views.epochs.input.serialize_rows", lambda _: pytest.fail("copied"))
+    cluster.publish_events("readings", RECORDS["readings"][30:])
+    cluster.run()
+    check_views(cluster)
