@@ -21,6 +21,7 @@ from fluvial.operations.rebuild.copies import INTERRUPTED, CopyChange, CopyPlann
 from fluvial.operations.rebuild.deployed import read_deployed
 from fluvial.operations.rebuild.rebuilds import RebuildPlanner
 from fluvial.operations.rebuild.stored_rows import StoredRows, TableSummary
+from fluvial.operations.rebuild.trusted_views import list_trusted_views
 from fluvial.operations.stores.losses import StoreCheck
 from fluvial.operations.stores.saved_views import SavedViews
 from fluvial.plan.graph import Catalog
@@ -77,8 +78,13 @@ class Findings:
         self.copies: list[CopyChange] = []
         self.new_copies: dict[str, NewCopy] = {}
         self.saved_views = SavedViews(settings, views, self.deployed.manifests.values())
+        is_repair = options.rebuild or options.restored
+        trusted_names = set() if is_repair else list_trusted_views(views, self.deployed)
+        trusted_names -= {view.name for view in self.saved_views.views}
         with closing(StoreCheck(settings, catalog, self.deployment, rows.session, registry)) as check:
-            losses = check.find_losses()
+            losses = check.find_losses(trusted_names=trusted_names)
+            if losses and trusted_names:  # their cause may have reached the others too
+                losses = check.find_losses()
         self._store_losses = self.saved_views.add_losses(losses)
         self.lost_tables = dict(self._examine_lost_tables())
         self.views = {

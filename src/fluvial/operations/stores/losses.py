@@ -131,6 +131,13 @@ def _new_check(settings: Settings, catalog: Catalog, deployment: DeploymentRecor
         yield check
 
 
+def _is_doubtful(marks: Marks | None, result_topic: str, current: Mapping[str, TopicMark]) -> bool:
+    if marks is None or result_topic not in marks.topics:
+        return True
+    has_lost_rows = marks.written is not None and marks.written.is_lost
+    return has_lost_rows or marks.topics[result_topic].id != current[result_topic].id
+
+
 class StoreCheck:
     """Finds the losses of the configured pipelines. Its methods block, and must not run concurrently.
 
@@ -190,8 +197,11 @@ class StoreCheck:
         self._last_written = {name: mark for name, mark in former._last_written.items() if name in unchanged_names}
         return [name for name in self.list_names() if name not in unchanged_names]
 
-    def find_losses(self, names: Collection[str] | None = None) -> list[Loss]:
-        """Return the losses of some pipelines (None: of all), and prepare the marks that `store_marks` writes."""
+    def find_losses(self, names: Collection[str] | None = None, trusted_names: Collection[str] = ()) -> list[Loss]:
+        """Return the losses of some pipelines (None: of all), and prepare the marks that `store_marks` writes.
+
+        The rows of ``trusted_names`` are only sampled if their marks are missing, or show a loss.
+        """
         self._marks = {}
         if not self.is_provisioned:
             return []
@@ -207,6 +217,11 @@ class StoreCheck:
             self._first_offsets = self._admin.first_offsets(places)
             lost_names = {loss.pipeline for loss in losses}
             intact = [p for p in pipelines if p.name not in lost_names and current.keys() >= set(topics[p.name])]
+            intact = [
+                p
+                for p in intact
+                if p.name not in trusted_names or _is_doubtful(stored.get(p.name), p.result_topic, current)
+            ]
             check = partial(self._check_pipeline, stored, current)
             with ThreadPoolExecutor(THREADS, "fluvial-stores") as pool:
                 for own in pool.map(check, intact) if len(intact) >= MANY_TABLES else map(check, intact):

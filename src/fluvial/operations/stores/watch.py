@@ -68,7 +68,7 @@ class StoreWatch:
     def replace_check(self, check: StoreCheck) -> None:
         """Continue with the check of other declarations. Blocking; raises like `check`.
 
-        `fluvial apply` has just checked all tables, and waits for this. So unchanged tables without a loss await their turn.
+        `fluvial apply` waits for this, so unchanged tables without a loss await their turn.
         """
         with self._checking:
             former = self._check
