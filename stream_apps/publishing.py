@@ -45,7 +45,10 @@ class Publishers:
     async def ensure_side(self) -> Publisher:
         """Return the publisher of checkpoints, ticks and the like. Their failure must not stop that of the results."""
         if self._side is None:
-            self._side = await self._open(self._context.clients.publisher(self._context.kafka))
+            context = self._context
+            # The end of a bounded run waits for several round trips of each checkpoint.
+            linger_ms = LINGER_MS if context.is_live else 1
+            self._side = await self._open(context.clients.publisher(context.kafka, linger_ms=linger_ms))
         return self._side
 
     async def _open(self, publisher: Publisher) -> Publisher:

@@ -32,14 +32,19 @@ class WorkerPreloader:
         self._pool.submit(self._import_faust, settings)
 
     def load_kernels(self, settings: "Settings") -> None:
-        """Continue with the kernels of views."""
-        from fluvial.stream_apps.warm_up import compile_views
-
-        self._pool.submit(lambda: compile_views(settings.worker) if self._is_needed else None)
+        """Continue with the kernels of views, and the rest of the worker."""
+        self._pool.submit(self._load_kernels, settings)
 
     def close(self) -> None:
         """Wait for the thread."""
         self._pool.shutdown()
+
+    def _load_kernels(self, settings: "Settings") -> None:
+        if self._is_needed:
+            from fluvial.stream_apps.warm_up import compile_views
+
+            compile_views(settings.worker)
+            import_module("fluvial.run.together")
 
     def _import_faust(self, settings: "Settings") -> None:
         from fluvial.transport.admin import KafkaAdmin

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import replace
 from functools import cached_property, partial
 
 from fluvial.declare.alerts import ALERTS_TOPIC
@@ -153,6 +154,8 @@ class Services:
 
             with Registry(self._settings.registry) as registry:
                 sink = build_sink(self._select_writers(topics), self._catalog, registry)
+                if self._catalog.tables:  # the rows are in Kafka already, so a fetch has nothing to collect
+                    sink.app.fetch_options = replace(sink.app.fetch_options, min_bytes=1)
                 waiting = asyncio.create_task(wait(STUCK_SECONDS))
                 try:
                     await run_apps([sink.app], waiting)
