@@ -37,10 +37,10 @@ def reuse_batch_memory() -> None:
 
 @functools.cache
 def _start_trimming() -> None:
-    threading.Thread(target=_trim_heap_regularly, name="heap-trimmer", daemon=True).start()
+    threading.Thread(target=_trim_heap_regularly, args=[time.process_time], name="heap-trimmer", daemon=True).start()
 
 
-def _trim_heap_regularly() -> None:
+def _trim_heap_regularly(cpu_clock: Callable[[], float]) -> None:
     """Return free pages to the system.
 
     By itself, glibc only shrinks the heap from its end. Small blocks that live long prevent that, and the large blocks of
@@ -48,7 +48,7 @@ def _trim_heap_regularly() -> None:
     """
     trim_heap = ctypes.CDLL(None).malloc_trim
     while True:
-        wait_for_trim(threading.Event().wait, time.process_time)
+        wait_for_trim(threading.Event().wait, cpu_clock)
         trim_heap(ctypes.c_size_t(0))
 
 
