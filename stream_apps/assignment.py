@@ -228,7 +228,10 @@ class Assignment:
         async with state.checkpointing, state.lock:
             if state.broken:
                 return
-            snapshot, stage = await asyncio.to_thread(lambda: (former.state(), factory.new_stage(*state.tp, former)))
+            topic, number = state.tp
+            snapshot, stage = await asyncio.to_thread(
+                lambda: (former.state(), factory.new_stage(topic, number, former))
+            )
             stage.branches = [branch for branch in stage.branches if branch.step.name in stage.plan.erasing_steps]
             snapshot["read_offset"] = former.live_offset  # all operators may be new, and so behind the consumer
             snapshot[USAGE] = former.usage.report()

@@ -115,7 +115,7 @@ class PartitionStage:
         predecessors = {branch.step.name: branch.head for branch in former.branches} if former else {}
         if branches is None:
             branches = [self.new_branch(step, predecessors.get(step.name)) for step in plan.steps]
-        self.branches = list(branches)
+        self.branches: list[Branch] = list(branches)
         #: The invalidations of the operators that have any, by the owner of their step.
         self.repairs: dict[str, Repairs] = {
             branch.step.owner: branch.head.repairs for branch in self.branches if branch.head.repairs is not None

@@ -92,13 +92,12 @@ def with_sign(rows: pa.Table, sign: int) -> pa.Table:
 
 def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
     """Return some rows, by their numbers or by a mask."""
-    is_mask = chosen.dtype == np.bool_
-    count = np.count_nonzero(chosen) if is_mask else len(chosen)
-    if count == len(rows) and (is_mask or is_ascending(chosen)):
-        return rows if is_mask else rows.combine_chunks()
-    if is_mask:
-        return pc.call_function("filter", [rows, pa.array(chosen)])
+    if chosen.dtype == np.bool_:
+        return rows if np.count_nonzero(chosen) == len(rows) else pc.call_function("filter", [rows, pa.array(chosen)])
     numbers = chosen.astype(np.int64, copy=False)
+    count = len(numbers)
+    if count == len(rows) and is_ascending(numbers):
+        return rows.combine_chunks()
     if count > _FEW_ROWS and len(rows) and rows.num_columns and _is_worth_gathering(rows, count):
         return gather_rows(rows, numbers)
     # Arrow checks the bounds for each column, which takes longer than copying many numbers.

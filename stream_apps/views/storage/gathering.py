@@ -41,7 +41,7 @@ class _Selection:
 
     def __init__(self, lengths: Sequence[int], rows: I64) -> None:
         ends = np.cumsum(lengths)
-        self._first_rows = ends - lengths
+        self._first_rows: I64 = ends - np.array(lengths, np.int64)
         self._rows = read_only(rows)
         self._chunks = np.empty(len(rows), np.int32)
         chunk_of_block = ends.searchsorted(np.arange(0, ends[-1], 1 << BLOCK_BITS), "right")

@@ -1,6 +1,7 @@
 """Writes large tables to the cache without a serialized copy in memory."""
 
 from pathlib import Path
+from typing import TypeAlias
 
 import pyarrow as pa
 import pyarrow.ipc
@@ -23,7 +24,7 @@ class DeferredStream:
             stream.write_table(self.rows)
 
 
-Content = pa.Buffer | DeferredStream
+Content: TypeAlias = pa.Buffer | DeferredStream
 
 
 def as_buffer(content: Content) -> pa.Buffer:
