@@ -7,6 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from fluvial import own_process
+
 if TYPE_CHECKING:
     from fluvial.settings import Settings
 
@@ -29,7 +31,8 @@ class WorkerPreloader:
 
     def import_faust(self, settings: "Settings") -> None:
         """Begin with what is quick, and so costs little if there turns out to be no change."""
-        self._pool.submit(self._import_faust, settings)
+        if own_process.started_ns is not None:  # another program may have replaced Kafka's clients
+            self._pool.submit(self._import_faust, settings)
 
     def load_kernels(self, settings: "Settings") -> None:
         """Continue with the kernels of views, and the rest of the worker."""
