@@ -26,7 +26,10 @@ def needs_shipped(settings: Settings, declarations: Sequence[Declaration], has_s
     own_names |= {table.name.lower() for declaration in declarations for table in declaration.tables}
     shipped_names = {pipeline.name for pipeline in DECLARATION.pipelines}
     used_names = {name.strip() for name in settings.worker.pipelines.split(",")}
-    used_names |= _find_read_names(views, [macro for declaration in declarations for macro in declaration.macros])
+    macros = [macro for declaration in declarations for macro in declaration.macros]
+    # Only a macro can assemble a name that no text contains.
+    if macros or any(name in view.select.lower() for view in views for name in shipped_names):
+        used_names |= _find_read_names(views, macros)
     if settings.sink.raw_readings or (used_names - own_names) & shipped_names:
         return True
     if all(pipeline.name in own_names for pipeline in _MARKERS):
@@ -42,8 +45,6 @@ def needs_shipped(settings: Settings, declarations: Sequence[Declaration], has_s
 
 
 def _find_read_names(views: Sequence[View], macros: Sequence[Macro]) -> set[str]:
-    if not views and not macros:
-        return set()
     from fluvial.stream_apps.views.plan.expansion import ViewExpander, order_macros  # these load DuckDB
     from fluvial.stream_apps.views.plan.references import find_references
 

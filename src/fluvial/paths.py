@@ -8,6 +8,7 @@ import stat
 import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -89,3 +90,14 @@ def private_folder(name: str) -> Path:
     if found.st_mode & 0o077:
         folder.chmod(0o700)
     return folder
+
+
+@cache
+def list_source_files() -> tuple[str, ...]:
+    """Return the Python files of the package, sorted."""
+    paths: list[str] = []
+    # In a checkout, four folders of the package are links.
+    for folder, subfolders, names in os.walk(Path(__file__).parent, followlinks=True):
+        subfolders[:] = [name for name in subfolders if name != "__pycache__"]
+        paths += (f"{folder}/{name}" for name in names if name.endswith(".py"))
+    return tuple(sorted(paths))

@@ -28,7 +28,7 @@ from numba.core.caching import CompileResultCacheImpl, FunctionCache, NullCache,
 from numba.core.runtime import rtsys
 
 from fluvial.errors import FluvialError
-from fluvial.paths import cache_dir, private_folder
+from fluvial.paths import cache_dir, list_source_files, private_folder
 
 # Files with kernels contain this text.
 KERNEL_IMPORT = b"fluvial.compiling import"
@@ -116,10 +116,12 @@ class LazyCache:
 
 def kernel_sources() -> list[Path]:
     """Return the files that determine the behaviour of the kernels."""
-    # In a checkout, four folders of the package are links.
-    tree = os.walk(_PACKAGE_FOLDER, followlinks=True)
-    files = sorted(Path(folder, name) for folder, _, names in tree for name in names if name.endswith(".py"))
-    return [file for file in files if str(file).endswith(INCLUDED_FILES) or KERNEL_IMPORT in file.read_bytes()]
+    return [Path(path) for path in list_source_files() if path.endswith(INCLUDED_FILES) or _has_kernels(path)]
+
+
+def _has_kernels(path: str) -> bool:
+    with open(path, "rb", buffering=0) as file:
+        return KERNEL_IMPORT in file.readall()
 
 
 def kernel_digest(files: Iterable[Path]) -> str:

@@ -14,7 +14,7 @@ import os
 import pickle
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import cache
@@ -25,7 +25,7 @@ import duckdb
 
 from fluvial import __version__, own_process
 from fluvial.errors import FluvialError
-from fluvial.paths import private_folder
+from fluvial.paths import list_source_files, private_folder
 from fluvial.stream_apps.views.declare.definitions import Location
 
 log = logging.getLogger(__name__)
@@ -103,18 +103,11 @@ def _describe(value: object) -> object:
     return value
 
 
-def _list_sources() -> Iterator[str]:
-    # In a checkout, four folders of the package are links.
-    for folder, subfolders, names in os.walk(Path(own_process.__file__).parent, followlinks=True):
-        subfolders[:] = [name for name in subfolders if name != "__pycache__"]
-        yield from (f"{folder}/{name}" for name in names if name.endswith(".py"))
-
-
 @cache
 def _digest_code(started_ns: int) -> bytes | None:
     """Return None if a file has changed since the start of the process, which may have loaded its former code."""
     digest = hashlib.sha256(f"{sys.version} {__version__} {duckdb.__version__}".encode())
-    for path in sorted(_list_sources()):
+    for path in list_source_files():
         try:
             status = os.stat(path)
         except OSError:
