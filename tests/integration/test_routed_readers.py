@@ -96,6 +96,11 @@ def resize(views: ViewDeployment, tasks: int) -> None:
 
 
 def test_readers_follow_resizes(cluster_settings, tmp_path):
+    def publish_during_a_read(ids: range, former_rows: int) -> None:
+        pending = reader.begin_read()
+        publish_orders(views, ids)
+        assert sum(partition.table.count_rows() for partition in pending.finish().values()) == former_rows
+
     def check(rows: int) -> None:
         asked_ms = now_ms()
         assert sum(partition.table.count_rows() for partition in reader.read().values()) == rows
@@ -117,14 +122,14 @@ def test_readers_follow_resizes(cluster_settings, tmp_path):
         settings = views.settings
         topic = views.catalog.tables["orders"].topic
         freshness = FreshnessObserver(settings, views.catalog, views.catalog.views)
-        publish_orders(views, range(50))
+        publish_during_a_read(range(50), former_rows=0)
         check(50)
         observer.observe()
 
         # The events of both partitions meet in one task, with equal numbers.
         resize(views, 1)
         check(50)
-        publish_orders(views, range(45, 60))
+        publish_during_a_read(range(45, 60), former_rows=50)
         assert run("sql", "DELETE FROM orders WHERE id IN (0, 50)").out == "2 rows deleted from orders\n"
         check(58)
 

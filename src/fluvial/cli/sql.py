@@ -25,6 +25,8 @@ PROMPT, CONTINUATION = "sql> ", "...> "
 _MAY_BE_SCRIPT = re.compile(
     r";\s*\S|\b(insert|delete|update|merge|truncate|copy|create|alter|drop|begin|commit|rollback)\b", re.IGNORECASE
 )
+# It usually needs neither Cassandra nor a sandbox.
+_INSERT_OF_VALUES = re.compile(r"\s*insert\b[^;]*?\bvalues\b", re.IGNORECASE)
 
 
 def register(app: typer.Typer) -> None:
@@ -67,7 +69,10 @@ def sql(
     is_one_query = statement is not None and not _MAY_BE_SCRIPT.search(statement)
     load_settings = query_settings if is_one_query else settings_for
     settings = load_settings({"sql.timeout_seconds": timeout})
-    with starting_sandbox_early(settings.sql.memory_mb), ExitStack() as connections:
+    expects_queries = statement is None or not _INSERT_OF_VALUES.match(statement)
+    with ExitStack() as connections:
+        if expects_queries:
+            connections.enter_context(starting_sandbox_early(settings.sql.memory_mb))
         preload_parser()
         from fluvial.cli.sql_catalog import SqlCatalogs
         from fluvial.cli.sql_session import SqlSession
@@ -88,9 +93,11 @@ def sql(
         )
         catalogs = SqlCatalogs(settings, options.wait_seconds)
         catalog = catalogs.complete if statement is None else catalogs.choose(statement)
-        database = connections.enter_context(connect(settings, catalog))
+        open_database = cache(lambda: connections.enter_context(connect(settings, catalog)))
+        if expects_queries:
+            open_database()
         may_ask = not yes and sys.stdin.isatty()
-        session = SqlSession(settings, catalog, catalogs, database, options, form, output, may_ask)
+        session = SqlSession(settings, catalog, catalogs, open_database, options, form, output, may_ask)
         run = _build_runner(session, connections)
         if statement is None:
             prompt(run)

@@ -51,7 +51,7 @@ class ScriptRunner:
         from fluvial.run.writing.table_writer import TableWriter  # takes seconds to import
 
         session = self._session
-        writer = TableWriter(session.settings, session.catalog, session.database, self._confirm_deletion)
+        writer = TableWriter(session.settings, session.catalog, session.open_database, self._confirm_deletion)
         return self._connections.enter_context(writer)
 
     def _confirm_deletion(self, table: str, count: int) -> None:

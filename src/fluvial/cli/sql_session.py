@@ -1,6 +1,7 @@
 """What all statements of one ``fluvial sql`` share, and how their rows are printed."""
 
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -25,7 +26,7 @@ class SqlSession:
     #: It may lack the views.
     catalog: Catalog
     catalogs: SqlCatalogs
-    database: Database
+    open_database: Callable[[], Database]
     options: Options
     format: Format
     output: Path | None
@@ -43,10 +44,10 @@ class SqlSession:
             if self.format == "table" or self.output is not None or not sys.stdout.isatty():
                 options = replace(options, report=stack.enter_context(progress()))
             if self.format != "table":
-                with self.database.stream(statement, options) as result:
+                with self.open_database().stream(statement, options) as result:
                     write_stream(result.batches, result.schema, self.format, self.output)
             else:
-                rows, _ = self.database.collect(statement, options, MAX_ALIGNED_ROWS + 1)
+                rows, _ = self.open_database().collect(statement, options, MAX_ALIGNED_ROWS + 1)
         if self.format == "table":
             if len(rows) > MAX_ALIGNED_ROWS:
                 raise LimitError(

@@ -86,6 +86,18 @@ class TablePartition:
         return replace(self, table=self.table.fork())
 
 
+@dataclass(frozen=True, slots=True)
+class PendingRead:
+    """A read whose end offsets are fixed. Its reader must do nothing else before ``finish``, which applies the log.
+
+    Attributes:
+        may_have_horizon: whether the declaration, the deployment or a checkpoint shows a present or former retention.
+    """
+
+    may_have_horizon: bool
+    finish: Callable[[], dict[int, TablePartition]]
+
+
 class TableReader:
     """Reads one table. Blocking, and not thread-safe.
 
@@ -151,8 +163,7 @@ class TableReader:
         while True:
             division = self._catalog.division
             try:
-                partitions = self.read_tasks()
-                return self._add_unrouted(partitions) if self._plan.is_routed else partitions
+                return self.begin_read().finish()
             except (CheckpointError, TransportError, ProvisioningError):
                 # A resize may have deleted the topics and checkpoints meanwhile.
                 self.check()
@@ -160,14 +171,36 @@ class TableReader:
                     raise
                 self._follow_deployment()
 
+    def begin_read(self) -> PendingRead:
+        """Do the quick part of `read`. It leaves out all later records, and may fail during a resize."""
+        task_ends = self._begin_task_read()
+        table = self._step.table
+        origin_places = partitions_of({table.topic: self._shapes[table.topic].partitions})
+        origin_ends = self._admin.last_stable_offsets(origin_places) if self._plan.is_routed else {}
+
+        def finish() -> dict[int, TablePartition]:
+            partitions = self._finish_task_read(task_ends)
+            return self._add_unrouted(partitions, origin_ends) if self._plan.is_routed else partitions
+
+        has_retention = bool(table.retention_ms or self._deployment.retentions.get(table.name))
+        has_horizon = any(partition.table.history.horizon_ms for partition in self._current.values())
+        return PendingRead(has_retention or has_horizon, finish)
+
     def read_tasks(self) -> dict[int, TablePartition]:
         """Like `read`, without the unrouted records. Only these rows have the ids and offsets that workers give them."""
+        return self._finish_task_read(self._begin_task_read())
+
+    def _begin_task_read(self) -> dict[int, int]:
+        """Return the end offset of each task."""
         partitions = self.read_checkpoints()
         ends = self._admin.last_stable_offsets((self._topic, number) for number in partitions)
         for number, partition in partitions.items():
             self._require_unchanged(self._current.setdefault(number, partition), ends[self._topic, number])
-        self._advance({number: end for (_, number), end in ends.items()}, lambda _: self.check())
-        return {number: self._current[number].fork() for number in partitions}
+        return {number: ends[self._topic, number] for number in partitions}
+
+    def _finish_task_read(self, end_offsets: Mapping[int, int]) -> dict[int, TablePartition]:
+        self._advance(end_offsets, lambda _: self.check())
+        return {number: self._current[number].fork() for number in end_offsets}
 
     def follow_log(self, observe: Callable[[TableUpdate], None]) -> None:
         """Pass on what each record since the last `read_tasks` does, also if a newer checkpoint has it."""
@@ -321,7 +354,9 @@ class TableReader:
                     hint="start the workers, and wait for a checkpoint; `fluvial plan` shows what can be restored",
                 )
 
-    def _add_unrouted(self, partitions: dict[int, TablePartition]) -> dict[int, TablePartition]:
+    def _add_unrouted(
+        self, partitions: dict[int, TablePartition], stable_ends: Mapping[tuple[str, int], int]
+    ) -> dict[int, TablePartition]:
         table = self._step.table
         shape = self._shapes[table.topic]
         places = partitions_of({table.topic: shape.partitions})
@@ -334,7 +369,6 @@ class TableReader:
             log_starts = self._admin.first_offsets(places)
             by_task = [offsets or tuple(log_starts[place] for place in places) for offsets in by_task]
         firsts = np.min([pad_offsets(offsets, len(places))[: len(places)] for offsets in by_task], axis=0)
-        stable_ends = self._admin.last_stable_offsets(places)
         ends = np.array([stable_ends[place] for place in places])
         if (firsts > ends).any():
             raise CheckpointError(f"{table.topic} has lost records that table {table.name} has stored", hint=APPLY_HINT)

@@ -6,7 +6,7 @@ Whatever reads stored rows is a query of the `Database`, within its limits.
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any
@@ -37,7 +37,11 @@ _POSITION = re.compile(r"^line \d+, column \d+: ")
 
 
 def compute_inserted_rows(
-    insert: Insert, fields: Mapping[str, EventField], database: Database, options: Options
+    insert: Insert,
+    fields: Mapping[str, EventField],
+    open_database: Callable[[], Database],
+    options: Options,
+    memory_mb: int,
 ) -> pa.Table:
     """Return the rows with all columns of the table.
 
@@ -45,13 +49,12 @@ def compute_inserted_rows(
         StatementError: the source is invalid, or does not fit the table.
         LimitError, TooMuchToReadError: see `Database.stream`.
     """
-    memory_mb = database.settings.memory_mb
     try:
         # Only in an INSERT can a value be DEFAULT, and is each cast by itself. But there, no table or macro is known.
         if insert.has_values:
             with suppress(duckdb.CatalogException), closing(_connect(options.zone or "UTC", memory_mb)) as local:
                 return _run_insert(local, insert, fields)
-        rows, zone = _run_query(insert.source, database, options)
+        rows, zone = _run_query(insert.source, open_database(), options)
         with closing(_connect(zone, memory_mb)) as local:
             local.register(_QUERY_RESULT, rows)
             return _run_insert(local, replace(insert, source=f"FROM {_QUERY_RESULT}"), fields)

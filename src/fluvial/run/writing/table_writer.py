@@ -2,9 +2,10 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass, replace
 from datetime import UTC
+from functools import cache
 from typing import Self
 
 import numpy as np
@@ -26,15 +27,18 @@ from fluvial.producers.files.import_plan import ImportPlan
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.source_files import Chunk
 from fluvial.producers.ticks import event_clock
-from fluvial.run.horizon_check import HorizonCheck, may_have_horizon
+from fluvial.run.horizon_check import HorizonCheck
 from fluvial.run.importing import build_worker_check
+from fluvial.run.writing.former_rows import FormerRows
 from fluvial.run.writing.ignored_rows import explain_ignored_rows, find_ignored_rows, may_ignore_rows
 from fluvial.run.writing.rows import compute_inserted_rows, find_deleted_events, find_deletions
 from fluvial.run.writing.scripts import Delete, Insert
 from fluvial.serving.sql import Database, Options, StatementError
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.querying.tables import DeletableEventsSource, StoredTableSource
+from fluvial.stream_apps.views.deployment.table_reader import TableReader
+from fluvial.stream_apps.views.plan.table_schemas import find_event_time
+from fluvial.stream_apps.views.querying.tables import DeletableEventsSource
 from fluvial.stream_apps.views.tables.completeness import TableLacks
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.transport.admin import partition_counts
@@ -53,14 +57,7 @@ class _Destination:
     privacy: PrivacyRules
     check: WorkerCheck | None
     decoder: Decoder
-    source: StoredTableSource
-
-    def read_partitions(self) -> list[StoredTable]:
-        partitions, _ = self.source.read_partitions(lambda: None)
-        return partitions
-
-    def read_horizons(self) -> list[int]:
-        return [partition.history.horizon_ms for partition in self.read_partitions()]
+    open_reader: Callable[[], TableReader]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +75,17 @@ class TableWriter:
     """
 
     def __init__(
-        self, settings: Settings, catalog: Catalog, database: Database, confirm_deletion: Callable[[str, int], None]
+        self,
+        settings: Settings,
+        catalog: Catalog,
+        open_database: Callable[[], Database],
+        confirm_deletion: Callable[[str, int], None],
     ) -> None:
         self._confirm_deletion = confirm_deletion
         self._settings = settings
         self._catalog = catalog
-        self._database = database
+        self._open_database = open_database
+        self._readers = ExitStack()
         self._destinations: dict[str, _Destination] = {}
         self._runner = asyncio.Runner()
         self._connections = AsyncExitStack()
@@ -93,8 +95,7 @@ class TableWriter:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for destination in self._destinations.values():
-            destination.source.close()
+        self._readers.close()
         with self._runner:
             self._runner.run(self._connections.aclose())
 
@@ -112,25 +113,25 @@ class TableWriter:
         if topic not in self._destinations:
             self._destinations[topic] = self._describe(statement.table)
         destination = self._destinations[topic]
-        horizon_check = None
         if isinstance(statement, Insert):
             fields = {field.name: field for field in event_fields(destination.topic.schema)}
-            rows = compute_inserted_rows(statement, fields, self._database, options)
-            if may_have_horizon(self._settings, statement.table):
-                horizon_check = HorizonCheck(
-                    self._catalog, statement.table, destination.check, destination.read_horizons
-                )
-                destination = replace(destination, check=horizon_check)
-            batches = _encode(rows, destination, destination.privacy)
+            rows = compute_inserted_rows(statement, fields, self._open_database, options, self._settings.sql.memory_mb)
         else:
-            rows = find_deletions(statement, self._database, options)
-            # A stored key is a pseudonym already.
-            batches = _encode(rows, destination, NO_PRIVACY_RULES)
+            rows = find_deletions(statement, self._open_database(), options)
+            destination = replace(destination, privacy=NO_PRIVACY_RULES)  # a stored key is a pseudonym already
+        can_expire = isinstance(statement, Insert) and find_event_time(statement.table) is not None
+        former_rows = FormerRows(destination.open_reader) if can_expire or may_ignore_rows(statement) else None
+        horizon_check = None
+        if can_expire and former_rows is not None and former_rows.may_have_horizon:
+            read_horizons = former_rows.read_present_horizons
+            horizon_check = HorizonCheck(self._catalog, statement.table, destination.check, read_horizons)
+            destination = replace(destination, check=horizon_check)
+        batches = _encode(rows, destination)
         _refuse_invalid([line for batch in batches for line in batch.rejected], len(rows))
         if not batches:
             return WriteResult(0)
-        result = _predict_result(statement, destination, batches)
         self._runner.run(self._publish(topic, batches))
+        result = _predict_result(statement, former_rows, batches, destination.decoder)
         if horizon_check is None:
             return result
         return WriteResult(
@@ -145,7 +146,7 @@ class TableWriter:
 
         def select_events(partitions: list[StoredTable], lacks: TableLacks) -> pa.Table:
             source.content = partitions, lacks
-            events = find_deleted_events(delete, source, self._database, options)
+            events = find_deleted_events(delete, source, self._open_database(), options)
             if len(events):
                 self._confirm_deletion(delete.table.name, len(events))
             return events
@@ -173,7 +174,7 @@ class TableWriter:
             privacy,
             build_worker_check(settings, self._catalog, name, clock_ms),
             Decoder(topic.schema, StaticSchemas({schema_id: topic.schema})),
-            StoredTableSource(settings, self._catalog, table.name),
+            cache(lambda: self._readers.enter_context(TableReader(settings, self._catalog, table.name))),
         )
 
     async def _publish(self, topic: str, batches: Sequence[EncodedEvents]) -> None:
@@ -191,15 +192,15 @@ class TableWriter:
 
 
 def _predict_result(
-    statement: Insert | Delete, destination: _Destination, batches: Sequence[EncodedEvents]
+    statement: Insert | Delete, former_rows: FormerRows | None, batches: Sequence[EncodedEvents], decoder: Decoder
 ) -> WriteResult:
     """Writing must work without access to the stored table, so then there is only a warning."""
     total = sum(map(len, batches))
     name = statement.table.name
-    if not may_ignore_rows(statement):
+    if former_rows is None or not may_ignore_rows(statement):
         return WriteResult(total)
     try:
-        ignored_rows = find_ignored_rows(destination.read_partitions(), batches, destination.decoder)
+        ignored_rows = find_ignored_rows(former_rows.read_partitions(), batches, decoder)
     except FluvialError as error:
         return WriteResult(total, (f"cannot check whether {name} ignores any of the rows: {error.message}",))
     if not ignored_rows:
@@ -211,7 +212,7 @@ def _predict_result(
     return WriteResult(total - len(ignored_rows), (warning,))
 
 
-def _encode(rows: pa.Table, destination: _Destination, privacy: PrivacyRules) -> list[EncodedEvents]:
+def _encode(rows: pa.Table, destination: _Destination) -> list[EncodedEvents]:
     topic = destination.topic
     fields = event_fields(topic.schema)
     plan = ImportPlan(
@@ -226,7 +227,7 @@ def _encode(rows: pa.Table, destination: _Destination, privacy: PrivacyRules) ->
         nulls=(),
         table=TableRules.of(topic.schema),
     )
-    encoder = EventEncoder(plan, destination.encoder, privacy=privacy, check=destination.check)
+    encoder = EventEncoder(plan, destination.encoder, privacy=destination.privacy, check=destination.check)
     return [encoder.encode(_as_chunk(rows, first)) for first in range(0, len(rows), CHUNK_ROWS)]
 
 

@@ -20,6 +20,7 @@ from fluvial.serving.web.keys import Grant
 from fluvial.settings import Settings, WorkerSettings
 from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.deployment.table_reader import PendingRead, TablePartition
 from fluvial.stream_apps.views.querying.tables import StoredTableSource
 from fluvial.stream_apps.views.runtime.table_updates import open_table
 from fluvial.stream_apps.views.tables.completeness import TableLacks
@@ -82,6 +83,20 @@ class MemoryPublisher(AbstractAsyncContextManager):
         pass
 
 
+class MemoryReader:
+    """Stands for the `TableReader` of a table with one partition."""
+
+    def __init__(self, table):
+        self._table = table
+
+    def read(self):
+        return {0: TablePartition(self._table.fork(), 0)}
+
+    def begin_read(self):
+        partitions = self.read()
+        return PendingRead(self._table.declared.name == "readings", lambda: partitions)
+
+
 @pytest.fixture(scope="module")
 def settings(tmp_path_factory):
     path = tmp_path_factory.mktemp("declarations") / "views.sql"
@@ -106,7 +121,9 @@ def kafka(catalog, monkeypatch):
     registry = mock.Mock(**{"schema_id.return_value": 1})
     monkeypatch.setattr(table_writer, "Publisher", lambda *_, **__: publisher)
     monkeypatch.setattr(table_writer, "Registry", lambda _: nullcontext(registry))
-    monkeypatch.setattr(table_writer, "may_have_horizon", lambda _, table: table.name == "readings")
+    monkeypatch.setattr(
+        table_writer, "TableReader", lambda *args: nullcontext(MemoryReader(publisher.tables[args[-1]]))
+    )
     monkeypatch.setattr(table_writer, "partition_counts", lambda *_: {})
     monkeypatch.setattr(table_writer, "event_clock", lambda *_: lambda: 1_800_000_000_000)
     monkeypatch.setattr(
@@ -217,9 +234,15 @@ def test_count_leaves_out_the_outdated_versions_of_random_statements(commands, m
 
 
 def test_insert_warns_if_it_cannot_read_the_table(commands, kafka, monkeypatch):
-    monkeypatch.setattr(StoredTableSource, "_read", mock.Mock(side_effect=CheckpointError("no permission")))
+    monkeypatch.setattr(MemoryReader, "read", mock.Mock(side_effect=CheckpointError("no permission")))
     printed = commands.run("sql", "INSERT INTO readings VALUES ('m1', '2026-03-01', 2)")
     assert "cannot check whether readings ignores any of the rows: no permission" in printed.err
+    assert len(kafka.records) == 1
+
+
+def test_insert_of_values_needs_no_cassandra(commands, kafka, monkeypatch):
+    monkeypatch.setattr("fluvial.serving.sql.connect", mock.Mock(side_effect=AssertionError))
+    commands.run("sql", "INSERT INTO readings VALUES ('m1', '2026-03-01', 2)")
     assert len(kafka.records) == 1
 
 

@@ -1,0 +1,44 @@
+"""Reads a table as it was before a statement. Most of that can wait until the workers have got the statement's rows."""
+
+from collections.abc import Callable
+
+from fluvial.errors import FluvialError
+from fluvial.stream_apps.views.deployment.table_reader import PendingRead, TableReader
+from fluvial.stream_apps.views.tables.stored import StoredTable
+
+
+class FormerRows:
+    """The rows of a table at the creation of this object. Blocking.
+
+    Writing must work without access to the stored table, so only its methods raise a `FluvialError`.
+    """
+
+    def __init__(self, open_reader: Callable[[], TableReader]) -> None:
+        self._open_reader = open_reader
+        self._state: PendingRead | list[StoredTable] | FluvialError
+        self.may_have_horizon = True
+        try:
+            self._state = open_reader().begin_read()
+            self.may_have_horizon = self._state.may_have_horizon
+        except FluvialError as error:
+            self._state = error
+
+    def read_partitions(self) -> list[StoredTable]:
+        """Return all partitions in their order."""
+        self._finish()
+        if isinstance(self._state, FluvialError):
+            raise self._state
+        assert isinstance(self._state, list)
+        return self._state
+
+    def read_present_horizons(self) -> list[int]:
+        """Return the horizon that each partition has by now."""
+        self._finish()
+        return [partition.table.history.horizon_ms for partition in self._open_reader().read().values()]
+
+    def _finish(self) -> None:
+        if isinstance(self._state, PendingRead):
+            try:
+                self._state = [partition.table for partition in self._state.finish().values()]
+            except FluvialError as error:
+                self._state = error
