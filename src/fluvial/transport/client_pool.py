@@ -38,7 +38,7 @@ class Lease:
         if (idle := self.find_pool()) is not None:
             idle.by_key[self.key].append(self.client)
 
-    def release_with(self, owner: object) -> Callable[[], None]:
+    def release_with(self, owner: object) -> "weakref.finalize[[], object]":
         """Release the client when its owner is freed, or when the returned function is first called."""
         return weakref.finalize(owner, self.release)
 

@@ -9,7 +9,8 @@ import asyncio
 import math
 import re
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
@@ -197,9 +198,8 @@ class CommittedOffsets:
         self._group = group
         # A commit waits for its coordinator as long as a session would last.
         options = {"group.id": group, "enable.auto.commit": False, "session.timeout.ms": 6_000, "log_level": 2}
-        lease = CLIENT_POOL.lease(
-            (CommittedOffsets, kafka, group), lambda: Consumer(librdkafka_config(kafka) | options)
-        )
+        self._connect = lambda: Consumer(librdkafka_config(kafka) | options)
+        lease = CLIENT_POOL.lease((CommittedOffsets, kafka, group), self._connect)
         self._consumer = lease.client
         self._release = lease.release_with(self)
 
@@ -219,20 +219,32 @@ class CommittedOffsets:
     def write(self, topic: str, offsets: Sequence[int], revision: int) -> None:
         """Commit an offset for each partition of a topic. The group must have no members. Raises like `read_commits`."""
         commits = [TopicPartition(topic, number, int(offset), f"r{revision};") for number, offset in enumerate(offsets)]
-        with kafka_errors(f"commit the offsets of group {self._group}"):
+        with self._asking_coordinator("commit"):
             for answer in self._consumer.commit(offsets=commits, asynchronous=False):
                 if answer.error is not None:
                     raise KafkaException(answer.error)
 
     def _fetch(self, places: Iterable[PartitionId], timeout_seconds: float) -> list[TopicPartition]:
         partitions = [TopicPartition(*place) for place in places]
-        with kafka_errors(f"read the offsets of group {self._group}"):
+        with self._asking_coordinator("read"):
             answers = self._consumer.committed(partitions, timeout_seconds) if partitions else []
             for answer in answers:
                 # An unknown topic was deleted meanwhile.
                 if answer.error is not None and answer.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise KafkaException(answer.error)
         return [answer for answer in answers if answer.offset >= 0]
+
+    @contextmanager
+    def _asking_coordinator(self, verb: str) -> Iterator[None]:
+        """Replace a client that has asked the wrong broker, because it may keep doing so."""
+        try:
+            with kafka_errors(f"{verb} the offsets of group {self._group}"):
+                yield
+        except KafkaRequestError as error:
+            if error.code == KafkaError.NOT_COORDINATOR:
+                self._release.detach()
+                self._consumer = self._connect()
+            raise
 
     def close(self) -> None:
         """Give up the connections."""

@@ -4,9 +4,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from fluvial.errors import TransportError
 from fluvial.operations.monitoring.pipeline import KafkaObserver
@@ -43,6 +44,16 @@ def kafka() -> Iterator[MockKafka]:
 def test_request_is_retried_until_the_coordinator_is_ready(kafka: MockKafka, error: int) -> None:
     kafka.answer_with_errors(OFFSET_FETCH, error, error)
     assert GroupProgress(kafka.settings).positions(GROUP, {TOPIC}) == [GroupPosition(TOPIC, 0, 3, 0, 5)]
+
+
+@pytest.mark.parametrize("ask", [lambda group: group.read([(TOPIC, 0)], 30), lambda group: group.write(TOPIC, [3], 0)])
+def test_client_that_keeps_asking_the_wrong_broker_is_replaced(kafka: MockKafka, ask: Any) -> None:
+    refuse = Mock(side_effect=KafkaException(KafkaError(KafkaError.NOT_COORDINATOR)))
+    with closing(CommittedOffsets(kafka.settings, GROUP)) as offsets:
+        offsets._consumer = SimpleNamespace(committed=refuse, commit=refuse)
+        with pytest.raises(TransportError, match="Not coordinator"):
+            ask(offsets)
+        assert offsets.read([(TOPIC, 0)], 30) == {(TOPIC, 0): 3}
 
 
 def test_unauthorized_offset_request_raises(kafka: MockKafka, monkeypatch: pytest.MonkeyPatch) -> None:
