@@ -32,6 +32,7 @@ STORED_CLASSES: Mapping[type, str] = {
     nodes.Merge: "Merge",
     nodes.OuterJoin: "OuterJoinWithNullKeys",
     nodes.Partial: "Partial",
+    nodes.Pick: "Pick",
     nodes.Reach: "Reach",
     nodes.Recompute: "Recompute",
     nodes.Reduce: "Reduce",

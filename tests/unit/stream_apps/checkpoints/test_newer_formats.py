@@ -34,6 +34,7 @@ def write_as_newer_release(kafka, bucket, number_is_in="body"):
         store = Owner(kafka, storage=bucket.open(), component=TABLE).store
         asyncio.run(store.write(kafka, HERE, 5, {"topic": HERE.topic, "components": {TABLE: component}}))
         assert store.load([HERE])[HERE]["components"][TABLE]["arrays"]["sums"].tolist() == [0, 1, 2]
+    checkpoint_format.require_known_manifest.cache_clear()  # another release would have had a process of its own
 
 
 def write_group(kafka, bucket):
