@@ -48,22 +48,26 @@ def read_partitions(read: ReadTopic, topic: Hashable, partitions: Collection[int
         yield from read(whole_spans)
         return
     logs: dict[int, _CompactedLog] = lease.client
-    wanted = {number: logs.setdefault(number, _CompactedLog(time.time())) for number in partitions}
+    for number in partitions:
+        logs.setdefault(number, _CompactedLog(time.time()))
+    requested_logs = {number: logs[number] for number in partitions}
     # The last known records are read again. If they differ, the topic was truncated or created again.
-    unconfirmed = {number: next(reversed(log.records.values())) for number, log in wanted.items() if log.records}
+    unconfirmed = {
+        number: next(reversed(log.records.values())) for number, log in requested_logs.items() if log.records
+    }
     news = read({**whole_spans, **{number: (record.offset, None) for number, record in unconfirmed.items()}})
     size_bytes = sum(log.size_bytes for log in logs.values())
     for record in news:
         if unconfirmed.get(record.partition, record) != record:
             break
         unconfirmed.pop(record.partition, None)
-        size_bytes += wanted[record.partition].add(record)
+        size_bytes += requested_logs[record.partition].add(record)
         if size_bytes > MAX_BYTES:
             break
-    if unconfirmed or any(time.time() - log.began_at > MAX_AGE_SECONDS for log in wanted.values()):
+    if unconfirmed or any(time.time() - log.began_at > MAX_AGE_SECONDS for log in requested_logs.values()):
         yield from read(whole_spans)
         return
-    records = [record for log in wanted.values() for record in log.records.values()]
+    records = [record for log in requested_logs.values() for record in log.records.values()]
     if size_bytes <= MAX_BYTES:
         lease.release()
     yield from records
