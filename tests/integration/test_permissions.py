@@ -189,7 +189,9 @@ def test_services_need_no_other_permissions(secured: Secured) -> None:
 
         wait_for(lambda: '"s"' in (found := sensors()) and "from-gateway" in found, "the API has both sensors")
         wait_for(lambda: "hot" in rules, "the webhook receives an alert")
-        assert "hot" in secured.commands("api").run("alerts", "list", "--from", "-1d").out
+        # The notifier and the sink read the topic of alerts independently.
+        reader = secured.commands("api")
+        wait_for(lambda: "hot" in reader.run("alerts", "list", "--from", "-1d").out, "the sink has written the alert")
         secured.commands("archive").run("archive", "iot.readings", "--to", "archive")
         secured.commands("status").run("status")
         audit = secured.settings("audit")
