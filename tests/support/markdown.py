@@ -17,6 +17,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 _FENCE = re.compile(r"^```(?P<info>[^\n]*)\n(?P<body>.*?)^```$", re.M | re.S)
 _TITLE = re.compile(r'title="([^"]+)"')
+_FENCE_OR_HEADING = re.compile(r"^```.*?^```$|^(?P<level>#+) (?P<heading>[^\n]+)$", re.M | re.S)
 _WILDCARD = "…"
 _SHELL = frozenset("|&;<>$`*?~")
 _VARYING = (
@@ -26,6 +27,26 @@ _VARYING = (
     (re.compile(r"\S+/\.fluvial\b"), "(folder)"),
     (re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d+Z"), "(now)"),
 )
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    """The part of a page under one heading, including its subsections."""
+
+    page: Path
+    heading: str
+
+    def read_text(self, encoding: str = "utf-8") -> str:
+        text = self.page.read_text(encoding=encoding)
+        # Fences are matched too, so that a comment in a block is not taken for a heading.
+        headings = [match for match in _FENCE_OR_HEADING.finditer(text) if match["heading"]]
+        matching = [match for match in headings if match["heading"] == self.heading]
+        assert len(matching) == 1, f"{self.page.name} should have one heading {self.heading!r}"
+        [start] = matching
+        for following in headings[headings.index(start) + 1 :]:
+            if len(following["level"]) <= len(start["level"]):
+                return text[start.end() : following.start()]
+        return text[start.end() :]
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +100,7 @@ def printed_by(line: str, folder: Path, environment: Mapping[str, str], stdin: s
     return result.stdout if result.stdout.strip() else result.stderr
 
 
-def steps(page: Path) -> Iterator[File | Command]:
+def steps(page: Path | Section) -> Iterator[File | Command]:
     """Yield the files and commands of a page in their order."""
     for block in _FENCE.finditer(page.read_text(encoding="utf-8")):
         if title := _TITLE.search(block["info"]):
@@ -88,7 +109,7 @@ def steps(page: Path) -> Iterator[File | Command]:
             yield from _commands(block["body"])
 
 
-def find_file(page: Path, path: str) -> File:
+def find_file(page: Path | Section, path: str) -> File:
     """Return the file of a page that has this title."""
     [file] = [step for step in steps(page) if isinstance(step, File) and step.path == path]
     return file
@@ -99,7 +120,7 @@ def tutorial_views() -> File:
     return find_file(DOCS / "getting-started.md", "views.sql")
 
 
-def list_blocks(page: Path, info: str) -> list[str]:
+def list_blocks(page: Path | Section, info: str) -> list[str]:
     """Return the texts of the blocks whose opening fence has exactly this info string, such as ``python``."""
     return [block["body"] for block in _FENCE.finditer(page.read_text(encoding="utf-8")) if block["info"] == info]
 
