@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.markdown import File, printed_by, steps
+from support.markdown import File, Section, printed_by, steps
 
 PAGE = Path(__file__).parents[2] / "docs" / "getting-started.md"
 
@@ -16,8 +16,9 @@ pytestmark = [pytest.mark.extended, pytest.mark.integration]
 
 
 def check_waits(folder: Path, environment: dict[str, str]) -> None:
-    """Run the commands of the page on freshness, which continue the tutorial."""
-    lines = re.findall(r"^\$ (.*)", PAGE.with_name("freshness.md").read_text(encoding="utf-8"), re.M)
+    """Run the commands that wait for views, which continue the tutorial."""
+    section = Section(PAGE.with_name("results.md"), "Wait for your own writes")
+    lines = re.findall(r"^\$ (.*)", section.read_text(), re.M)
     assert lines
     for line in lines:
         assert "4.5" in printed_by(line, folder, environment), line

@@ -14,7 +14,7 @@ from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import Settings
 from support.commands import Commands, environment
 from support.deployment import separate_deployment
-from support.markdown import DOCS, Command, File, find_file, list_blocks, printed_by, steps
+from support.markdown import DOCS, Command, File, Section, find_file, list_blocks, printed_by, steps
 from support.ports import PORTS
 from support.programs import FLUVIAL
 from support.waiting import until
@@ -69,7 +69,7 @@ def serving(commands: Commands, *arguments: str) -> Iterator[str]:
 def test_queries_print_the_documented_rows(commands: Commands) -> None:
     find_file(DOCS / "views.md", "meters.sql").write(commands.folder)
     requests = []
-    for step in steps(DOCS / "queries.md"):
+    for step in steps(DOCS / "results.md"):
         if isinstance(step, Command) and step.line.startswith("curl"):
             requests.append(step)
         else:
@@ -84,11 +84,12 @@ def test_queries_print_the_documented_rows(commands: Commands) -> None:
 
 @needs_curl
 def test_readings_of_devices_reach_the_table(commands: Commands, settings: Settings) -> None:
-    page = DOCS / "devices.md"
+    page = DOCS / "ingest.md"
     [mqtt_message] = steps(page)
     follow(mqtt_message, commands)
 
-    add_key = list_blocks(page, "console")[0].splitlines()[0].removeprefix("$ fluvial ")
+    http_section = Section(page, "Send events over HTTP")
+    add_key = list_blocks(http_section, "console")[0].splitlines()[0].removeprefix("$ fluvial ")
     key = commands.run(*shlex.split(add_key), "--show-only-key").out.strip()
     grpc_target = f"127.0.0.1:{PORTS.pick()}"
     with serving(commands, "gateway", "--grpc", grpc_target, "--http") as url, chdir(commands.folder):
@@ -97,10 +98,12 @@ def test_readings_of_devices_reach_the_table(commands: Commands, settings: Setti
             example = example.replace("http://127.0.0.1:8070", url).replace("127.0.0.1:8071", grpc_target)
             return example.replace("readings-value", settings.kafka.topic("readings-value"))
 
-        [curl], [response] = list_blocks(page, "bash"), list_blocks(page, "json")
+        [curl], [response] = list_blocks(http_section, "bash"), list_blocks(http_section, "json")
         printed = printed_by(localize(curl), commands.folder, {**commands.environment, "KEY": key})
         assert json.loads(printed) == json.loads(response)
-        for program in list_blocks(page, "python"):
+        [client_program] = list_blocks(Section(page, "Send from a device that goes offline"), "python")
+        [grpc_program] = list_blocks(DOCS / "reference" / "gateway.md", "python")
+        for program in (client_program, grpc_program):
             exec(localize(program), {"KEY": key, "REGISTRY_URL": settings.registry.url})
 
     sent = commands.run("sql", "SELECT minute(event_time) AS minute FROM readings WHERE power = 3.5 ORDER BY ALL")
@@ -108,13 +111,13 @@ def test_readings_of_devices_reach_the_table(commands: Commands, settings: Setti
 
 
 def test_library_and_agent_use_the_deployment_of_up(commands: Commands, settings: Settings) -> None:
-    page = DOCS / "library.md"
-    for step in steps(page):
+    for step in steps(Section(DOCS / "python.md", "Run fluvial inside your program")):
         follow(step, commands)
 
-    agent = list_blocks(page, "python")[-1].replace('app.topic("', f'app.topic("{settings.kafka.topic_prefix}')
+    section = Section(DOCS / "reference" / "functions.md", "Faust agents")
+    agent = list_blocks(section, "python")[-1].replace('app.topic("', f'app.topic("{settings.kafka.topic_prefix}')
     File("warn.py", agent).write(commands.folder)
-    [line] = list_blocks(page, "console")
+    [line] = list_blocks(section, "console")
     program, *arguments = shlex.split(line.removeprefix("$ "))
     with commands.started(*arguments, program=FLUVIAL.with_name(program), PYTHONUNBUFFERED="1") as worker:
         [log] = commands.folder.glob("faust-*.log")

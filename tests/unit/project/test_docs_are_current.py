@@ -77,10 +77,7 @@ def test_commands_and_options_in_the_docs_exist(page: Path) -> None:
     assert [w for w in wrong if not w.endswith("--help")] == []
 
 
-@pytest.mark.parametrize(
-    ("folder", "index"),
-    [("docs", "README.md"), ("docs/reference", "docs/index.md"), ("docs/decisions", "docs/decisions/README.md")],
-)
+@pytest.mark.parametrize(("folder", "index"), [("docs", "README.md"), ("docs/reference", "docs/index.md")])
 def test_index_has_all_pages(folder: str, index: str) -> None:
     page = ROOT / index
     linked = {(page.parent / link).resolve() for link in _LINK.findall(page.read_text(encoding="utf-8"))}
@@ -89,6 +86,6 @@ def test_index_has_all_pages(folder: str, index: str) -> None:
 
 def test_all_dependencies_have_a_reason() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    record = (DOCS / "decisions" / "0005-dependencies.md").read_text(encoding="utf-8")
+    record = (DOCS / "decisions.md").read_text(encoding="utf-8")
     names = {re.split(r"[\[<>=~! ]", d)[0] for d in project["dependencies"]}
     assert [n for n in sorted(names) if f"`{n}`" not in record] == []

@@ -17,7 +17,7 @@ SOURCES = [
     p for folder in ("src", "producers", "stream_apps", "sinks", "schemas") for p in (ROOT / folder).rglob("*.py")
 ]
 REFERENCE = {p.stem: p.read_text(encoding="utf-8") for p in (DOCS / "reference").glob("*.md")}
-TROUBLESHOOTING = (DOCS / "monitoring.md").read_text(encoding="utf-8").partition("## Troubleshooting")[2]
+TROUBLESHOOTING = REFERENCE["monitoring"].partition("## Error messages")[2]
 MESSAGES = re.findall(r"^\| `([^`]+)` \|", TROUBLESHOOTING, re.M)
 _CODE = re.compile(r"^```.*?^```$", re.M | re.S)
 _LINK = re.compile(r"\]\(([^)\s#]*)#([^)\s]+)\)")
@@ -72,7 +72,7 @@ def test_every_link_to_a_heading_leads_to_one(page: Path) -> None:
 
 
 def test_pages_that_the_source_names_exist() -> None:
-    mention = re.compile(r"(docs/[\w/-]+\.md|CHANGELOG\.md)(?:#([\w-]+))?")
+    mention = re.compile(r"((?:docs|examples)/[\w/-]+\.md|CHANGELOG\.md)(?:#([\w-]+))?")
     targets = {target for source in SOURCES for target in mention.findall(source.read_text(encoding="utf-8"))}
     assert targets
     assert [page for page, _ in targets if not (ROOT / page).exists()] == []

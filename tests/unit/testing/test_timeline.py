@@ -10,7 +10,7 @@ from fluvial import Count, Declaration, Pipeline, Tumbling
 from fluvial.declare.topics import READINGS
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.testing import At, run
-from support.markdown import DOCS, find_file, list_blocks
+from support.markdown import DOCS, find_file
 
 pytestmark = pytest.mark.slow
 TABLES = """
@@ -31,9 +31,8 @@ def sell(day, items=1, shop="a"):
 
 
 def test_example_of_the_guide_passes(tmp_path, monkeypatch):
-    page = DOCS / "retention.md"
-    (tmp_path / "retention.sql").write_text(list_blocks(page, "sql")[0])
-    find_file(page, "test_retention.py").write(tmp_path)
+    find_file(DOCS / "tables.md", "retention.sql").write(tmp_path)
+    find_file(DOCS / "reference" / "retention.md", "test_retention.py").write(tmp_path)
     monkeypatch.chdir(tmp_path)
     runpy.run_path("test_retention.py")["test_old_days_stay_and_take_no_more_readings"]()
 

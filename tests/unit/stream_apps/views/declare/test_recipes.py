@@ -1,4 +1,4 @@
-"""Each view of docs/recipes.md has the rows that the page shows, for the sample data of its section."""
+"""Each view of examples/recipes.md has the rows that the page shows, for the sample data of its section."""
 
 import io
 import re
@@ -12,7 +12,7 @@ from fluvial import Declaration, testing
 from fluvial.plan.graph import Catalog
 from fluvial.serving.output.tabular import align_columns
 
-PAGE = Path(__file__).parents[5] / "docs" / "recipes.md"
+PAGE = Path(__file__).parents[5] / "examples" / "recipes.md"
 SECTIONS = PAGE.read_text(encoding="utf-8").split("\n## ")[1:]
 
 pytestmark = pytest.mark.extended
