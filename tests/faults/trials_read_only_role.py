@@ -1,4 +1,4 @@
-"""The read-only Cassandra role of docs/security.md: it is sufficient for the API and cannot write."""
+"""The read-only Cassandra role of docs/reference/security.md: it is sufficient for the API and cannot write."""
 
 import re
 import subprocess
@@ -26,7 +26,7 @@ from support.running_sink import shipped_tables
 
 pytestmark = [pytest.mark.integration, pytest.mark.faults]
 
-PAGE = Path(__file__).parents[2] / "docs" / "security.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "security.md"
 ROLE = ApiSettings(cassandra_username="fluvial_reader", cassandra_password="change me")  # type: ignore[arg-type]
 
 
@@ -77,7 +77,7 @@ def can_connect(settings: CassandraSettings) -> bool:
 
 
 def statements() -> list[str]:
-    """Return the CQL statements in docs/security.md."""
+    """Return the CQL statements in docs/reference/security.md."""
     block = re.search(r"```cql\n(.*?)```", PAGE.read_text(), re.S)
     assert block is not None
     return [s.strip() for s in block[1].split(";") if s.strip()]

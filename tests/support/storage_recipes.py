@@ -5,7 +5,7 @@ from pathlib import Path
 
 import duckdb
 
-PAGE = Path(__file__).parents[2] / "docs" / "storage.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "storage.md"
 
 
 def read_recipe(title, table_folder):
