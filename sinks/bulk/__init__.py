@@ -1,1 +1,1 @@
-"""Bulk loading: a backlog of rows is streamed to the replicas as SSTable data, as `sstableloader` does (decision 24)."""
+"""Bulk loading: a backlog of rows is streamed to the replicas as SSTable data, as `sstableloader` does."""

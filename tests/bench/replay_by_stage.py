@@ -1,6 +1,7 @@
 """Compare the drivers of `fluvial replay` with the alternative: a worker's stage and its repairs, run offline.
 
-Run ``PYTHONPATH=tests python tests/bench/replay_by_stage.py``. It needs no servers. Decision 11 discusses the results.
+Run ``PYTHONPATH=tests python tests/bench/replay_by_stage.py``. It needs no servers.
+docs/decisions.md#replays discusses the results.
 """
 
 import time

@@ -15,8 +15,8 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["
 
 
 def packages_with_contracts() -> list[str]:
-    decision = (ROOT / "docs/decisions/0005-dependencies.md").read_text(encoding="utf-8")
-    first_cells = re.findall(r"^\|(.*?)\|", decision.split("**Private interfaces.**")[1], re.MULTILINE)
+    page = (ROOT / "docs/decisions.md").read_text(encoding="utf-8")
+    first_cells = re.findall(r"^\|(.*?)\|", page.split("### Private interfaces")[1], re.MULTILINE)
     return re.findall(r"`(.*?)`", "".join(first_cells))
 
 
