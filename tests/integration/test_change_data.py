@@ -2,12 +2,12 @@
 
 import json
 import runpy
-from pathlib import Path
 
 import pytest
 
 from support.change_data import SHOP_SQL, SOURCE, change_event, count_rows, read_postgresql_results, read_recording
 from support.external_tables import UNAVAILABLE
+from support.markdown import DOCS, Section, list_blocks
 from support.other_systems import source_topic
 from support.view_deployments import deployed_views
 
@@ -113,7 +113,7 @@ def test_the_inferred_table_of_a_compacted_topic_has_its_last_values(cluster_set
 
 
 def test_a_feed_fills_the_table_of_its_guide(cluster_settings, tmp_path):
-    sql = (Path(__file__).parents[2] / "docs" / "feeds.md").read_text().partition("```sql")[2].partition("```")[0]
+    sql = list_blocks(Section(DOCS / "reference" / "sources.md", "Social feeds"), "sql")[0]
     post = {"post_id": "1", "author_id": "ada", "network": "n", "event_time": "2026-03-01T12:00:00Z", "text": "#rain"}
     (tmp_path / "posts.ndjson").write_text(json.dumps(post) + "\n")
     with deployed_views(cluster_settings, tmp_path, sql) as views:

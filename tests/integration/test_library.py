@@ -5,14 +5,13 @@ import gc
 import signal
 import threading
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 
 from fluvial import Count, Declaration, Fluvial, Lookup, Max, Pipeline
 from fluvial.errors import PipelineError, ProvisioningError
 from support.deployment import configured, separate_deployment
-from support.markdown import steps, tutorial_views
+from support.markdown import DOCS, Section, steps, tutorial_views
 from support.rooms import MINUTE, NOON, READINGS, ROOM_MINUTE, ROOMS, SCHEMA
 
 pytestmark = pytest.mark.integration
@@ -87,7 +86,7 @@ async def test_two_deployments_run_side_by_side(cluster_settings, monkeypatch, t
 def test_the_program_of_the_guide_prints_what_it_shows(cluster_settings, capsys, tmp_path, monkeypatch):
     tutorial_views().write(tmp_path)
     monkeypatch.chdir(tmp_path)
-    program, command = steps(Path(__file__).parents[2] / "docs" / "library.md")
+    program, command = steps(Section(DOCS / "python.md", "Run fluvial inside your program"))
     module = {"__name__": "gym"}
     exec(program.text, module)
     with separate_deployment(configured(cluster_settings, kafka={"partitions": 1}), "guide") as settings:

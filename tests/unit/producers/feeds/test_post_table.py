@@ -1,7 +1,6 @@
 """Views over the table of a feed follow edits and deletions."""
 
 import asyncio
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -19,8 +18,9 @@ from fluvial.testing import run
 from support.deployment import configured
 from support.feeds import MemoryCursors, deletions, published
 from support.gateway_ingest import HeldPublisher, event_validator
+from support.markdown import DOCS, Section, list_blocks
 
-GUIDE_SQL = (Path(__file__).parents[4] / "docs" / "feeds.md").read_text().partition("```sql")[2].partition("```")[0]
+GUIDE_SQL = list_blocks(Section(DOCS / "reference" / "sources.md", "Social feeds"), "sql")[0]
 NOON_US = 1_709_294_400_000_000
 
 

@@ -217,7 +217,7 @@ def test_nothing_is_suggested_for_a_file_that_no_mapping_reads(command: ImportCo
 
 
 def test_example_of_the_manual_prints_what_it_shows(command: ImportCommand) -> None:
-    page = (Path(__file__).parents[4] / "docs" / "files.md").read_text().replace("\\\n", "")
+    page = (Path(__file__).parents[4] / "docs" / "reference" / "files.md").read_text().replace("\\\n", "")
     table, first, second = re.findall(r"(?s)```\w+\n(.*?)```", page.partition("## Exports of sensors")[2])
     Path("climate.csv").write_text(table)
     typed, _, suggested = first.splitlines()

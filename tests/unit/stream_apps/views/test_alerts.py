@@ -27,7 +27,7 @@ from support.checkpoint_owners import HERE, Kafka, Owner
 from support.epoch_cluster import Cluster
 from support.markdown import find_file, tutorial_views
 
-PAGE = Path(__file__).parents[4] / "docs" / "alerts.md"
+PAGE = Path(__file__).parents[4] / "docs" / "results.md"
 TABLE = "CREATE TABLE tanks (id INT PRIMARY KEY, site VARCHAR, level INT, day DATE);"
 
 

@@ -1,4 +1,4 @@
-"""The examples of docs/functions.md."""
+"""The examples of docs/python.md."""
 
 import runpy
 import sys
@@ -11,7 +11,7 @@ from fluvial.testing import run
 from support.commands import Commands
 from support.markdown import File, steps, tutorial_views
 
-PAGE = Path(__file__).parents[5] / "docs" / "functions.md"
+PAGE = Path(__file__).parents[5] / "docs" / "python.md"
 
 
 @pytest.fixture
