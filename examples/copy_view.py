@@ -1,4 +1,4 @@
-"""Keep a copy of a view in SQLite, with a plain Kafka consumer. docs/consumers.md explains the rules.
+"""Keep a copy of a view in SQLite, with a plain Kafka consumer. docs/reference/results.md#kafka-consumers explains the rules.
 
 python copy_view.py localhost:9092 http://localhost:8081 fluvial.building_day copy.db
 """

@@ -8,7 +8,7 @@ imagePullSecret: ""
 # settings.worker.declarations is set.
 declarations: {}
 
-# Where tables and views keep their files (docs/storage.md). Set one of both; otherwise Kafka holds the files.
+# Where tables and views keep their files (docs/reference/storage.md). Set one of both; otherwise Kafka holds the files.
 #   url     s3://, gs://, az:// or hdfs://. Its credentials belong into `secrets.variables`, and its port into `network.egressPorts`
 #   claim   an existing PersistentVolumeClaim with ReadWriteMany. Workers and `init` mount it, and the API without write access
 storage:

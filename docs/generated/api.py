@@ -13,7 +13,7 @@ HEAD = f"""{NOTE}
 
 # HTTP API
 
-The interface of [`fluvial api`](../queries.md#http-api). `/v1/openapi.json` is the machine-readable version.
+The interface of [`fluvial api`](../results.md#read-over-http). `/v1/openapi.json` is the machine-readable version.
 """
 
 

@@ -35,9 +35,9 @@ too. The [Python API](python.md#pipeline) explains all fields.
 |---|---|---|"""
 MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `fluvial.LateEvent` |
 | `<topic>.dead-letter` | records of any topic above that could not be processed | `fluvial.DeadLetter` |
-| `<topic>.source.dead-letter` | invalid records of an [external source](../external-topics.md) | `fluvial.DeadLetter` |
+| `<topic>.source.dead-letter` | invalid records of an [external source](../ingest.md#read-an-existing-kafka-topic) | `fluvial.DeadLetter` |
 | `<topic>.source.position` | how far that source is copied; compacted, one partition | none: JSON |
-| `social.deletions` | deleted posts; created by [`fluvial feed`](../feeds.md#deletions) | `fluvial.social.PostDeletion` |
+| `social.deletions` | deleted posts; created by [`fluvial feed`](sources.md#deleted-posts) | `fluvial.social.PostDeletion` |
 | `fluvial.feeds.cursors` | positions of feeds; created by `fluvial feed`; compacted, one partition | none: JSON |
 | `TABLE.fluvial-tasks.N` | unless its partitions are the tasks: its records in [packs](formats.md#packs), by task | internal |
 | `fluvial.all-views.shuffle` | repartitioned rows. A view of 0.3 uses `fluvial.VIEW.shuffle` until it is rebuilt | internal |
@@ -45,10 +45,10 @@ MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `
 | `<worker.group>.checkpoints.segments` | the files of tables and views, unless `storage.url` is set; compacted | none: binary |
 | `<worker.group>.deployment` | the generation and the state of each rebuilt pipeline; compacted, one partition | none: JSON |
 | `fluvial.dead-letters.handled` | redriven and discarded dead letters; compacted, one partition | none: JSON |
-| `fluvial.erased-records` | offsets of [erased records](../security.md#erase-a-person-or-sensor); compacted | none: JSON |
+| `fluvial.erased-records` | offsets of [erased records](../recovery.md#erase-a-person-or-sensor); compacted | none: JSON |
 
 The record key of an event topic is one text field (`sensor_id`, `author_id`).
-[Late events and dead letters](../corrections.md#dead-letters) keep the key of the source record. Keys of rekeyed and
+[Late events and dead letters](../changes.md#fix-dead-letters) keep the key of the source record. Keys of rekeyed and
 result topics consist of the key fields.
 
 **Ticks** are records with a null value and the header `fluvial-tick`: an instant in epoch milliseconds as decimal text. In
@@ -73,7 +73,7 @@ ROLES = {
     "events": "events",
     "rekeyed": "copies of events or rows under another key",
     "results": "result rows",
-    "alerts": "[alerts](../alerts.md); only if rules are declared",
+    "alerts": "[alerts](../results.md#raise-alerts); only if rules are declared",
 }
 
 

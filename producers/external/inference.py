@@ -64,7 +64,7 @@ ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"
 _MEASURE_WORDS = frozenset({"amount", "price", "total", "value", "cost", "weight", "temperature", "temp", "rate"})
 CHANGES_NOTE = (
     "in change data, a sum over the records adds up every version of a row, also of deleted rows. So this pipeline only "
-    "counts changes. For current totals, declare a table with a PRIMARY KEY: docs/external-topics.md"
+    "counts changes. For current totals, declare a table with a PRIMARY KEY: docs/ingest.md#read-an-existing-kafka-topic"
 )
 UNTYPED_NOTE = (
     "these records may not name their logical types: a DATETIME column then looks like a time in UTC, a DATE like a "
@@ -344,7 +344,7 @@ def _choose_time(
     if min(timestamps) < 0:
         raise InferenceError(
             f"the records of {source} have no timestamps, and no field that is clearly a time",
-            hint="write the declaration yourself, with time_format= or time_unit=: docs/external-topics.md",
+            hint="write the declaration yourself, with time_format= or time_unit=: docs/ingest.md#read-an-existing-kafka-topic",
         )
     notes.append("no field is clearly a time, so event_time is the timestamp of the Kafka record")
     return InferredField(

@@ -10,7 +10,7 @@ from fluvial.settings import GatewaySettings
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 
 _REQUIRED_COLUMNS = ("post_id", "author_id", "changed", "is_deleted")
-_HINT = "declare it as in docs/feeds.md#edits-and-deletions-in-views"
+_HINT = "declare it as in docs/reference/sources.md#social-feeds"
 
 
 def find_post_table(tables: Mapping[str, SqlTable], name: str, gateway: GatewaySettings, posts_topic: str) -> SqlTable:

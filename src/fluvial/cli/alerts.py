@@ -133,9 +133,10 @@ def notify(
 ) -> None:
     """Post every change of an alert to a webhook.
 
-    Alerts are delivered at least once, in order per rule and key, and retried until they are accepted. 4xx responses
-    except 408, 425 and 429 are final: the alert is then kept in fluvial.alerts.dead-letter with the response. Ctrl-C or
-    SIGTERM waits for current requests; queued alerts are posted after the next start.
+    Alerts are delivered at least once, in order per rule and key, and retried until they are accepted. The responses
+    401, 403 and 404 are retried for a limited time. Other 4xx responses except 408, 425 and 429 are final: the alert is
+    then kept in fluvial.alerts.dead-letter with the response. Ctrl-C or SIGTERM
+    waits for current requests; queued alerts are posted after the next start.
 
     Example: fluvial alerts notify --url https://example.org/alerts
     """

@@ -13,14 +13,14 @@ _NAMES_BY_EXTENSION = {
     "h3": re.compile(r"function h3_\w+"),
 }
 GEOGRAPHY_HINT = (
-    "keep longitude and latitude as DOUBLE columns, and use the macros of docs/recipes.md#a-geofence, "
-    "or a Python function (docs/functions.md)"
+    "keep longitude and latitude as DOUBLE columns, and use the macros of examples/recipes.md#a-geofence, "
+    "or a Python function (docs/python.md)"
 )
 _HINTS = {
     "spatial": GEOGRAPHY_HINT,
-    "inet": "write VARCHAR for an address, and compute with it in a Python function (docs/functions.md)",
+    "inet": "write VARCHAR for an address, and compute with it in a Python function (docs/python.md)",
 }
-_OTHER_HINT = "write it with built-in functions, or as a Python function (docs/functions.md)"
+_OTHER_HINT = "write it with built-in functions, or as a Python function (docs/python.md)"
 
 
 class MissingExtension(NamedTuple):

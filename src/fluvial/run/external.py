@@ -151,7 +151,7 @@ async def run_copier(settings: Settings, catalog: Catalog, from_available: Accep
     if not catalog.external_topics(settings.worker.pipelines):
         raise PipelineError(
             "no table or pipeline reads an external topic",
-            hint="no copier is needed; to declare one, see docs/external-topics.md",
+            hint="no copier is needed; to declare one, see docs/ingest.md#read-an-existing-kafka-topic",
         )
     reuse_batch_memory()
     with stop_on_signal() as stop:

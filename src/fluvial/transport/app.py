@@ -228,7 +228,7 @@ class BatchApp(faust.App):  # type: ignore[misc]
     leaves_group: bool = True
     instance_id: str | None = None
     #: What would give work to a member without partitions.
-    standby_hint: str = "use topics with more partitions (docs/sizing.md)"
+    standby_hint: str = "use topics with more partitions (docs/reference/sizing.md)"
     #: Kafka's ids of the topics, as of the last assignment. A recreated topic has another id.
     topic_ids: Mapping[str, str] = {}
     _member_id: MemberId | None = None

@@ -81,7 +81,7 @@ def function(implementation: Callable[..., Any] | None = None, *, version: str =
     """Make a function callable in SQL, as ``@fluvial.function`` or ``@fluvial.function(version="2")``.
 
     Its result must follow from its arguments, whose annotations give the SQL types. Views that call it are rebuilt when its
-    code changes, or its ``version``, which stands for its libraries and models. See docs/functions.md.
+    code changes, or its ``version``, which stands for its libraries and models. See docs/python.md.
 
     Raises:
         PipelineError: SQL cannot call a function with this name or signature.

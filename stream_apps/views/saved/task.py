@@ -20,7 +20,7 @@ from fluvial.stream_apps.worker import Worker
 log = logging.getLogger(__name__)
 
 SAVE_SECONDS = 300.0
-_CONSEQUENCE = "rows of a view are not saved in storage.url (docs/retention.md#where-frozen-results-are)"
+_CONSEQUENCE = "rows of a view are not saved in storage.url (docs/reference/retention.md#saved-rows)"
 
 
 class RowSaver(WorkerExtension):

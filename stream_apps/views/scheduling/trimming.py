@@ -36,7 +36,9 @@ class TopicTrimmer(WorkerExtension):
     def __init__(self, worker: Worker, settings: Settings) -> None:
         self._context = worker.context
         self._settings = settings
-        self._housekeeping = Housekeeping(log, "old records of changing tables stay (docs/deployment.md#retention)")
+        self._housekeeping = Housekeeping(
+            log, "old records of changing tables stay (docs/reference/deployment.md#retention-of-topics)"
+        )
         if not self._context.clients.is_simulated:
             worker.app.timer(TRIM_SECONDS, name="fluvial.trimming")(self._trim)
 

@@ -404,7 +404,7 @@ class Survey:
             raise StorageError(
                 f"nothing was restored: table {candidate.table.name} in {candidate.origin} is older than the erasure of "
                 f"{erased_at}, which Kafka cannot repeat",
-                hint="name a later backup. Without one, see docs/recovery.md#backups-and-erasures",
+                hint="name a later backup. Without one, see docs/reference/operations.md#backups-and-erasures",
             )
 
     def _may_revive_id(self, candidate: _Candidate) -> bool:

@@ -215,7 +215,7 @@ class YearTrial(LongTrial):
         self._apply(self._sql_file.read_text() + application.VIEWS_AFTER_RESIZE)
 
     def _add_partitions(self, *tables: str) -> None:
-        """Follow docs/sizing.md."""
+        """Follow docs/reference/sizing.md."""
         self._wait_for_views()
         kafka = self.settings.kafka
         topics = set(map(kafka.topic, tables))

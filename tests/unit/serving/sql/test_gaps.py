@@ -21,7 +21,7 @@ FILLS = st.one_of(
 
 
 def defined_row(stored, start, method, max_hours):
-    """Return count, mean and filled of one window of a series, as docs/queries.md defines them."""
+    """Return count, mean and filled of one window of a series, as docs/results.md defines them."""
     previous = max((r for r in stored if r["window_start"] <= start), key=lambda r: r["window_start"], default=None)
     following = min((r for r in stored if r["window_start"] > start), key=lambda r: r["window_start"], default=None)
     if previous and previous["window_start"] == start:

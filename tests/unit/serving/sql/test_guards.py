@@ -53,7 +53,7 @@ def test_statements_can_only_read(database, statement):
 def test_missing_extension_has_a_way_out(database, statement):
     with pytest.raises(StatementError, match="fluvial cannot load extensions") as raised:
         database.query(statement)
-    assert "docs/functions.md" in raised.value.hint
+    assert "docs/python.md" in raised.value.hint
 
 
 @pytest.mark.parametrize(("text", "count"), [("SELECT 1; SELECT 2", 2), ("", 0), ("-- nothing", 0)])
