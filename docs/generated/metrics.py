@@ -10,7 +10,8 @@ HEAD = f"""{NOTE}
 
 # Metrics
 
-Every service provides these at `/metrics` in Prometheus format; see [monitoring](../monitoring.md#collect-metrics-and-check-health). No
+Every service provides these at `/metrics` in Prometheus format; see
+[monitoring](../monitoring.md#collect-metrics-and-check-health). No
 label contains a sensor, an author or a key.
 """
 

@@ -18,7 +18,8 @@ HEAD = f"""{NOTE}
 
 # Python API
 
-Everything is imported from `fluvial`, unless its name has another module. Guides: [library](../python.md#run-fluvial-inside-your-program),
+Everything is imported from `fluvial`, unless its name has another module. Guides:
+[library](../python.md#run-fluvial-inside-your-program),
 [pipelines](../pipelines.md), [devices](../ingest.md#send-events-over-http).
 """
 # By the module that exports the names. Those of other modules are declarations.

@@ -35,7 +35,7 @@ too. The [Python API](python.md#pipeline) explains all fields.
 |---|---|---|"""
 MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `fluvial.LateEvent` |
 | `<topic>.dead-letter` | records of any topic above that could not be processed | `fluvial.DeadLetter` |
-| `<topic>.source.dead-letter` | invalid records of an [external source](../ingest.md#read-an-existing-kafka-topic) | `fluvial.DeadLetter` |
+| `<topic>.source.dead-letter` | invalid records of an [external source](sources.md) | `fluvial.DeadLetter` |
 | `<topic>.source.position` | how far that source is copied; compacted, one partition | none: JSON |
 | `social.deletions` | deleted posts; created by [`fluvial feed`](sources.md#deleted-posts) | `fluvial.social.PostDeletion` |
 | `fluvial.feeds.cursors` | positions of feeds; created by `fluvial feed`; compacted, one partition | none: JSON |

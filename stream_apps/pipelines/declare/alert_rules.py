@@ -137,7 +137,8 @@ class AlertRule(metaclass=CheckedArguments):
     ``where`` selects keys by pairs of a key field and a pattern (``*``, ``?`` and ``[…]`` as in a shell). The ``raise_after``-th
     consecutive row that meets the condition raises an alert, and the ``clear_after``-th consecutive clear row resolves it. Rows
     of windows before ``since`` are ignored; without it, the whole log counts. A rule that is added to running workers needs a
-    ``since`` that they have not reached yet. A changed rule needs a new name.
+    ``since`` that they have not reached yet. A changed rule needs a new name, or ``fluvial apply``, which also
+    evaluates it over past rows.
     """
 
     name: str
