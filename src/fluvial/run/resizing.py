@@ -19,7 +19,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.formats.division import Division
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.divisions import find_free_number
-from fluvial.operations.provision.worker_acls import read_acls, require_worker_permissions
+from fluvial.operations.provision.service_acls import read_acls, require_worker_permissions
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.deployed import read_deployed, require_unchanged_record
 from fluvial.operations.rebuild.progress import AwaitedStep, Backlog, RebuildProgress

@@ -16,7 +16,8 @@ from urllib.parse import urlsplit
 from fluvial.diagnostics.counts import count_of
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
-from fluvial.formats.division import MAX_TASKS_PER_WORKER
+from fluvial.formats.division import MAX_TASKS_PER_WORKER, Division
+from fluvial.formats.versions import MARK
 from fluvial.operations.monitoring.servers import (
     SERVER_NAMES,
     SLOW_HINT,
@@ -42,7 +43,7 @@ from fluvial.storage.cassandra import DRIVER_ERRORS, connected
 from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
 from fluvial.transport.admin import RIGHTS_HINT, KafkaAdmin, KafkaRequestError, partitions_of
 from fluvial.transport.deployment import APPLY_HINT, read_deployment
-from fluvial.transport.group_members import MISSING_GROUP
+from fluvial.transport.group_members import MISSING_GROUP, GroupDescription
 
 # Clocks do not affect results, except for events rejected as too far ahead, retention, and displayed times.
 SKEW_SECONDS, SKEW_ERROR_SECONDS = 0.5, 30.0
@@ -89,6 +90,7 @@ def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -
             found += _check_server(area, check)
     if not missing:
         found += _check_server("stores", lambda: list(check_stores(settings, catalog)))
+        found += _check_server("functions", lambda: list(check_functions(settings, catalog)))
     if (catalog.tables or catalog.views) and "kafka" not in {m.server for m in missing}:
         found += _check_server("views", lambda: list(check_views(settings, catalog)))
         found += _check_server("storage", lambda: list(check_storage(settings)))
@@ -135,6 +137,7 @@ def _kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
             "error", "kafka", f"{count_of(len(known.brokers), 'broker')} up, {replicas} replicas configured",
             "topics cannot be created, or writes fail", "start the missing brokers (see `fluvial status --all`)",
         )  # fmt: skip
+    yield from check_permissions(settings, catalog, admin)
     catalog = read_deployed_catalog(settings, catalog)
     specs = topic_specs(catalog, settings.kafka, settings.worker.group)
     missing = [s.name for s in specs if s.name not in known.topics]
@@ -165,6 +168,24 @@ def _kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     yield from _future(
         settings, admin, [t.name for t in catalog.topics if t.role == "events" and t.name in known.topics]
     )
+
+
+def check_permissions(settings: Settings, catalog: Catalog, admin: KafkaAdmin) -> Iterator[Advice]:
+    """Return the services whose users lack ACLs, as they can after an upgrade or with a new view. Blocking."""
+    from fluvial.operations.provision.service_acls import find_missing_permissions, request_acls  # loads numba
+
+    try:
+        acls = request_acls(admin)
+    except KafkaRequestError as e:
+        remedy = "run this command as a user with Describe on the cluster"
+        yield Advice("note", "rights", e.message, "it is unknown whether services have their permissions", remedy)
+        return
+    # `fluvial init` derives the permissions for all divisions from the first.
+    undivided = catalog.with_division(Division())
+    for principal, missing in find_missing_permissions(settings, undivided, acls).items():
+        what = f"{principal} lacks the {list_names('permission', missing)}"
+        remedy = "run `fluvial init --rights create`, or grant what `--rights show` lists"
+        yield Advice("warning", "rights", what, "its service can fail, now or after a resize", remedy)
 
 
 def _count_workers(settings: Settings, admin: KafkaAdmin) -> int:
@@ -227,6 +248,21 @@ def check_stores(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
         yield Advice("warning", "stores", problem, "they would be lost with Cassandra", remedy)
 
 
+def check_functions(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
+    """Return the views and pipelines whose checkpoints would not show every edit of their Python code. Blocking."""
+    from fluvial.operations.monitoring.released_digests import find_untracked_definitions, read_current_manifests
+
+    partitions = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).find_partition_counts(list(catalog.plans()))
+    if names := find_untracked_definitions(catalog, partitions, read_current_manifests(settings)):
+        yield Advice(
+            "warning", "functions",
+            f"the checkpoints of {', '.join(names)} do not cover the classes and objects that functions use",
+            "releases up to 0.4 missed edits of these, so rows may be those of former code",
+            "edit nothing until workers of this release have run. If you made such an edit before, "
+            "then raise the function's `version`, or rebuild the pipeline",
+        )  # fmt: skip
+
+
 def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return the views that are incomplete or paused, and the tables that are left out. Blocking."""
     from fluvial.operations.monitoring.paused_views import read_paused_views
@@ -274,6 +310,8 @@ def check_storage(settings: Settings) -> Iterator[Advice]:
         yield Advice("error", "storage", problem, "backups and other tools read the lists", LOST_HINT)
     else:
         yield Advice("ok", "storage", f"{sum(sizes.values()) / 1e6:,.1f} MB in {storage}")
+    workers = _count_workers(settings, KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS))
+    yield from check_cache(settings, sum(file.stored_bytes for file in files.values()), workers)
     yield _check_backup(settings)
     if moving := sum(not storage.owns(name) for name in files):
         what = f"{count_of(moving, 'file')} still in Kafka, or in the folder of a former checkpoint topic"
@@ -286,6 +324,19 @@ def check_storage(settings: Settings) -> Iterator[Advice]:
             "erasures don't reach it",
             "in the latter case, delete it once `fluvial storage backup` has copied all tables",
         )
+
+
+def check_cache(settings: Settings, stored_bytes: int, workers: int) -> Iterator[Advice]:
+    """Compare the size of the files of tables and views with the disk caches of the running workers."""
+    stored_mb = stored_bytes / 1e6
+    cache_mb = workers * settings.worker.view_disk_mb
+    if workers and stored_mb > cache_mb:
+        yield Advice(
+            "note", "cache", f"tables and views have {stored_mb:,.0f} MB, and the workers cache {cache_mb:,} MB",
+            "views are slower if they often need evicted files",
+            "if fluvial_cache_misses_total keeps growing, raise worker.view_disk_mb "
+            "(in the chart, services.worker.cache.gigabytes)",
+        )  # fmt: skip
 
 
 def _check_backup(settings: Settings) -> Advice:
@@ -313,6 +364,7 @@ def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:
                 )  # fmt: skip
                 continue
             description = MISSING_GROUP
+        yield from _check_releases(role, description)
         state = description.state
         members = len(description.members)
         if state in ("missing", "empty"):
@@ -330,6 +382,20 @@ def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:
                 "warning", "groups", f"{group} is {state.replace('_', ' ')}", "records wait during a rebalance",
                 "check again in a minute; if it continues, a member restarts repeatedly: see its log",
             )  # fmt: skip
+
+
+def _check_releases(role: str, group: GroupDescription) -> Iterator[Advice]:
+    """Members do not name their release, but the newest format of marks that they read."""
+    hosts = {
+        group.members[member]
+        for member, mark_format in group.mark_formats.items()
+        if mark_format is not None and mark_format < MARK.newest
+    }
+    if hosts:
+        yield Advice(
+            "warning", "versions", f"{role}s of an earlier release run on {list_names('host', sorted(hosts))}",
+            "they cannot read all that this release writes", "replace them as docs/upgrading.md describes",
+        )  # fmt: skip
 
 
 def _future(settings: Settings, admin: KafkaAdmin, topics: list[str]) -> Iterator[Advice]:

@@ -348,19 +348,24 @@ def _statement(grant: CqlGrant, role: str, keyspace: str) -> str:
     return f"GRANT {grant.permission} ON {on} TO {quote_name(role)}"
 
 
+def list_bindings(role: str, rights: ServiceRights) -> list[AclBinding]:
+    """Return the ACLs that give a role its permissions in Kafka, one for each resource and operation."""
+    return [
+        AclBinding(
+            _KINDS[acl.resource], name, ResourcePatternType[acl.pattern.upper()], f"User:{role}", "*", _OPERATIONS[operation],
+            AclPermissionType.ALLOW,
+        )
+        for acl in rights.acls for name in acl.names for operation in acl.operations
+    ]  # fmt: skip
+
+
 def create_acls(admin: AdminClient, rights: Sequence[tuple[str, ServiceRights]]) -> int:
     """Create the ACLs of some roles; return their number. Existing ones stay as they are.
 
     Raises:
         ProvisioningError: Kafka has no authorizer, or the user may not change ACLs.
     """
-    bindings = {
-        AclBinding(
-            _KINDS[acl.resource], name, ResourcePatternType[acl.pattern.upper()], f"User:{role}", "*", _OPERATIONS[operation],
-            AclPermissionType.ALLOW,
-        )
-        for role, r in rights for acl in r.acls for name in acl.names for operation in acl.operations
-    }  # fmt: skip
+    bindings = {binding for role, needed in rights for binding in list_bindings(role, needed)}
     try:
         for future in admin.create_acls(list(bindings), request_timeout=TIMEOUT_SECONDS).values():
             future.result(TIMEOUT_SECONDS + 5)

@@ -12,10 +12,12 @@ from confluent_kafka import KafkaError
 from typer.testing import CliRunner
 
 from fluvial.cli import build_app
+from fluvial.formats.versions import MARK
 from fluvial.operations.monitoring import doctor
 from fluvial.operations.monitoring import doctor as doctor_settings
 from fluvial.operations.monitoring.doctor import (
     Advice,
+    check_cache,
     check_consistency,
     check_groups,
     check_keys,
@@ -28,6 +30,7 @@ from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaRequestError
+from fluvial.transport.group_members import MISSING_GROUP, GroupDescription
 
 
 def advice(found: list[Advice], level: str) -> list[str]:
@@ -43,6 +46,21 @@ def test_default_settings_give_notes_but_no_warnings() -> None:
     found = check_settings(Settings())
     assert advice(found, "error") == advice(found, "warning") == []
     assert len(advice(found, "note")) == 2
+
+
+def test_hosts_of_old_workers_are_named() -> None:
+    hosts = {"old": "a", "new": "b", "joining": "c"}
+    workers = GroupDescription("stable", hosts, mark_formats={"old": 1, "new": MARK.newest, "joining": None})
+    admin = Mock(describe_group=Mock(side_effect=[workers, MISSING_GROUP]))
+    assert advice(list(check_groups(Settings(), admin)), "warning") == ["workers of an earlier release run on host a"]
+
+
+@pytest.mark.parametrize(
+    ("workers", "notes"), [(0, []), (2, ["tables and views have 20,000 MB, and the workers cache 16,200 MB"]), (3, [])]
+)
+def test_files_are_compared_with_the_caches_of_all_workers(workers: int, notes: list[str]) -> None:
+    found = check_cache(settings(worker={"view_disk_mb": 8_100}), 20 * 10**9, workers)
+    assert advice(list(found), "note") == notes
 
 
 def test_missing_permission_is_not_a_missing_worker() -> None:
