@@ -67,5 +67,5 @@ def _changed_notice(topic: str, expected: str | None, chosen: str, cause: str) -
     return (
         f"the record key of {topic} is {chosen} instead of {expected}, because the key of pipeline {cause} lacks {expected}. "
         f"Rows are wrong if events were also published with the key {expected}, and key prefixes and `fluvial erase` "
-        f"apply to {chosen}. To choose the key, declare a Topic as the source of {cause}: see CHANGELOG.md#from-01"
+        f"apply to {chosen}. To choose the key, declare a Topic as the source of {cause}: see docs/reference/upgrades.md#from-01"
     )
