@@ -25,6 +25,7 @@ from fluvial.transport.publisher import Publisher
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.old_releases import RELEASE_0_4, extract_release, started_release
+from support.upgrade_steps import follow_upgrade_steps
 from support.view_deployments import ViewDeployment
 from support.waiting import until
 
@@ -167,10 +168,13 @@ def test_deployment_of_0_4_continues_without_a_rebuild_and_its_backup_is_restore
     run_old("storage", "backup", "backup")
     assert list(tmp_path.glob("backup/tables/readings/*/*.parquet"))
     views.expire(list(views.catalog.plans()))
+    views.expire([views.catalog.results["daily"].result_topic])  # now only Cassandra has its frozen rows
 
-    assert "No changes" in run("plan").out
-    run("init")
-    run("apply")
+    first_check, *_, last_check = follow_upgrade_steps(views.commands, replace_services=views.catch_up)
+    assert "No changes" in first_check
+    for finding in ("the checkpoints of fuses do not cover", "the frozen rows of daily are not saved"):
+        assert finding in first_check
+        assert finding not in last_check
     # Late events for rows that are not frozen yet, and repetitions of stored events.
     import_rows(run, views, "readings", list_readings(70, 150) + list_readings(5, 50), {"unit": "W"})
     views.publish("meters", [{"meter": METERS[0], "amperes": 32}])

@@ -1,32 +1,35 @@
-"""Upgrade a running deployment of a released version as CHANGELOG.md describes, while events keep arriving."""
+"""Upgrade a running deployment of a released version as docs/upgrading.md describes, while events keep arriving."""
 
 import random
 import re
 import subprocess
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
 from confluent_kafka import TopicPartition
 
 from fluvial.declare.durations import HOUR_MS
+from fluvial.formats.versions import MARK
 from fluvial.operations.audit.ledger import read_ledger
 from fluvial.operations.rebuild.deployed import read_deployed
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.shared_state import SHARES
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
-from fluvial.transport.admin import admin_client
+from fluvial.transport.admin import KafkaAdmin, admin_client
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.groups import GroupProgress
 from support.all_tables import EXAMPLES, expected_tables
-from support.commands import environment
+from support.commands import Commands, environment
 from support.deployment import configured
 from support.programs import FLUVIAL
 from support.trials import rides, tolls, visits
 from support.trials.convergence import RULES, ConvergenceTrial, Size
 from support.trials.plain_producer import PlainProducer
 from support.trials.trial import START_SECONDS
+from support.upgrade_steps import follow_upgrade_steps
 
 SHIPPED_TOPICS = ("iot.readings", "social.posts")
 OLD_EVENTS = 2_000
@@ -67,12 +70,14 @@ class UpgradeTrial(ConvergenceTrial):
         self._is_version_0_1 = " 0.1." in version
         self._had_views = not self._is_version_0_1 and " 0.2." not in version
         self._had_copies_of_tables = " 0.3." in version
+        self._is_version_0_4 = " 0.4." in version
         self._rides_file = self._write_declaration(
             "rides.sql", TABLES + (VIEWS + tolls.VIEWS if self._had_views else "")
         )
         self._rides: rides.RideProducer
         self._tolls: tolls.TollProducer
         self._old_environment: dict[str, str] = {}
+        self._old_settings: Settings
         self._old_log_lengths: dict[str, int] = {}
         self._visits_file = self._write_declaration("visits.py", visits.DECLARATION)
         self._pings: visits.VisitProducer
@@ -82,18 +87,15 @@ class UpgradeTrial(ConvergenceTrial):
         self._separate(stack)
         old_traffic = self._run_old_version(stack)
         self._end_phase("old version at work")
+        if self._is_version_0_4:
+            self._follow_guide()
 
         self._declare([*EXAMPLES, self._visits_file, self._rides_file])
         if self._is_version_0_1:  # it has no `Topic`
             self._send_old_pings(self.settings)
         if not self._had_views:
             self._start_rides(stack, self.settings)
-        for names in (["sink"], self.workers, ["ticker"]):
-            for name in names:
-                self.stop(name)
-                self._old_log_lengths[name] = len((self.folder / f"{name}.log").read_text())
-            for name in names:
-                self._start_service(name)
+        self._replace_services(["sink"], self.workers, ["ticker"])
         old_traffic.stop()
         producer = self._start_producer(stack)
         self._require_continued_checkpoints()
@@ -116,6 +118,37 @@ class UpgradeTrial(ConvergenceTrial):
         self._require_equal_views(events)
         if not any(line.forgets_from for line in read_ledger(self.settings, self.catalog)):
             self.add_violation("the new workers have forgotten no keys")
+
+    def _follow_guide(self) -> None:
+        """Upgrade with the declarations of the old version. Further pipelines are only added afterwards."""
+        self.commands = Commands(environment(self._old_settings), self.folder)
+        first_check, *_, last_check = follow_upgrade_steps(self.commands, self._replace_all_services)
+        for finding in ("No changes", "workers of an earlier release", "sinks of an earlier release"):
+            if finding not in first_check:
+                self.add_violation(f"the check before the upgrade does not say {finding!r}: {first_check}")
+        if "of an earlier release" in last_check:
+            self.add_violation(f"`fluvial doctor` finds old services after the upgrade: {last_check}")
+        self._end_phase("upgraded")
+
+    def _replace_all_services(self) -> None:
+        self._replace_services([*self.workers, "sink", "ticker"])
+        admin = KafkaAdmin.connect(self.settings.kafka)
+
+        def has_members(group: str, count: int) -> bool:
+            description = admin.describe_group(group)
+            return description.state == "stable" and list(description.mark_formats.values()) == [MARK.newest] * count
+
+        assert self.wait_until(lambda: has_members(self.settings.worker.group, len(self.workers)), START_SECONDS)
+        assert self.wait_until(lambda: has_members(self.settings.sink.group, 1), START_SECONDS)
+
+    def _replace_services(self, *groups: Sequence[str]) -> None:
+        """Stop all services of one group after the other, and start them with this version."""
+        for names in groups:
+            for name in names:
+                self.stop(name)
+                self._old_log_lengths.setdefault(name, len((self.folder / f"{name}.log").read_text()))
+            for name in names:
+                self._start_service(name)
 
     def _send_old_pings(self, settings: Settings) -> None:
         first_ms = int(time.time() * 1000) - HOUR_MS
@@ -195,6 +228,7 @@ class UpgradeTrial(ConvergenceTrial):
             files += f",{self._rides_file}"
         # The old version does not know the setting of bulk loads.
         settings = configured(self.settings, worker={"declarations": files}, cassandra={"bulk_load": False})
+        self._old_settings = settings
         variables = self._old_environment = old_environment(settings)
         subprocess.run([self._old_program, "init", "--quiet"], env=variables, cwd=self.folder, check=True)
         producer = PlainProducer(
