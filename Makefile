@@ -144,7 +144,7 @@ types: $(VENV)/.packages
 
 check: lint types unit ## lint, types and unit tests
 
-bench: $(VENV)/.wheel ## the backfills of three applications, next to Flink SQL and DuckDB
+bench: $(VENV)/.wheel ## the backfills of three applications, next to Flink SQL and DuckDB; needs 20 GB of memory
 	$(BIN)/python tests/bench/run.py
 
 bench-rate: $(VENV)/.wheel ## the highest live rate of a social feed, next to Flink SQL; takes over an hour

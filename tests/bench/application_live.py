@@ -54,8 +54,8 @@ class Traffic:
     idle_seconds: int = IDLE_SECONDS
     #: These begin with it.
     meanwhile: Sequence[Callable[[], Awaitable[None]]] = ()
-    #: It is abandoned when a view is so far behind.
-    patience_seconds: float = PATIENCE_SECONDS
+    #: It is abandoned when this is true of the delays that a view has had so far, in ms.
+    has_failed: Callable[[Sequence[float]], bool] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +163,7 @@ class LiveTraffic:
         async with Publisher(self._deployment.settings.kafka) as publisher:
             await self._publish(publisher, probes.table, probes.rows[:1])
             for read_count in counters.values():
-                await _watch(service, read_count, probes.counts[:1], PATIENCE_SECONDS)
+                await _watch(service, read_count, probes.counts[:1])
             start_seconds = time.monotonic() - started_at
             idle_cores = None
             if traffic.idle_seconds:
@@ -175,14 +175,11 @@ class LiveTraffic:
                 asyncio.gather(sending, *(begin() for begin in traffic.meanwhile)),
                 _measure_cores(service, traffic.seconds),
                 *(
-                    _watch(service, read_count, probes.counts[1:], traffic.patience_seconds)
+                    _watch(service, read_count, probes.counts[1:], traffic.has_failed)
                     for read_count in counters.values()
                 ),
             )
-        delays_ms = {
-            view: [1000 * (at - began - _time_probe(second)) for second, at in enumerate(times)]
-            for view, times in zip(counters, seen_at, strict=True)
-        }
+        delays_ms = {view: _list_delays_ms(times, began) for view, times in zip(counters, seen_at, strict=True)}
         return LiveRun(delays_ms, cores, start_seconds, idle_cores, service.peak_mb(), 1000 * sending.result())
 
     async def _send(self, publisher: Publisher) -> float:
@@ -227,16 +224,25 @@ async def _measure_cores(service: processes.Service, seconds: int) -> list[float
 
 
 async def _watch(
-    service: processes.Service, read_count: Callable[[], float], counts: range, patience_seconds: float
+    service: processes.Service,
+    read_count: Callable[[], float],
+    counts: range,
+    has_failed: Callable[[Sequence[float]], bool] | None = None,
 ) -> list[float]:
     """Return when a view has first reached each of some ascending counts, of which one is sent per second."""
     began = time.monotonic()
     seen_at: list[float] = []
     while len(seen_at) < len(counts):
         service.require_running()
-        if time.monotonic() > began + len(seen_at) + patience_seconds:
-            raise MissingProbeError(f"a view lacks a probe after {patience_seconds:g} s; see {service.log}")
+        if time.monotonic() > began + len(seen_at) + PATIENCE_SECONDS:
+            raise MissingProbeError(f"a view lacks a probe after {PATIENCE_SECONDS} s; see {service.log}")
         await asyncio.sleep(POLL_SECONDS)
         reached = await asyncio.to_thread(read_count)
         seen_at += [time.monotonic() for count in counts[len(seen_at) :] if count <= reached]
+        if has_failed and has_failed(_list_delays_ms(seen_at, began)):
+            raise MissingProbeError(f"too many of the first {len(seen_at)} probes were late")
     return seen_at
+
+
+def _list_delays_ms(seen_at: Sequence[float], began: float) -> list[float]:
+    return [1000 * (at - began - _time_probe(second)) for second, at in enumerate(seen_at)]

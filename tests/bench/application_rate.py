@@ -31,14 +31,13 @@ from fluvial.stream_apps.views.plan.results import view_schema
 
 APPLICATION = "social"
 MAX_P99_MS = 5_000
-FIRST_RATE = 1_600
+FIRST_RATE = 4_000
 # These are shares of the full trial's duration.
 SEARCH_SHARE = 0.1
 WARM_UP_SHARE = 0.02
-SPARE_SECONDS = 5
 QUIET_SECONDS = 10
 BACKLOG_PATIENCE_SECONDS = 3_600
-# With the 2 s of a backfill, Flink's buffers alone would take most of the allowed delay.
+# With the usual 2 s, Flink's buffers alone would take most of the allowed delay.
 FLINK_SETTINGS = {"table.exec.mini-batch.allow-latency": "1 s"}
 MEDIAN = "median delay of the slowest view, ms"
 P99 = "99th percentile of the slowest view, ms"
@@ -63,9 +62,7 @@ def measure_rate(start_system: StartSystem, bench: Bench) -> Result:
     seconds = bench.sizes.rate_seconds
     for rate in list_falling_rates(bench.sizes.first_rate or _estimate_rate(start_system, bench)):
         with start_system(bench) as system:
-            # One such delay means that more than a hundredth of the probes after the warm-up are too late.
-            patience_seconds = MAX_P99_MS / 1_000 + (WARM_UP_SHARE + 0.01) * seconds + SPARE_SECONDS
-            run = _try_rate(bench, system, Traffic(rate, seconds, patience_seconds=patience_seconds))
+            run = _try_rate(bench, system, Traffic(rate, seconds, has_failed=partial(_has_failed, seconds)))
             if run is None:
                 continue
             _wait_until_quiet(system.application, system.service, system.result_topics)
@@ -73,6 +70,12 @@ def measure_rate(start_system: StartSystem, bench: Bench) -> Result:
         figures = {MEDIAN: run.slowest_median_ms, P99: run.slowest_p99_ms, LONGEST_DELAY: run.longest_delay_ms}
         return Result("", rate * seconds, seconds, sum(run.cores), run.peak_mb, note, figures=figures)
     raise MeasuredFailedError(f"no rate keeps the 99th percentile under {MAX_P99_MS:,} ms")
+
+
+def _has_failed(seconds: int, delays_ms: Sequence[float]) -> bool:
+    """Return whether more than a hundredth of a full trial's probes are late already."""
+    warm_up_seconds = round(WARM_UP_SHARE * seconds)
+    return sum(delay >= MAX_P99_MS for delay in delays_ms[warm_up_seconds:]) > seconds / 100
 
 
 def _estimate_rate(start_system: StartSystem, bench: Bench) -> int:
@@ -95,7 +98,9 @@ def _try_rate(bench: Bench, system: LiveSystem, traffic: Traffic) -> LiveRun | N
         return None
     run = run.select(slice(warm_up_seconds, None))
     bench.echo(f"{trial}: 99th percentile {run.slowest_p99_ms:,.0f} ms, {run.busy_cores:.2f} cores")
-    bench.echo(f"    the sender was up to {run.sender_delay_ms:,.0f} ms late")
+    bench.echo(
+        f"    the median was {run.slowest_median_ms:,.0f} ms, and the sender was up to {run.sender_delay_ms:,.0f} ms late"
+    )
     return run if run.slowest_p99_ms < MAX_P99_MS else None
 
 

@@ -124,7 +124,7 @@ class Sizes:
     rate_seconds: int = 600
     first_rate: int = 0
     flink_state: str = "hashmap"
-    flink_heap_gb: int = 6
+    flink_heap_gb: int = 12
     flink_slots: tuple[int, ...] = (1, 2)
 
 

@@ -40,9 +40,14 @@ FLINK_QUERIES = {
         FROM device_day JOIN {_DEVICES} USING (device) GROUP BY building, `day`""",
         key=("building", "day"),
     ),
+    # The filter tells Flink that this sum only rises, so it keeps ten rows a day. Over device_day, it would sort all devices.
     "top_devices": FlinkQuery(
         """SELECT `day`, place, device, `power`
-        FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY `day` ORDER BY `power` DESC, device) AS place FROM device_day)
+        FROM (
+            SELECT *, ROW_NUMBER() OVER (PARTITION BY `day` ORDER BY `power` DESC, device) AS place
+            FROM (
+                SELECT device, CAST(event_time AS DATE) AS `day`, SUM(`power`) FILTER (WHERE `power` >= 0) AS `power`
+                FROM readings GROUP BY device, CAST(event_time AS DATE)))
         WHERE place <= 10""",
         key=("day", "rank"),
     ),
