@@ -160,6 +160,7 @@ _GUARDRAIL = re.compile(r"Guardrail (\w+) violated")
 # Managed services word their guardrails differently, and do not name them.
 _DISK_FULL = re.compile(r"disk usage exceeds", re.IGNORECASE)
 _CONSISTENCY = re.compile(r"consistency ?level", re.IGNORECASE)
+_MISSING_TABLE = re.compile(r"unconfigured table|(keyspace|table) \S+ does not exist", re.IGNORECASE)
 
 
 def action_for(error: BaseException) -> FailureAction:
@@ -198,6 +199,8 @@ def correction_for(error: BaseException) -> str:
         return "set cassandra.write_consistency to a level that the cluster allows"
     if guardrail := _GUARDRAIL.search(message):
         return f"disable Cassandra's guardrail {guardrail[1]}"
+    if _MISSING_TABLE.search(message):
+        return "run `fluvial plan`, then `fluvial apply`, which restores lost tables"
     return "correct the table or the user's permissions"
 
 

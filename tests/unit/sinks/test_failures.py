@@ -88,3 +88,10 @@ def test_wrapped_programming_error_is_not_retried() -> None:
 
 def test_description_is_one_line() -> None:
     assert describe_failure(InvalidRequest("first\n  second")) == "InvalidRequest: first second"
+
+
+@pytest.mark.parametrize(
+    "text", ["keyspace shop does not exist", "table days does not exist", "unconfigured table days"]
+)
+def test_lost_table_names_the_command_that_restores_it(text: str) -> None:
+    assert "`fluvial apply`" in correction_for(InvalidRequest(text))
