@@ -366,6 +366,7 @@ def test_views_and_their_changes_need_no_other_permissions(secured: Secured, tmp
         task_acls = AclBindingFilter("topic", "team-c.visits.fluvial-tasks.", "prefixed", None, None, "any", "any")
         assert admin.delete_acls([task_acls])[task_acls].result(60)
         until(lambda: not admin.describe_acls(task_acls).result(60), 60)
+        assert "User:fluvial-worker lacks" in administrator.run("doctor", code=None).out
         refusal = administrator.run("apply", "--yes", code=1).err
         assert "User:fluvial-worker lacks the permission Read for topic team-c.visits.fluvial-tasks.1" in refusal
         administrator.run("init", "--quiet", "--rights", "create")
@@ -375,6 +376,7 @@ def test_views_and_their_changes_need_no_other_permissions(secured: Secured, tmp
         assert select("SELECT room, people FROM people ORDER BY room") == ["attic,1", "hall,1"]
         assert worker_log.read_text().count(": restarting") <= 2, "the end of the rebuild needs no restart"
         assert "people" in run_as("status", "status")
+        assert "lacks the permission" not in administrator.run("doctor", code=None).out
         run_as("audit", "audit", "floors", "--recompute")
         assert [service.args for service in services if service.poll() is not None] == []
     lines = [line for log in tmp_path.glob("*.log") for line in log.read_text().splitlines()]
