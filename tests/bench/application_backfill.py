@@ -24,12 +24,6 @@ NEW_SELECT = """SELECT device, state, date_trunc('hour', event_time) AS hour, co
 FROM readings GROUP BY ALL"""
 # Flink first runs its job on this share of the records.
 WARM_UP_SHARE = 0.1
-# A mini-batch only saves work if it has several events of each key, and in a backfill nobody waits for it.
-FLINK_SETTINGS = {
-    "table.exec.mini-batch.size": "1000000",
-    "table.exec.mini-batch.allow-latency": "20 s",
-    "pipeline.auto-watermark-interval": "20 s",
-}
 NEW_VIEW_SECONDS = "seconds until a new view is in Cassandra"
 DUCKDB_NEW_VIEW_SECONDS = "seconds in which DuckDB computes that view"
 PUBLISHED_RECORDS = "records in the result topics"
@@ -87,7 +81,7 @@ def measure_flink(name: str, bench: Bench) -> Result:
         catalog = application.catalog
         prefix = settings.kafka.topic("flink.")
         prepare_job = partial(flink_sql.prepare_job, settings, catalog.views, workload.flink_queries)
-        with flink_sql.start_application_session(bench, {**workload.flink_settings, **FLINK_SETTINGS}) as flink:
+        with flink_sql.start_application_session(bench, workload.flink_settings) as flink:
             if bench.sizes.warm_up_events:
                 flink.run_job(prepare_job(f"{prefix}warm-up.", WARM_UP_SHARE))
             job = prepare_job(prefix, 1.0)

@@ -68,4 +68,5 @@ def open_workload(name: str, bench: Bench) -> Workload:
     files = generate_history(name, source, events, Path(folder))
     if name == "social":
         return Workload(source, files, social_flink_queries.FLINK_QUERIES, social_flink_queries.FLINK_SETTINGS)
-    return Workload(source, files, buildings_flink_queries.FLINK_QUERIES, {})
+    flink_settings = buildings_flink_queries.FLEET_SETTINGS if name == "fleet" else {}
+    return Workload(source, files, buildings_flink_queries.FLINK_QUERIES, flink_settings)

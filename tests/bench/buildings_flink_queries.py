@@ -2,6 +2,13 @@
 
 from flink_sql import FlinkQuery
 
+# A mini-batch only saves work if it has several readings of each device.
+FLEET_SETTINGS = {
+    "table.exec.mini-batch.size": "1000000",
+    "table.exec.mini-batch.allow-latency": "20 s",
+    "pipeline.auto-watermark-interval": "20 s",
+}
+
 _HOUR = "FLOOR(event_time TO HOUR)"
 _QUARTER = "TIMESTAMPADD(MINUTE, -MOD(CAST(MINUTE(event_time) AS INT), 15), FLOOR(event_time TO MINUTE))"
 # The newest version of each. It also tells Flink that the key is unique.

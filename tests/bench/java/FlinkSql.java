@@ -31,8 +31,6 @@ public final class FlinkSql {
           Map.entry("table.exec.mini-batch.allow-latency", "2 s"),
           Map.entry("table.exec.mini-batch.size", "50000"),
           Map.entry("table.exec.deduplicate.mini-batch.compact-changes-enabled", "true"),
-          // With split distinct aggregates, an intermediate maximum can be null. The final rows are checked.
-          Map.entry("table.exec.sink.not-null-enforcer", "DROP"),
           Map.entry("table.optimizer.distinct-agg.split.enabled", "true"),
           Map.entry("table.local-time-zone", "UTC"),
           Map.entry("pipeline.object-reuse", "true"),
