@@ -255,12 +255,13 @@ def check_functions(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     partitions = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS).find_partition_counts(list(catalog.plans()))
     if names := find_untracked_definitions(catalog, partitions, read_current_manifests(settings)):
         yield Advice(
-            "warning", "functions",
+            "warning",
+            "functions",
             f"the checkpoints of {', '.join(names)} do not cover the classes and objects that functions use",
             "releases up to 0.4 missed edits of these, so rows may be those of former code",
             "edit nothing until workers of this release have run. If you made such an edit before, "
             "then raise the function's `version`, or rebuild the pipeline",
-        )  # fmt: skip
+        )
 
 
 def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
@@ -332,11 +333,13 @@ def check_cache(settings: Settings, stored_bytes: int, workers: int) -> Iterator
     cache_mb = workers * settings.worker.view_disk_mb
     if workers and stored_mb > cache_mb:
         yield Advice(
-            "note", "cache", f"tables and views have {stored_mb:,.0f} MB, and the workers cache {cache_mb:,} MB",
+            "note",
+            "cache",
+            f"tables and views have {stored_mb:,.0f} MB, and the workers cache {cache_mb:,} MB",
             "views are slower if they often need evicted files",
             "if fluvial_cache_misses_total keeps growing, raise worker.view_disk_mb "
             "(in the chart, services.worker.cache.gigabytes)",
-        )  # fmt: skip
+        )
 
 
 def _check_backup(settings: Settings) -> Advice:
@@ -393,9 +396,12 @@ def _check_releases(role: str, group: GroupDescription) -> Iterator[Advice]:
     }
     if hosts:
         yield Advice(
-            "warning", "versions", f"{role}s of an earlier release run on {list_names('host', sorted(hosts))}",
-            "they cannot read all that this release writes", "replace them as docs/upgrading.md describes",
-        )  # fmt: skip
+            "warning",
+            "versions",
+            f"{role}s of an earlier release run on {list_names('host', sorted(hosts))}",
+            "they cannot read all that this release writes",
+            "replace them as docs/upgrading.md describes",
+        )
 
 
 def _future(settings: Settings, admin: KafkaAdmin, topics: list[str]) -> Iterator[Advice]:

@@ -352,11 +352,18 @@ def list_bindings(role: str, rights: ServiceRights) -> list[AclBinding]:
     """Return the ACLs that give a role its permissions in Kafka, one for each resource and operation."""
     return [
         AclBinding(
-            _KINDS[acl.resource], name, ResourcePatternType[acl.pattern.upper()], f"User:{role}", "*", _OPERATIONS[operation],
+            _KINDS[acl.resource],
+            name,
+            ResourcePatternType[acl.pattern.upper()],
+            f"User:{role}",
+            "*",
+            _OPERATIONS[operation],
             AclPermissionType.ALLOW,
         )
-        for acl in rights.acls for name in acl.names for operation in acl.operations
-    ]  # fmt: skip
+        for acl in rights.acls
+        for name in acl.names
+        for operation in acl.operations
+    ]
 
 
 def create_acls(admin: AdminClient, rights: Sequence[tuple[str, ServiceRights]]) -> int:

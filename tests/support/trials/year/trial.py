@@ -133,7 +133,7 @@ class YearTrial(LongTrial):
         producer.start()
 
     def _upgrade_release(self, stack: ExitStack, program: Path, variables: dict[str, str]) -> None:
-        """Follow CHANGELOG.md, when only the checkpoints of the release have the history."""
+        """Follow docs/reference/upgrades.md, when only the checkpoints of the release have the history."""
         subprocess.run([program, "init", "--quiet"], env=variables, cwd=self.folder, check=True)
         self._start_readings(stack)
         for name in self.SERVICES:
