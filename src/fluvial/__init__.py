@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluvial._released import ReleasedModuleImporter
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 sys.meta_path.insert(0, ReleasedModuleImporter())
 
 # Loaded when first used: a device that only needs the client must not wait for the rest.
