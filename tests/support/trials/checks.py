@@ -126,6 +126,8 @@ def check_ledger(settings: Settings, catalog: Catalog, oracle: OracleResults) ->
         if entry.covered != entry.end:
             lines.append(f"{where}: the last checkpoint covers {entry.covered} of {entry.end}")
             continue
+        if entry.pipeline not in oracle:  # a SQL table or a view
+            continue
         expected = oracle[entry.pipeline][entry.partition].ledger
         lines += [
             f"{where}: {name} is {getattr(entry, name)}, expected {getattr(expected, name)}"

@@ -110,7 +110,7 @@ def damage_checkpoints(t: PipelineTrial) -> None:
         t.wait(1.5, 3.0)
         for name in t.workers:
             t.kill(name)
-        _damage_records(t, f"{t.settings.worker.group}.checkpoints")
+        _damage_records(t, t.settings.kafka.topic(f"{t.settings.worker.group}.checkpoints"))
     t.wait(1.0, 2.0)
     t.kill(t.rng.choice(t.workers))
 

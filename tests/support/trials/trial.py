@@ -30,21 +30,23 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.formats.avro.schema import DatumWriter
 from fluvial.operations.audit.ledger import read_ledger
 from fluvial.operations.cluster import LocalCluster
-from fluvial.operations.provision.deployment import provision
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import plan_topics
+from fluvial.serving.freshness import FreshnessObserver
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.storage.cassandra import connected
-from support.commands import environment
+from fluvial.stream_apps.loading import load_catalog
+from support.commands import Commands, environment
 from support.deployment import configured, created_topics, declare
 from support.programs import FLUVIAL
 from support.proxy import Proxy
 from support.trials import checks
-from support.trials.load import Load, LoadPublisher, Shape
+from support.trials.load import Chunk, Load, LoadPublisher, Shape
 from support.trials.pipelines import trial_pipelines
 from support.trials.processes import ManagedProcess, Processes
 from support.trials.report import Outcome
+from support.trials.views import KEY_FIELDS, TrialViews
 from support.trials.watch import ConsumerGroups, VersionReader
+from support.view_deployments import ViewDeployment
 from support.waiting import rest
 
 SESSION_SECONDS = KafkaSettings().session_seconds
@@ -225,7 +227,7 @@ class Scenario:
 
 
 class PipelineTrial(Trial):
-    """Workers and a sink that process a seeded load during the faults of a scenario."""
+    """Workers and a sink that run pipelines and views over a seeded load, during the faults of a scenario."""
 
     def __init__(
         self, scenario: Scenario, seed: int, settings: Settings, folder: Path, cluster: LocalCluster | None = None
@@ -233,10 +235,18 @@ class PipelineTrial(Trial):
         super().__init__(Outcome(scenario.row, scenario.title, seed), settings, folder, cluster)
         self.scenario = scenario
         self.declared = trial_pipelines(self.name, posts=self.rng.random() < scenario.posts)
-        worker, self.catalog = declare(self.declared.pipelines, self.folder)
+        worker, _ = declare(self.declared.pipelines, self.folder)
+        self.views = TrialViews(self.name, random.Random(f"views {scenario.row}/{seed}"), scenario.shape)
+        sql_file = self.folder / "views.sql"
+        sql_file.write_text(self.views.declarations)
         self.settings = configured(
-            self.settings, worker=worker, kafka={"partitions": scenario.partitions}, cassandra={"keyspace": KEYSPACE}
+            self.settings,
+            worker={"declarations": f"{worker['declarations']},{sql_file}", "shipped": False},
+            kafka={"partitions": scenario.partitions, "topic_prefix": f"{self.name}."},
+            cassandra={"keyspace": KEYSPACE},
         )
+        self.catalog = load_catalog(self.settings)
+        self._commands = Commands(environment(self.settings), self.folder)
         self.workers = [f"worker-{i}" for i in range(1, scenario.workers + 1)]
         self.sink = "sink-1"
         self.restart_seconds = self.rng.choice((0.0, 0.0, 0.5, 2.0))
@@ -296,29 +306,34 @@ class PipelineTrial(Trial):
         return configured(s, kafka={"brokers": brokers}, cassandra={"contact_points": "127.0.0.1", "port": node.port})
 
     def _prepare(self, stack: ExitStack, clients: Settings) -> None:
-        s, pipelines = self.settings, self.catalog.pipelines
+        s = self.settings
         stack.enter_context(created_topics(s, self.catalog))
         stack.callback(self._drop_tables)
-        report = provision(s.kafka, s.registry, s.cassandra, s.worker.group, self.catalog)
-        assert report.ok, report
-        results = frozenset(p.result_topic for p in pipelines)
-        self.groups = ConsumerGroups(
-            s.kafka, {s.worker.group: frozenset(plan_topics(pipelines)), s.sink.group: results}
-        )
-        schemas = {name: self.catalog.schema_of(name) for name in self.declared.sources}
-        with Registry(s.registry) as registry:
-            writers = [(n, DatumWriter(x, registry.schema_id(f"{n}-value", x))) for n, x in schemas.items()]
-        load = Load(self.rng, self.scenario.shape, s.kafka.partitions, writers[0], writers[1] if writers[1:] else None)
-        self.publisher = LoadPublisher(clients.kafka, list(load.chunks()))
+        self._commands.run("init")
+        results = frozenset(result.result_topic for result in self.catalog.results.values())
+        self.groups = ConsumerGroups(s.kafka, {s.worker.group: frozenset(self.catalog.plans()), s.sink.group: results})
+        self.publisher = LoadPublisher(clients.kafka, self._build_chunks())
         self.environment = environment(clients, **self.scenario.environment)
         for name in self.workers:
             self.add_worker(name)
         self.processes.add(self.sink, (FLUVIAL, "sink"), self.environment)
 
+    def _build_chunks(self) -> list[Chunk]:
+        kafka = self.settings.kafka
+        readings, *posts = ((topic, self._create_writer(topic)) for topic in self.declared.sources)
+        load = Load(self.rng, self.scenario.shape, kafka.partitions, readings, posts[0] if posts else None)
+        table_writers = {table: self._create_writer(kafka.topic(table)) for table in KEY_FIELDS}
+        return sorted([*load.chunks(), *self.views.build_chunks(kafka, table_writers)], key=lambda chunk: chunk.at)
+
+    def _create_writer(self, topic: str) -> DatumWriter:
+        schema = self.catalog.schema_of(topic)
+        with Registry(self.settings.registry) as registry:
+            return DatumWriter(schema, registry.schema_id(f"{topic}-value", schema))
+
     def _drop_tables(self) -> None:
         with connected(self.settings.cassandra, "write", keyspace=KEYSPACE) as session:
-            for pipeline in self.catalog.pipelines:
-                session.execute(f"DROP TABLE IF EXISTS {pipeline.table.name}", timeout=60)
+            for name in self.catalog.results:
+                session.execute(f"DROP TABLE IF EXISTS {name}", timeout=60)
 
     def _has_progress(self) -> bool:
         try:
@@ -345,10 +360,28 @@ class PipelineTrial(Trial):
             same, last = ends == last, ends if lag == 0 else ()
             return lag == 0 and same
 
+        if not self.wait_until(self._follow_views(), DRAIN_SECONDS):
+            self.add_violation(f"I6: the views are not up to date after {DRAIN_SECONDS:.0f} s")
         if not self.wait_until(settled, DRAIN_SECONDS):
             lag, _ = self.groups.lag()
             self.add_violation(f"I6: {lag} records are not processed, or repairs not done, after {DRAIN_SECONDS:.0f} s")
         self.groups.update_recoveries()
+
+    def _follow_views(self) -> Callable[[], bool]:
+        """Return a function that tells whether the views have all that Kafka had acknowledged at its first call."""
+        observer = FreshnessObserver(self.settings, self.catalog, self.catalog.views)
+
+        def are_up_to_date() -> bool:
+            observer.observe()
+            return observer.find_stale((view.name for view in self.catalog.views), 0) is None
+
+        return are_up_to_date
+
+    def _check_views(self) -> None:
+        self.outcome.rows += sum(map(len, self.views.expected.values()))
+        with connected(self.settings.cassandra, "read", keyspace=KEYSPACE) as session:
+            deployment = ViewDeployment(self.settings, self._commands, session)
+            self.outcome.violations += self.views.find_differences(deployment)
 
     def _check(self, reader: VersionReader) -> None:
         s, o = self.settings, self.outcome
@@ -358,6 +391,7 @@ class PipelineTrial(Trial):
         oracle = checks.run_oracles(s, self.catalog.pipelines, s.worker.generation)
         o.rows = sum(len(a.rows) for result in oracle.values() for a in result.values())
         o.violations += checks.check_tables(s, self.catalog.pipelines, oracle)
+        self._check_views()
         o.violations += reader.violations[:10]
         if reader.rounds == 0:
             self.add_violation(f"I3: no table could be read during the trial: {reader.errors[-1:]}")
