@@ -10,6 +10,7 @@ import pytest
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from support.deployment import configured
 from support.minio import minio_server
+from support.old_releases import RELEASE_0_4
 from support.servers import own_cluster
 from support.trials.endurance import EnduranceTrial
 from support.trials.long_trial import LongTrial
@@ -22,9 +23,10 @@ from releases import other_release
 
 APPLICATION_SECONDS = 60 * float(os.environ.get("MINUTES") or 60)
 PIPELINE_SECONDS = 60 * float(os.environ.get("MINUTES") or 120)
-# The last commit of version 0.3.
-FORMER_RELEASE = "241407b9"
 HISTORY = 300_000
+FLEET = int(os.environ.get("KEYS") or 1_050_000)
+CACHE_MB = 64
+STEP_SECONDS = 3600.0
 
 pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.timeout(PIPELINE_SECONDS + 5400)]
 
@@ -48,13 +50,14 @@ def run_and_report(trial: LongTrial) -> list[str]:
     return outcome.violations
 
 
+@pytest.mark.timeout(APPLICATION_SECONDS + 5 * STEP_SECONDS)
 def test_application(replicated_cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    old_program = other_release(FORMER_RELEASE, RECORD.parent, print).commands / "fluvial"
+    old_program = other_release(RELEASE_0_4, RECORD.parent, print).commands / "fluvial"
     with minio_server(tmp_path / "minio") as minio:
         for name, value in minio.environment.items():
             monkeypatch.setenv(name, value)
         settings = configured(replicated_cluster.settings, storage={"url": minio.url})
-        year = Year(APPLICATION_SECONDS, HISTORY, old_program)
+        year = Year(APPLICATION_SECONDS, HISTORY, FLEET, CACHE_MB, STEP_SECONDS, old_program)
         violations = run_and_report(YearTrial(year, SEED, settings, RECORD.parent / "faults", replicated_cluster))
     assert not violations, "\n".join(violations)
 

@@ -6,7 +6,8 @@ import itertools
 import random
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import fastavro
 from confluent_kafka import Producer
@@ -48,6 +49,7 @@ class SteadyProducer(threading.Thread):
         )
         self.sent: dict[str, list[Event]] = {topic: [] for topic in topics}
         self.stopped = threading.Event()
+        self._stepping = threading.Lock()
         self._errors: list[str] = []
         self._delayed: list[tuple[int, int, str, Event]] = []
         self._numbers = itertools.count()
@@ -63,7 +65,15 @@ class SteadyProducer(threading.Thread):
     def run(self) -> None:
         """Send events at every step."""
         while not self.stopped.wait(STEP_SECONDS):
-            self.advance(time.time_ns() // 1_000_000)
+            with self._stepping:
+                self.advance(time.time_ns() // 1_000_000)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Send nothing during the block, in which Kafka has exactly the events in ``sent``."""
+        with self._stepping:
+            self._flush()
+            yield
 
     def advance(self, now_ms: int) -> None:
         """Send the events of a moment, and the delayed ones that are due."""

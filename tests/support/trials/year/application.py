@@ -1,7 +1,7 @@
 """``buildings.sql`` as it grows in the course of a year, and what plain DuckDB returns for it."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import duckdb
 import pyarrow as pa
@@ -10,9 +10,27 @@ from support.all_tables import Event
 from support.trials.report import ROOT
 
 BUILDINGS = (ROOT / "tests" / "bench" / "buildings.sql").read_text()
-LATER_TABLES = """
+# These have a key for each device of the fleet.
+INSPECTIONS = """
+CREATE TABLE inspections (device VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, defects BIGINT NOT NULL)
+WITH (key = 'device', time = 'event_time', identity = 'device, event_time');
+
+CREATE MATERIALIZED VIEW device_defects AS
+SELECT device, count(*) AS inspections, sum(defects)::BIGINT AS defects, max(defects) AS worst FROM inspections GROUP BY device;
+
+CREATE MATERIALIZED VIEW building_defects AS
+SELECT building, worst, count(*) AS devices, sum(defects)::BIGINT AS defects
+FROM device_defects JOIN devices USING (device) GROUP BY ALL;
+"""
+FIRST_DECLARATIONS = BUILDINGS + INSPECTIONS
+MAX_DEFECTS = 9
+# It removes a fifth of the inspections.
+MISTAKEN_MAX_DEFECTS = 7
+# Snapshots expire with the shortest retention. So the trial only shortens this one after its undo.
+FIRST_RETENTION = "retention = '1 day'"
+LATER_TABLES = f"""
 CREATE TABLE transfers (payer VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, payee VARCHAR NOT NULL, cents BIGINT NOT NULL)
-WITH (key = 'payer', time = 'event_time', identity = 'payer, event_time', retention = '{retention_minutes} minutes');
+WITH (key = 'payer', time = 'event_time', identity = 'payer, event_time', {FIRST_RETENTION});
 
 CREATE TABLE repairs (ticket VARCHAR PRIMARY KEY, revision BIGINT NOT NULL, is_done BOOLEAN NOT NULL)
 WITH (version = 'revision');
@@ -68,8 +86,10 @@ def find_statement(declarations: str, view: str) -> str:
     return next(match[0] for match in _VIEW.finditer(declarations) if match["name"] == view)
 
 
-def compute_expected(declarations: str, events: Mapping[str, Sequence[Event]]) -> dict[str, pa.Table]:
-    """Return the rows of each view, without any code of fluvial. ``events`` are by table."""
+def compute_expected(
+    declarations: str, events: Mapping[str, Sequence[Event]], names: Collection[str]
+) -> dict[str, pa.Table]:
+    """Return the rows of some views, without any code of fluvial. They may only read each other and the tables in ``events``."""
     with duckdb.connect() as database:
         database.execute("SET TimeZone = 'UTC'")
         for table, records in events.items():
@@ -77,7 +97,7 @@ def compute_expected(declarations: str, events: Mapping[str, Sequence[Event]]) -
             distinct = "SELECT DISTINCT * REPLACE (epoch_ms(event_time)::TIMESTAMPTZ AS event_time) FROM records"
             database.execute(f"CREATE TABLE {table} AS FROM ({distinct}) {_CURRENT_ROWS.get(table, '')}")
         database.execute("ALTER TABLE devices DROP event_time")
-        views = dict(_VIEW.findall(declarations))
+        views = {name: select for name, select in _VIEW.findall(declarations) if name in names}
         for name, select in views.items():
             database.execute(f"CREATE TABLE {name} AS {select}")
         return {name: database.table(name).to_arrow_table() for name in views}

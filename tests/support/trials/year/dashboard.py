@@ -25,6 +25,7 @@ class Dashboard(threading.Thread):
         super().__init__(name="dashboard", daemon=True)
         self._url = url
         self._outage_until = 0.0
+        self._stale_until = 0.0
         self.stopped = threading.Event()
         self.reads = 0
         self.failures_in_outages = 0
@@ -41,11 +42,23 @@ class Dashboard(threading.Thread):
     @contextmanager
     def expecting_outage(self) -> Iterator[None]:
         """Let reads fail. Wrong rows are still violations."""
+        if self._outage_until == math.inf:  # within a longer outage
+            yield
+            return
         self._outage_until = math.inf
         try:
             yield
         finally:
             self._outage_until = time.monotonic() + RECOVERY_SECONDS
+
+    @contextmanager
+    def expecting_stale_rows(self) -> Iterator[None]:
+        """Record no delays."""
+        self._stale_until = math.inf
+        try:
+            yield
+        finally:
+            self._stale_until = time.monotonic() + RECOVERY_SECONDS
 
     def run(self) -> None:
         with httpx.Client(base_url=self._url, timeout=120, trust_env=False) as client:
@@ -55,7 +68,8 @@ class Dashboard(threading.Thread):
                 if devices := {row["device"] for row in self._read(client, "offline")} - {RETIRED_DEVICE}:
                     self._add_violation(f"{len(devices)} working devices are offline")
                 self._read(client, "open_repairs")
-                if rows := self._read(client, "device_latest", key=DEVICES[:20]):
+                rows = self._read(client, "device_latest", key=DEVICES[:20])
+                if rows and time.monotonic() >= self._stale_until:
                     self.delays.append(
                         time.time() - max(datetime.fromisoformat(row["seen"]) for row in rows).timestamp()
                     )

@@ -5,7 +5,10 @@ import time
 from fluvial.operations.rebuild.deployed import read_deployed
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.views.routing.positions import read_stored_offsets, router_group
+from fluvial.stream_apps.views.saved.folder import ViewFolder
+from fluvial.stream_apps.views.saved.selection import select_saved_views
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.groups import GroupProgress
 
@@ -16,6 +19,7 @@ def delete_old_records(settings: Settings, catalog: Catalog) -> int:
     """Delete from the topics of tables, tasks, shuffles and results, and return how many records that were.
 
     Records stay until a checkpoint or a sink has passed them: a real retention is longer than any outage.
+    It is also longer than the interval at which workers save the rows of views over expiring events.
     """
     admin = KafkaAdmin.connect(settings.kafka)
     topics = admin.metadata().topics.keys()
@@ -36,6 +40,13 @@ def delete_old_records(settings: Settings, catalog: Catalog) -> int:
     results = topics & {view.result_topic for view in catalog.views}
     for position in progress.positions(settings.sink.group, results):
         passed_offsets[position.topic, position.partition] = position.committed
+    storage = open_storage(settings, admin)
+    for view in select_saved_views(catalog.views, storage):
+        saved = ViewFolder(storage, view.name).saved
+        saved_offsets = dict(enumerate(saved.next_offsets if saved else ()))
+        for (topic, partition), offset in passed_offsets.items():
+            if topic == view.result_topic:
+                passed_offsets[topic, partition] = min(offset, saved_offsets.get(partition, 0))
     young = admin.first_since(dict.fromkeys(passed_offsets, int(1000 * (time.time() - KEPT_SECONDS))))
     cuts = {
         place: min(passed, young[place][0]) if place in young else passed for place, passed in passed_offsets.items()

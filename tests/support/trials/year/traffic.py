@@ -9,6 +9,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from support.all_tables import Event
 from support.trials.plain_producer import AvroProducer
+from support.trials.year.application import MAX_DEFECTS
 
 DEVICES = [f"device-{number:03}" for number in range(100)]
 # It has sent nothing for an hour, so it is the only true alert.
@@ -20,6 +21,8 @@ UNRELIABLE_SHARE = 0.005
 # So often, a step also has a reading of the last day, whose files may have left the cache.
 OLD_READING_SHARE = 0.005
 OPEN_REPAIRS = 20
+# Fewer than the queue of a producer holds.
+EVENTS_PER_FLUSH = 20_000
 
 
 class ReadingProducer(AvroProducer):
@@ -37,7 +40,7 @@ class ReadingProducer(AvroProducer):
         self.send("readings", _draw_reading(RETIRED_DEVICE, now_ms - HOUR_MS))
         for number, time_ms in enumerate(range(now_ms - DAY_MS, now_ms, DAY_MS // count)):
             self.send("readings", _draw_reading(DEVICES[number % len(DEVICES)], time_ms))
-            if number % 20_000 == 0:
+            if number % EVENTS_PER_FLUSH == 0:
                 self._flush()
         for device in DEVICES:
             self.send("readings", _draw_reading(device, time.time_ns() // 1_000_000))
@@ -60,6 +63,33 @@ def _draw_reading(device: str, time_ms: int) -> Event:
         "celsius": rng.uniform(15, 30),
         "state": "off" if rng.random() < 0.01 else "heating",
     }
+
+
+class InspectionProducer(AvroProducer):
+    """Adds a fleet of devices with random ids, and inspects any of them. So most events need state that has long been idle."""
+
+    def __init__(self, settings: Settings, catalog: Catalog, rng: random.Random) -> None:
+        super().__init__(settings, catalog, {"inspections": "device", "devices": "device"}, rng)
+        self._fleet: list[str] = []
+
+    def send_history(self, count: int) -> None:
+        """Send so many devices, each with an inspection of the last day."""
+        now_ms = time.time_ns() // 1_000_000
+        self._fleet = [f"{number:012x}" for number in self._rng.sample(range(1 << 48), count)]
+        for number, device in enumerate(self._fleet):
+            building = self._rng.choice(BUILDINGS)
+            self.send("devices", {"device": device, "building": building, "max_celsius": 25.0, "event_time": now_ms})
+            self.send("inspections", self._draw_inspection(device, now_ms - DAY_MS + number * DAY_MS // count))
+            if number % EVENTS_PER_FLUSH == 0:
+                self._flush()
+        self._flush()
+
+    def step(self, now_ms: int) -> None:
+        inspection = self._draw_inspection(self._rng.choice(self._fleet), now_ms)
+        self.send_unreliably("inspections", inspection, UNRELIABLE_SHARE)
+
+    def _draw_inspection(self, device: str, time_ms: int) -> Event:
+        return {"device": device, "event_time": time_ms, "defects": self._rng.randint(0, MAX_DEFECTS)}
 
 
 class OfficeProducer(AvroProducer):

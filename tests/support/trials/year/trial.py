@@ -1,6 +1,8 @@
-"""A year of a SQL application: an upgrade, changed views, more partitions, a resize and an erasure, under traffic and faults."""
+"""A year of a SQL application: an upgrade, changes, an undo, resizes and a loss of Cassandra, under traffic and faults."""
 
+import math
 import random
+import re
 import subprocess
 import time
 from collections.abc import Callable, Sequence
@@ -16,53 +18,65 @@ from fluvial.operations.cluster import LocalCluster
 from fluvial.serving.freshness import wait_for_views
 from fluvial.settings import Settings, WorkerSettings
 from fluvial.storage.cassandra import connected
+from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
 from fluvial.transport.admin import admin_client, partition_counts
-from fluvial.transport.deployment import read_deployment
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.metrics_port import free_port
 from support.programs import FLUVIAL
+from support.servers import drop_keyspace
 from support.trials.ceilings import MB, Usage
 from support.trials.convergence import MAX_SHOWN, Size
 from support.trials.long_trial import LongTrial
 from support.trials.plain_producer import SteadyProducer
 from support.trials.report import YEAR_ROW
 from support.trials.trial import START_SECONDS
-from support.trials.upgrade import old_environment
 from support.trials.year import application
 from support.trials.year.dashboard import Dashboard
 from support.trials.year.short_log import delete_old_records
-from support.trials.year.traffic import RETIRED_DEVICE, OfficeProducer, ReadingProducer
+from support.trials.year.traffic import RETIRED_DEVICE, InspectionProducer, OfficeProducer, ReadingProducer
 from support.view_deployments import ViewDeployment
 
-CACHE_MB = 8
 # Files that wait for their upload cannot be evicted, and the folder of a killed process stays until its successor reads.
-DISK_CEILING_BYTES = 4 * CACHE_MB * MB
+DISK_CEILING_IN_CACHES = 4
 MEDIAN_DELAY_SECONDS = 20
 LONGEST_DELAY_SECONDS = 300
-# Beside other tests, running workers need over ten minutes to rebuild all views.
-STEP_SECONDS = 1200.0
 # A fault can interrupt a command, which must then be run again.
 ATTEMPTS = 4
 # The retention of the table ``transfers`` passes so often, if that leaves it two minutes.
 RETENTIONS = 10
-# The changes end then, so that the levels afterwards can be compared.
+# The changes count as this share of the run, however long they take, so that the levels afterwards can be compared.
 CHANGES_SHARE = 0.5
 
 
 @dataclass(frozen=True)
 class Year:
-    """The least duration, the readings before it, and the command `fluvial` of the release with which it begins, if any."""
+    """The size of a run.
+
+    Attributes:
+        seconds: the least duration.
+        history: the readings before it.
+        fleet: the devices that have inspections.
+        cache_mb: the disk cache of a worker.
+        step_seconds: the time limit of a command, and of each wait. Beside other tests, a rebuild takes over ten minutes.
+        old_program: the command `fluvial` of the release with which it begins, if any.
+        checkpoint_seconds: their interval. With little state, commands spend most of their time waiting for checkpoints.
+    """
 
     seconds: float
     history: int
+    fleet: int
+    cache_mb: int = 8
+    step_seconds: float = 1200.0
     old_program: Path | None = None
+    checkpoint_seconds: float = WorkerSettings().checkpoint_seconds
 
 
 class YearTrial(LongTrial):
-    """Two workers, two sinks and the API, with the default settings except for a small cache."""
+    """Two workers, two sinks and the API, with the default settings except for those of `Year`."""
 
     ROW, TITLE = YEAR_ROW, "a year of a SQL application: changes under traffic, and a fault about every 30 s"
     SERVICES = ("worker-0", "worker-1", "sink-0", "sink-1")
@@ -71,12 +85,17 @@ class YearTrial(LongTrial):
     def __init__(
         self, year: Year, seed: int, settings: Settings, folder: Path, cluster: LocalCluster | None = None
     ) -> None:
-        size = Size(year.history, 24, year.seconds, kills=0, workers=2, partitions=0, converge_seconds=STEP_SECONDS)
+        size = Size(
+            year.history, 24, year.seconds, kills=0, workers=2, partitions=0, converge_seconds=year.step_seconds
+        )
         super().__init__(size, seed, settings, folder, cluster)
-        self._old_program = year.old_program
+        self._year = year
+        self._max_share = math.nextafter(CHANGES_SHARE, 0)
         self._sql_file = self.folder / "views.sql"
         self._retention_minutes = max(2, int(year.seconds / 60 / RETENTIONS))
         self._producers: list[SteadyProducer] = []
+        self._inspections: InspectionProducer
+        self._readings: ReadingProducer
         self._office: OfficeProducer
         self._dashboard: Dashboard
         self._deleted_records = 0
@@ -89,72 +108,93 @@ class YearTrial(LongTrial):
         self._end_phase("at work")
         self._loaded_since = time.monotonic()
         self._make_changes()
-        self._inject_faults_until(1.0)
+        self._loaded_since = time.monotonic() - self._share * self.size.seconds
+        self._max_share = math.inf
+        if self.cluster:  # no levels are compared on shared servers
+            self._inject_faults_until(1.0)
+        self._delete_old_records()
         checks = (self._check_dashboard, self._check_views, self._check_alerts, self._check_history, self._check_levels)
         for check in checks:
             with self._reporting_errors(check.__name__):
                 check()
 
+    @property
+    def _share(self) -> float:
+        return min(super()._share, self._max_share)
+
     # --- the beginning
 
     def _deploy(self, stack: ExitStack) -> None:
-        self._sql_file.write_text(application.BUILDINGS)
+        self._sql_file.write_text(application.FIRST_DECLARATIONS)
         worker = {
             "declarations": str(self._sql_file),
             "shipped": False,
-            "checkpoint_seconds": WorkerSettings().checkpoint_seconds,
+            "checkpoint_seconds": self._year.checkpoint_seconds,
         }
         settings = stack.enter_context(separate_deployment(configured(self.settings, worker=worker), "year"))
         stack.callback(self.processes.close)
         self.settings = configured(
-            settings, worker={"view_disk_mb": CACHE_MB}, api={"url": f"http://127.0.0.1:{free_port()}"}
+            settings, worker={"view_disk_mb": self._year.cache_mb}, api={"url": f"http://127.0.0.1:{free_port()}"}
         )
         self.commands = Commands(environment(self.settings), self.folder)
         self.catalog = load_catalog(self.settings)
         self._dashboard = Dashboard(self.settings.api.url)
-        if self._old_program is None:
+        if self._year.old_program is None:
             self.commands.run("init")
-            self._start_readings(stack)
+            self._start_first_producers(stack)
             for name in self.SERVICES:
                 self._start_service(name)
         else:
-            self._upgrade_release(stack, self._old_program, old_environment(settings))
+            self._upgrade_release(stack, self._year.old_program, settings)
         self._start_service("api")
         self._wait_for_views()
 
-    def _start_readings(self, stack: ExitStack) -> None:
-        producer = ReadingProducer(self.settings, self.catalog, random.Random(self.rng.random()))
-        producer.send_history(self.size.history)
-        self._start_traffic(stack, producer)
+    def _start_first_producers(self, stack: ExitStack) -> None:
+        self._inspections = InspectionProducer(self.settings, self.catalog, random.Random(self.rng.random()))
+        self._inspections.send_history(self._year.fleet)
+        self._start_traffic(stack, self._inspections)
+        self._readings = ReadingProducer(self.settings, self.catalog, random.Random(self.rng.random()))
+        self._readings.send_history(self.size.history)
+        self._start_traffic(stack, self._readings)
 
     def _start_traffic(self, stack: ExitStack, producer: SteadyProducer) -> None:
         self._producers.append(producer)
         stack.callback(producer.stopped.set)
         producer.start()
 
-    def _upgrade_release(self, stack: ExitStack, program: Path, variables: dict[str, str]) -> None:
-        """Follow docs/reference/upgrades.md, when only the checkpoints of the release have the history."""
+    def _upgrade_release(self, stack: ExitStack, program: Path, settings: Settings) -> None:
+        """Follow docs/upgrading.md, when only the storage of 0.4 has the history."""
+        # It has compiled kernels of its own.
+        variables = {name: value for name, value in environment(settings).items() if "NUMBA_CACHE" not in name}
         subprocess.run([program, "init", "--quiet"], env=variables, cwd=self.folder, check=True)
-        self._start_readings(stack)
+        self._start_first_producers(stack)
         for name in self.SERVICES:
             self.processes.add(name, (program, name.partition("-")[0]), variables)
             self.processes.start(name)
         self._require(self._has_deleted_history, "the release has stored the history")
+        self._wait_for_views()
+        self._end_phase("history stored")
         self.commands.run("init")
-        for names in (["sink-0"], ["sink-1"], self.workers):
-            for name in names:
-                self.stop(name)
-            for name in names:
-                self._start_service(name)
+        for name in self.SERVICES:
+            self.stop(name)
+        self.processes.peak_mb.clear()  # the ceilings are those of this version
+        for name in self.SERVICES:
+            self._start_service(name)
+        self._wait_for_views()
+        self._start_command("apply")
+        self._await_command("apply")
+        self._require_no_rebuild(DeploymentRecord())
         self._end_phase("upgraded")
 
     def _has_deleted_history(self) -> bool:
         self._delete_old_records()
-        return self._deleted_records > self.size.history
+        counts = {"readings": self.size.history, "devices": self._year.fleet, "inspections": self._year.fleet}
+        topics = {self.settings.kafka.topic(table): count for table, count in counts.items()}
+        logs = read_logs(self.settings, list(topics))
+        return all(sum(logs[topic].first_offsets) >= count for topic, count in topics.items())
 
     def _add_tables(self, stack: ExitStack) -> None:
-        tables = application.LATER_TABLES.format(retention_minutes=self._retention_minutes)
-        self._apply(application.BUILDINGS + tables + application.LATER_VIEWS)
+        self._apply(application.FIRST_DECLARATIONS + application.LATER_TABLES + application.LATER_VIEWS)
         self._office = OfficeProducer(self.settings, self.catalog, random.Random(self.rng.random()))
         self._office.send_visit(application.ERASED_PERSON, 5)
         self._start_traffic(stack, self._office)
@@ -166,22 +206,45 @@ class YearTrial(LongTrial):
 
     def _make_changes(self) -> None:
         changes = {
-            "view added, another left out": self._add_and_leave_out,
+            "mistake undone": self._make_and_undo_mistake,
+            "view added, another left out, retention shortened": self._add_and_leave_out,
             "views changed": self._change_views,
             "person erased": self._erase_person,
             "partitions added": self._grow_without_routers,
             "view dropped, another back": self._drop_and_bring_back,
             "partition added to a routed table": self._grow_with_routers,
             "views added to routed tables": self._add_after_resize,
+            "resized up": lambda: self._resize(3),
+            "resized down": lambda: self._resize(2),
+            "compared with SQL": self._compare_under_traffic,
+            "Cassandra lost and restored": self._lose_cassandra,
         }
         self._office.send_visit("climber", application.TOO_MANY_FLOORS)
         for number, (phase, change) in enumerate(changes.items(), 1):
             self._inject_faults_until(CHANGES_SHARE * number / (len(changes) + 1))
             change()
             self._end_phase(phase)
+            print(self.outcome.phases[phase], phase, flush=True)
+
+    def _make_and_undo_mistake(self) -> None:
+        """Kafka deletes nothing meanwhile, because an undo needs the records since its snapshot."""
+        declarations = self._sql_file.read_text()
+        column = "defects BIGINT NOT NULL"
+        condition = f"<= {application.MISTAKEN_MAX_DEFECTS}"
+        self._wait_for_views()
+        log = self.folder / "apply.log"
+        earlier_output = log.read_text()
+        self._start_edit(declarations.replace(column, f"{column} CHECK (defects {condition})"), "apply", "--yes")
+        self._await_command("apply")
+        assert self._count_rows(f"building_defects WHERE NOT worst {condition}") == 0
+        undo = re.search(r"fluvial (storage restore --snapshot \S+)", log.read_text().removeprefix(earlier_output))
+        assert undo, self.processes.last_log_lines("apply")
+        self._start_edit(declarations, *undo[1].split(), "--yes")
+        self._disturb_command("storage")
 
     def _add_and_leave_out(self) -> None:
-        self._apply(self._without("device_spread") + application.ADDED_VIEW)
+        text = self._without("device_spread") + application.ADDED_VIEW
+        self._apply(text.replace(application.FIRST_RETENTION, f"retention = '{self._retention_minutes} minutes'"))
 
     def _change_views(self) -> None:
         """Others read both, and one has frozen totals."""
@@ -205,14 +268,46 @@ class YearTrial(LongTrial):
     def _grow_with_routers(self) -> None:
         before = read_deployment(self.settings)
         self._add_partitions("repairs")
+        assert read_deployment(self.settings).division.is_routed, self.processes.last_log_lines("apply")
+        self._require_no_rebuild(before)
+
+    def _require_no_rebuild(self, before: DeploymentRecord) -> None:
         after = read_deployment(self.settings)
-        assert after.division.is_routed, self.processes.last_log_lines("apply")
         assert [
             view.name for view in self.catalog.views if after.raised_by(view.name) != before.raised_by(view.name)
         ] == []
 
     def _add_after_resize(self) -> None:
         self._apply(self._sql_file.read_text() + application.VIEWS_AFTER_RESIZE)
+
+    def _resize(self, tasks: int) -> None:
+        self._wait_for_views()
+        before = read_deployment(self.settings)
+        self._start_command("apply", "--yes", FLUVIAL_WORKER__PARALLELISM=str(tasks))
+        if self.cluster is None:  # the only fault should not be over before the state moves
+            self._wait_for_record("apply", lambda record: record.seal > before.seal)
+        self._disturb_command("apply")
+        assert read_deployment(self.settings).division.tasks == tasks != before.division.tasks
+        self._require_no_rebuild(before)
+
+    def _lose_cassandra(self) -> None:
+        """Follow docs/recovery.md, once some rows cannot be computed again. Workers, producers and the API keep running."""
+        self._require(self._have_transfers_expired, "transfers have expired")
+        sinks = [name for name in self.SERVICES if name not in self.workers]
+        with self._dashboard.expecting_outage(), self._dashboard.expecting_stale_rows():
+            for name in sinks:
+                self.allow_exit(name)
+            self.note("drop keyspace")
+            lost_at = time.monotonic()
+            drop_keyspace(self.settings.cassandra, self.settings.cassandra.keyspace)
+            self._require(lambda: not any(map(self.processes.is_running, sinks)), "the sinks have stopped")
+            self._start_command("storage", "restore", "--yes")
+            self._finish_command("storage", self._continue_faults)
+            for name in sinks:
+                self.start(name)
+            self._wait_for_views()
+            self._require(self._dashboard.can_read, "the API has the restored views")
+        self._counts["seconds to recover from the loss of Cassandra"] = round(time.monotonic() - lost_at)
 
     def _add_partitions(self, *tables: str) -> None:
         """Follow docs/reference/sizing.md."""
@@ -226,38 +321,52 @@ class YearTrial(LongTrial):
         for producer in self._producers:
             producer.wait_for_partitions(counts)
         self._start_command("apply", "--yes")
-        self._finish_command("apply", lambda: self.wait(1.0))
+        self._await_command("apply")
 
     def _without(self, view: str) -> str:
         text = self._sql_file.read_text()
         return text.replace(application.find_statement(text, view), "")
 
     def _apply(self, declarations: str, *options: str) -> None:
+        self._start_edit(declarations, "apply", "--yes", *options)
+        self._disturb_command("apply")
+
+    def _start_edit(self, declarations: str, command: str, *arguments: str) -> None:
         """No service starts between the edit and its revision: it would rightly refuse the declarations."""
         self._wait_for_views()
         revision = read_deployment(self.settings).revision
         self._sql_file.write_text(declarations)
         self.catalog = load_catalog(self.settings)
-        self._start_command("apply", "--yes", *options)
+        self._start_command(command, *arguments)
+        self._wait_for_record(command, lambda record: record.revision > revision)
 
+    def _wait_for_record(self, command: str, condition: Callable[[DeploymentRecord], bool]) -> None:
         def has_begun() -> bool:
-            return read_deployment(self.settings).revision > revision or not self.processes.is_running("apply")
+            return condition(read_deployment(self.settings)) or not self.processes.is_running(command)
 
-        self._require(has_begun, "apply has begun")
-        self._disturb_command("apply")
+        self._require(has_begun, f"{command} has begun")
 
-    def _start_command(self, name: str, *arguments: str) -> None:
-        self.processes.add(name, (FLUVIAL, name, *arguments), self.commands.environment)
+    def _start_command(self, name: str, *arguments: str, **variables: str) -> None:
+        self.processes.add(name, (FLUVIAL, name, *arguments), {**self.commands.environment, **variables})
         self.start(name)
         self.allow_exit(name)
 
     def _disturb_command(self, name: str) -> None:
-        """Beside other tests, a worker takes so long to start that further faults would leave the command little time."""
         self._inject_fault()
-        self._finish_command(name, self._inject_fault if self.cluster else lambda: self.wait(1.0))
+        self._finish_command(name, self._continue_faults)
+
+    def _continue_faults(self) -> None:
+        """Beside other tests, a worker takes so long to start that further faults would leave a command little time."""
+        if self.cluster:
+            self._inject_fault()
+        else:
+            self.wait(1.0)
+
+    def _await_command(self, name: str) -> None:
+        self._finish_command(name, lambda: self.wait(1.0))
 
     def _finish_command(self, name: str, meanwhile: Callable[[], None]) -> None:
-        deadline = time.monotonic() + STEP_SECONDS
+        deadline = time.monotonic() + self._year.step_seconds
         attempts = 1
         while (status := self.processes.by_name[name].process.poll()) != 0:
             assert time.monotonic() < deadline, f"{name} has not ended: {self.processes.last_log_lines(name)}"
@@ -272,10 +381,11 @@ class YearTrial(LongTrial):
 
     def _wait_for_views(self) -> None:
         self._require(lambda: all(map(self.processes.is_serving, self.SERVICES)), "all services have started")
-        wait_for_views(self.settings, self.catalog, [view.name for view in self.catalog.views], START_SECONDS)
+        wait_for_views(self.settings, self.catalog, [view.name for view in self.catalog.views], self._year.step_seconds)
 
     def _require(self, condition: Callable[[], bool], expectation: str) -> None:
-        assert self.wait_until(condition, STEP_SECONDS), f"not within {STEP_SECONDS:.0f} s: {expectation}"
+        seconds = self._year.step_seconds
+        assert self.wait_until(condition, seconds), f"not within {seconds:.0f} s: {expectation}"
 
     # --- faults
 
@@ -302,7 +412,7 @@ class YearTrial(LongTrial):
             super().pause_server(name, least, most)
 
     def _find_disk_ceiling(self) -> float:
-        return DISK_CEILING_BYTES
+        return DISK_CEILING_IN_CACHES * self._year.cache_mb * MB
 
     # --- verdicts
 
@@ -321,27 +431,44 @@ class YearTrial(LongTrial):
             ]
             self.levels.add_usages(self._share, delays)
 
+    def _compare_under_traffic(self) -> None:
+        """A loss of Cassandra rebuilds views, which would hide the errors of all earlier steps."""
+        self._wait_for_views()
+        for producer in (self._inspections, self._office):
+            with producer.paused():
+                self._compare_views(producer)
+        with self._dashboard.expecting_stale_rows(), self._readings.paused():
+            self._compare_views(self._readings)
+        with self._reporting_errors("the alerts before the loss of Cassandra"):
+            self._check_alerts()
+
     def _check_views(self) -> None:
-        self._wait_for_views()  # without traffic, all devices soon go offline
-        for producer in self._producers:
+        self._wait_for_views()
+        self._end_phase("sent")
+        row_counts: dict[str, int] = {}
+        # The readings end last: without them, all devices soon go offline.
+        for producer in (self._inspections, self._office, self._readings):
             assert producer.is_alive()
             producer.stop()
-        self._end_phase("sent")
-        events = {table: sent for producer in self._producers for table, sent in producer.sent.items()}
-        expected = application.compute_expected(self._sql_file.read_text(), events)
-        assert {name for name, rows in expected.items() if not len(rows)} == {"unbalanced"}
-        self.outcome.events = sum(map(len, events.values()))
-        self.outcome.rows = sum(map(len, expected.values()))
+            row_counts |= self._compare_views(producer)
+        assert {view.name for view in self.catalog.views if not row_counts[view.name]} == {"unbalanced"}
+        self._counts["keys of the largest view"] = row_counts["device_defects"]
+        self.outcome.events = sum(len(events) for producer in self._producers for events in producer.sent.values())
+        self.outcome.rows = sum(row_counts.values())
         self.outcome.peak_mb = round(max(self.processes.peak_mb.values()), 1)
+
+    def _compare_views(self, producer: SteadyProducer) -> dict[str, int]:
+        """Compare the views over the tables of a producer that sends nothing now. Return their expected numbers of rows."""
+        events = producer.sent | {"devices": self._readings.sent["devices"] + self._inspections.sent["devices"]}
+        names = [view.name for view in self.catalog.views if view.tables.keys() <= events.keys()]
+        expected = application.compute_expected(self._sql_file.read_text(), events, names)
         self._wait_for_views()
         with connected(self.settings.cassandra, "read", keyspace=self.settings.cassandra.keyspace) as session:
             views = ViewDeployment(self.settings, self.commands, session)
-            for view in self.catalog.views:
-                rows = expected[view.name]
-                if difference := compare_rows(
-                    list_rows(rows), list_rows(views.read(view.name).select(rows.schema.names))
-                ):
-                    self.add_violation(f"I8: {view.name}: {difference}")
+            for name, rows in expected.items():
+                if difference := compare_rows(list_rows(rows), list_rows(views.read(name).select(rows.schema.names))):
+                    self.add_violation(f"I8: {name}, after the phase {list(self.outcome.phases)[-1]!r}: {difference}")
+        return {name: len(rows) for name, rows in expected.items()}
 
     def _check_alerts(self) -> None:
         with connected(self.settings.cassandra, "read", keyspace=self.settings.cassandra.keyspace) as session:
@@ -357,6 +484,10 @@ class YearTrial(LongTrial):
         sent = len(self._office.sent["transfers"])
         self._require(lambda: self._count_rows("transfers") < sent, "transfers have expired")
         self._counts["expired transfers"] = sent - self._count_rows("transfers")
+
+    def _have_transfers_expired(self) -> bool:
+        first_ms = self._office.sent["transfers"][0]["event_time"]
+        return self._count_rows(f"transfers WHERE epoch_ms(event_time) <= {first_ms}") == 0
 
     def _count_rows(self, source: str) -> int:
         _, count = self.commands.run("sql", "--format", "csv", f"SELECT count(*) AS n FROM {source}").out.split()
