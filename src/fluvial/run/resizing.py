@@ -9,7 +9,9 @@ after the commit       switches
 import asyncio
 import logging
 import time
+from collections.abc import Sequence
 from dataclasses import replace
+from itertools import pairwise
 
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
@@ -50,9 +52,18 @@ from fluvial.transport.publisher import Publisher
 
 log = logging.getLogger(__name__)
 
-# Each pass copies what has changed during the one before. The views wait for the last, which follows the first short one.
+# Each pass copies what has changed during the one before. The views wait for the last, which should be short.
 SHORT_PASS_SECONDS = 5.0
+# A pass that takes more of the time of the one before consists of fixed costs, so further ones would be no shorter.
+MAX_SHRINKING_SHARE = 0.75
 MAX_PASSES = 4
+
+
+def is_worth_another_pass(pass_seconds: Sequence[float]) -> bool:
+    """Return whether to copy again before the views wait, after passes of these durations."""
+    if len(pass_seconds) >= MAX_PASSES or any(seconds < SHORT_PASS_SECONDS for seconds in pass_seconds):
+        return False
+    return all(later <= MAX_SHRINKING_SHARE * earlier for earlier, later in pairwise(pass_seconds))
 
 
 class Resize:
@@ -109,12 +120,12 @@ class Resize:
     async def _move_and_switch(self, move: "_Move") -> None:
         async with Publisher(self._settings.kafka) as publisher, move.former.reader:
             await move.claim_topics(publisher)
-            for number in range(1, MAX_PASSES + 1):
-                self._report(ProgressStep("resize", f"copying the state, pass {number}"))
+            pass_seconds: list[float] = []
+            while is_worth_another_pass(pass_seconds):
+                self._report(ProgressStep("resize", f"copying the state, pass {len(pass_seconds) + 1}"))
                 started = time.monotonic()
                 await move.copy_running_state(publisher)
-                if time.monotonic() - started < SHORT_PASS_SECONDS:
-                    break
+                pass_seconds.append(time.monotonic() - started)
             self._report(ProgressStep("resize", "the views wait while their last changes are copied"))
             self._record(replace(self.deployment, seal=move.seal))
             try:
