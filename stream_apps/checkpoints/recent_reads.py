@@ -1,7 +1,7 @@
 """Lets the steps of a command share what they have read of the checkpoint topic. `fluvial apply` reads it twenty times.
 
-Each read still asks Kafka for the records since the last. The earlier ones are kept in the `CLIENT_POOL`, which drops them long
-before Kafka removes a tombstone. So no deletion is missed.
+Each read still asks Kafka for the records since the last. It only continues one so recent that Kafka cannot have removed a
+tombstone in between. So no deletion is missed.
 """
 
 import time
@@ -9,11 +9,11 @@ from collections.abc import Collection, Hashable, Iterator
 from dataclasses import dataclass, field
 
 from fluvial.stream_apps.checkpoints.index import ReadTopic, StoredRecord
-from fluvial.transport.client_pool import CLIENT_POOL
+from fluvial.transport.client_pool import TOPIC_POOL
 
 # A larger topic is read anew each time.
 MAX_BYTES = 16 << 20
-# The pool does not suffice in a process that was suspended. Tombstones stay for a minute.
+# From the start of one read to the end of the next. Tombstones stay for a minute.
 MAX_AGE_SECONDS = 30.0
 # What Python needs for a record, besides its key and value.
 _RECORD_BYTES = 250
@@ -23,9 +23,13 @@ _RECORD_BYTES = 250
 class _CompactedLog:
     """The newest record of each key of a partition, also tombstones, in the order of their offsets."""
 
-    began_at: float
+    last_read_began_at: float
     records: dict[bytes, StoredRecord] = field(default_factory=dict)
     size_bytes: int = 0
+
+    @property
+    def is_outdated(self) -> bool:
+        return time.time() - self.last_read_began_at > MAX_AGE_SECONDS
 
     def add(self, record: StoredRecord) -> int:
         """Return by how many bytes it grows."""
@@ -43,18 +47,21 @@ def _measure(record: StoredRecord) -> int:
 def read_partitions(read: ReadTopic, topic: Hashable, partitions: Collection[int]) -> Iterator[StoredRecord]:
     """Yield all records of some partitions, perhaps without those that compaction would remove. Blocking."""
     whole_spans = dict.fromkeys(partitions, (0, None))
-    lease = CLIENT_POOL.lease((_CompactedLog, topic), dict)
+    lease = TOPIC_POOL.lease((_CompactedLog, topic), dict)
     if lease.find_pool() is None:
         yield from read(whole_spans)
         return
     logs: dict[int, _CompactedLog] = lease.client
+    began_at = time.time()
     for number in partitions:
-        logs.setdefault(number, _CompactedLog(time.time()))
+        if number not in logs or logs[number].is_outdated:
+            logs[number] = _CompactedLog(began_at)
     requested_logs = {number: logs[number] for number in partitions}
     # The last known records are read again. If they differ, the topic was truncated or created again.
     unconfirmed = {
         number: next(reversed(log.records.values())) for number, log in requested_logs.items() if log.records
     }
+    continued_logs = [logs[number] for number in unconfirmed]
     news = read({**whole_spans, **{number: (record.offset, None) for number, record in unconfirmed.items()}})
     size_bytes = sum(log.size_bytes for log in logs.values())
     for record in news:
@@ -64,9 +71,11 @@ def read_partitions(read: ReadTopic, topic: Hashable, partitions: Collection[int
         size_bytes += requested_logs[record.partition].add(record)
         if size_bytes > MAX_BYTES:
             break
-    if unconfirmed or any(time.time() - log.began_at > MAX_AGE_SECONDS for log in requested_logs.values()):
+    if unconfirmed or any(log.is_outdated for log in continued_logs):
         yield from read(whole_spans)
         return
+    for log in requested_logs.values():
+        log.last_read_began_at = began_at
     records = [record for log in requested_logs.values() for record in log.records.values()]
     if size_bytes <= MAX_BYTES:
         lease.release()

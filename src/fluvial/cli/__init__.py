@@ -26,7 +26,7 @@ from fluvial.cli.settings import CURRENT_COMMAND
 from fluvial.diagnostics.logs import is_server_unavailable
 from fluvial.diagnostics.running_code import hanging_call_listeners
 from fluvial.errors import ClusterError, FluvialError
-from fluvial.transport.client_pool import CLIENT_POOL
+from fluvial.transport.client_pool import CLIENT_POOL, TOPIC_POOL
 
 if TYPE_CHECKING:
     from fluvial.operations.monitoring.servers import Server
@@ -220,7 +220,7 @@ def main(arguments: list[str] | None = None) -> None:
         check_first(command)
     command_token = CURRENT_COMMAND.set(name)
     try:
-        with CLIENT_POOL.enabled():
+        with CLIENT_POOL.enabled(), TOPIC_POOL.enabled():
             command(arguments)
     except FluvialError as e:
         print_error(e.message, e.hint)

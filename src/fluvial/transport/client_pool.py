@@ -86,3 +86,5 @@ class ClientPool:
 
 # Commands enable it. The library does not, because its caller may fork.
 CLIENT_POOL = ClientPool()
+# For copies of topics. Reading one may take longer than a client is kept.
+TOPIC_POOL = ClientPool(reuse_seconds=120.0)

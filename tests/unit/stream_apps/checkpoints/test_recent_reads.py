@@ -39,11 +39,11 @@ class Topic:
 
 @pytest.fixture
 def topic(monkeypatch):
-    monkeypatch.setattr(recent_reads, "CLIENT_POOL", ClientPool(reuse_seconds=600))
+    monkeypatch.setattr(recent_reads, "TOPIC_POOL", ClientPool(reuse_seconds=600))
     monkeypatch.setattr(recent_reads, "time", Mock(time=lambda: 0.0))
     topic = Topic()
     topic.write("abcab", b"first")
-    with recent_reads.CLIENT_POOL.enabled():
+    with recent_reads.TOPIC_POOL.enabled():
         yield topic
 
 
@@ -78,3 +78,18 @@ def test_suspended_process_reads_anew(topic):
     topic.check()
     recent_reads.time.time = lambda: 60.0
     assert topic.check() >= 10
+
+
+def test_frequent_reads_continue_each_other_for_longer_than_a_tombstone_stays(topic):
+    topic.check()
+    for seconds in range(20, 100, 20):
+        recent_reads.time.time = Mock(return_value=seconds)
+        assert topic.check() == 2
+
+
+@pytest.mark.parametrize(("is_known", "fetched_count"), [(False, 10), (True, 2 + 10)])
+def test_slow_read_is_only_repeated_if_it_has_continued_another(topic, is_known, fetched_count):
+    if is_known:
+        topic.check()
+    recent_reads.time.time = lambda: 60.0 * topic.fetched_count
+    assert topic.check() == fetched_count
