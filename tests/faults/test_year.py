@@ -9,6 +9,6 @@ pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.extended,
 
 
 def test_application_survives_the_changes_of_a_year(cluster_settings, tmp_path):
-    year = Year(seconds=1, history=10_000, fleet=2_000, checkpoint_seconds=3.0)
+    year = Year(seconds=1, history=10_000, fleet=2_000)
     outcome = YearTrial(year, SEED, cluster_settings, tmp_path).run()
     assert not outcome.violations, "\n".join(outcome.violations)

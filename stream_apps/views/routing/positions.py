@@ -10,6 +10,8 @@ from itertools import zip_longest
 
 from fluvial.formats.division import ROUTER_INFIX
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.keys import StateId
 from fluvial.stream_apps.checkpoints.reading import read_newest_manifests
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
@@ -52,9 +54,14 @@ def has_routed(progress: GroupProgress, settings: Settings, table: SqlTable, end
 
 
 def read_stored_offsets(settings: Settings, table: SqlTable, generation: int) -> list[int]:
+    """Like `find_stored_offsets`, in the newest checkpoints."""
+    return find_stored_offsets(read_newest_manifests(settings), table, generation)
+
+
+def find_stored_offsets(manifests: Mapping[StateId, Manifest], table: SqlTable, generation: int) -> list[int]:
     """Return the origin offsets that the checkpoints of all tasks have passed; none if a task has no checkpoint."""
     by_task = []
-    for place, manifest in read_newest_manifests(settings).items():
+    for place, manifest in manifests.items():
         component = manifest.values["components"].get(TABLE_PREFIX + table.name)
         if place.topic == table.task_topic and component is not None:
             history = TableHistory.from_json(component["history"])

@@ -6,7 +6,7 @@ from fluvial.operations.rebuild.deployed import read_deployed
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.opening import open_storage
-from fluvial.stream_apps.views.routing.positions import read_stored_offsets, router_group
+from fluvial.stream_apps.views.routing.positions import find_stored_offsets, router_group
 from fluvial.stream_apps.views.saved.folder import ViewFolder
 from fluvial.stream_apps.views.saved.selection import select_saved_views
 from fluvial.transport.admin import KafkaAdmin
@@ -33,7 +33,7 @@ def delete_old_records(settings: Settings, catalog: Catalog) -> int:
     for table in catalog.with_division(deployed.deployment.division).routed_tables.values():
         positions = progress.positions(router_group(settings, table), [table.topic])
         generation = max(position.revision for position in positions)
-        stored_offsets = dict(enumerate(read_stored_offsets(settings, table, generation)))
+        stored_offsets = dict(enumerate(find_stored_offsets(deployed.manifests, table, generation)))
         for position in positions:
             stored_offset = stored_offsets.get(position.partition, 0)
             passed_offsets[table.topic, position.partition] = min(position.committed, stored_offset)

@@ -63,7 +63,6 @@ class Year:
         cache_mb: the disk cache of a worker.
         step_seconds: the time limit of a command, and of each wait. Beside other tests, a rebuild takes over ten minutes.
         old_program: the command `fluvial` of the release with which it begins, if any.
-        checkpoint_seconds: their interval. With little state, commands spend most of their time waiting for checkpoints.
     """
 
     seconds: float
@@ -72,7 +71,6 @@ class Year:
     cache_mb: int = 8
     step_seconds: float = 1200.0
     old_program: Path | None = None
-    checkpoint_seconds: float = WorkerSettings().checkpoint_seconds
 
 
 class YearTrial(LongTrial):
@@ -129,7 +127,7 @@ class YearTrial(LongTrial):
         worker = {
             "declarations": str(self._sql_file),
             "shipped": False,
-            "checkpoint_seconds": self._year.checkpoint_seconds,
+            "checkpoint_seconds": WorkerSettings().checkpoint_seconds,
         }
         settings = stack.enter_context(separate_deployment(configured(self.settings, worker=worker), "year"))
         stack.callback(self.processes.close)
