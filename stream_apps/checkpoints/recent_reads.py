@@ -21,7 +21,10 @@ _RECORD_BYTES = 250
 
 @dataclass(slots=True)
 class _CompactedLog:
-    """The newest record of each key of a partition, also tombstones, in the order of their offsets."""
+    """The newest record of each key of a partition, in the order of their offsets.
+
+    Most keys are those of deleted chunks. So a tombstone only stays while it is the last record, and shows where to continue.
+    """
 
     last_read_began_at: float
     records: dict[bytes, StoredRecord] = field(default_factory=dict)
@@ -33,9 +36,12 @@ class _CompactedLog:
 
     def add(self, record: StoredRecord) -> int:
         """Return by how many bytes it grows."""
-        replaced = self.records.pop(record.key, None)
+        added_bytes = _measure(record)
+        if self.records and next(reversed(self.records.values())).value is None:
+            added_bytes -= _measure(self.records.popitem()[1])
+        if replaced := self.records.pop(record.key, None):
+            added_bytes -= _measure(replaced)
         self.records[record.key] = record
-        added_bytes = _measure(record) - (_measure(replaced) if replaced else 0)
         self.size_bytes += added_bytes
         return added_bytes
 

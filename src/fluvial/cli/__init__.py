@@ -209,7 +209,7 @@ def main(arguments: list[str] | None = None) -> None:
         cache_dataclass_methods()
         hanging_call_listeners.append(schedule_exit)
     name = arguments[0] if arguments else own_command
-    if name in ("worker", "run", "copier", "sink", "apply", "erase"):
+    if name in ("worker", "run", "copier", "sink", "plan", "apply", "erase", "storage"):
         from fluvial.run.memory import reuse_batch_memory
 
         reuse_batch_memory()  # before the check of the servers starts threads

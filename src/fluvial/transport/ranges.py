@@ -23,7 +23,12 @@ MAX_POLL_SECONDS = 1.0
 # Left to itself, a connected consumer looks up the leaders of a newly assigned topic after up to this time.
 LEADER_LOOKUP_SECONDS = 1.0
 SMALL_FETCHES = {"queued.min.messages": 1, "max.partition.fetch.bytes": 64 << 10, "log_level": 2}
-LARGE_FETCHES = {"queued.max.messages.kbytes": 32 << 10, "max.partition.fetch.bytes": 8 << 20}
+# The size of the queue also limits a whole response. Small records take several times their size in librdkafka.
+LARGE_FETCHES = {
+    "queued.max.messages.kbytes": 8 << 10,
+    "queued.min.messages": 10_000,
+    "max.partition.fetch.bytes": 8 << 20,
+}
 _CONSUMER_OPTIONS = {
     "enable.auto.commit": False,
     "auto.offset.reset": "earliest",

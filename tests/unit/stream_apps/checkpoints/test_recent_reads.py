@@ -9,6 +9,11 @@ from fluvial.stream_apps.checkpoints.index import StoredRecord
 from fluvial.transport.client_pool import ClientPool
 
 
+def compact(records):
+    newest = {record.key: record for record in records}
+    return {record for record in newest.values() if record.value is not None}
+
+
 class Topic:
     def __init__(self):
         self.logs = {0: [], 1: []}
@@ -33,7 +38,9 @@ class Topic:
         for partition, log in self.logs.items():
             own = [record for record in records if record.partition == partition]
             assert own == sorted(set(own))
-            assert {one.key: one for one in own} == {one.key: one for one in log if partition in partitions}
+            expected = log if partition in partitions else []
+            assert compact(own) == compact(expected)
+            assert own[-1:] == expected[-1:]
         return self.fetched_count
 
 
@@ -72,6 +79,15 @@ def test_large_topic_is_not_kept(topic, monkeypatch, is_known):
     topic.write("defgh", bytes(2_000))
     topic.check()
     assert topic.check() == 20
+
+
+def test_deleted_keys_do_not_make_a_topic_large(topic, monkeypatch):
+    monkeypatch.setattr(recent_reads, "MAX_BYTES", 5_000)
+    for number in range(100):
+        topic.write([f"chunk {number}"], b"state")
+        topic.write([f"chunk {number}"], None)
+    topic.check()
+    assert topic.check() == 2
 
 
 def test_suspended_process_reads_anew(topic):
