@@ -36,10 +36,10 @@ main(sys.argv[1:])
 
 @pytest.mark.extended
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
-@pytest.mark.parametrize("command", ["worker", "run", "copier", "sink"])
+@pytest.mark.parametrize("command", ["worker", "run", "copier", "sink", "storage restore"])
 def test_threads_of_the_first_clients_get_no_heaps(command: str, tmp_path) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, command], cwd=tmp_path, capture_output=True, text=True, check=True
+        [sys.executable, "-c", PROGRAM, *command.split()], cwd=tmp_path, capture_output=True, text=True, check=True
     )
     # A library may have started a thread while it was imported.
     assert 1 <= done.stderr.count("Arena ") <= 2
