@@ -1,7 +1,7 @@
 """Compare the drivers of `fluvial replay` with the alternative: a worker's stage and its repairs, run offline.
 
 Run ``PYTHONPATH=tests python tests/bench/replay_by_stage.py``. It needs no servers.
-docs/decisions.md#replays discusses the results.
+docs/decisions.md#replays explains the choice.
 """
 
 import time
