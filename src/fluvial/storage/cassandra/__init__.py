@@ -31,6 +31,7 @@ from cassandra.query import named_tuple_factory
 
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.settings import CassandraSettings
+from fluvial.storage.cassandra.paging import ignore_late_responses
 from fluvial.storage.cassandra.schema import limit_schema
 from fluvial.storage.cassandra_services import unsupported_service
 from fluvial.tls import client_tls
@@ -162,6 +163,8 @@ def connect(settings: CassandraSettings, purpose: Purpose, *, keyspace: str | No
         cluster.shutdown()
         raise
     session.use_client_timestamp = False
+    if purpose == "read":
+        ignore_late_responses(session)
     _max_in_values[session] = settings.max_in_values
     return session
 
