@@ -2,12 +2,14 @@
 
 import socket
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from cassandra import ConsistencyLevel
 from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.policies import FallthroughRetryPolicy, RetryPolicy, TokenAwarePolicy
 from cassandra.protocol import ConfigurationException
+from cassandra.query import SimpleStatement
 
 from fluvial.operations.provision.tables import ensure_keyspace
 from fluvial.settings import CassandraSettings
@@ -42,6 +44,41 @@ def test_session_has_the_consistency_and_retries_of_its_purpose(
         assert session.cluster.protocol_version == 5
         assert session.execute("SELECT cluster_name FROM local").one() is not None
     assert session.is_shutdown
+
+
+@pytest.mark.parametrize("is_awaiting_page", [False, True])
+def test_late_response_of_a_speculative_execution_repeats_no_rows(cassandra, monkeypatch, is_awaiting_page) -> None:
+    cql = "SELECT column_name FROM system_schema.columns WHERE keyspace_name = 'system' AND table_name = 'local'"
+    deliveries = []
+    with connected(cassandra, "read") as session:
+        expected_rows = list(session.execute(cql))
+        send = session.cluster.connection_class.send_msg
+
+        def hold_back_responses(connection, message, request_id, cb, **options):
+            def hold_back(response):
+                deliveries.append(lambda: cb(response))
+
+            is_page = getattr(message, "query", None) == cql
+            return send(connection, message, request_id, hold_back if is_page else cb, **options)
+
+        monkeypatch.setattr(session.cluster.connection_class, "send_msg", hold_back_responses)
+        future = session.execute_async(SimpleStatement(cql, fetch_size=5))
+        future._query(future.attempted_hosts[0])  # there is no other node to ask
+        until(lambda: len(deliveries) == 2, 60, "both responses for the first page")
+        monkeypatch.undo()
+        deliver_first, deliver_late = deliveries
+        deliver_first()
+        first_rows = future.result().current_rows
+
+        with mock.patch.object(future, "send_request"):
+            future.start_fetching_next_page()
+        if is_awaiting_page:
+            deliver_late()
+        future.send_request()
+        future.result()
+        if not is_awaiting_page:
+            deliver_late()
+        assert [*first_rows, *future.result()] == expected_rows
 
 
 def test_unreachable_address_is_reported(cassandra: CassandraSettings) -> None:
