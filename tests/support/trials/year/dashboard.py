@@ -14,6 +14,8 @@ import httpx
 from support.trials.year.traffic import DEVICES, RETIRED_DEVICE
 
 PAUSE_SECONDS = 1.0
+# Within an hour, the queue has so many tombstones that reading it all the time would occupy the nodes.
+QUEUE_PAUSE_SECONDS = 15.0
 # Clients need some time to notice that a server is back.
 RECOVERY_SECONDS = 15.0
 
@@ -61,13 +63,16 @@ class Dashboard(threading.Thread):
             self._stale_until = time.monotonic() + RECOVERY_SECONDS
 
     def run(self) -> None:
+        queue_due_at = 0.0
         with httpx.Client(base_url=self._url, timeout=120, trust_env=False) as client:
             while not self.stopped.wait(PAUSE_SECONDS):
                 if any(totals := [row["total"] for row in self._read(client, "balance")]):
                     self._add_violation(f"the total is {totals}")
                 if devices := {row["device"] for row in self._read(client, "offline")} - {RETIRED_DEVICE}:
                     self._add_violation(f"{len(devices)} working devices are offline")
-                self._read(client, "open_repairs")
+                if time.monotonic() >= queue_due_at:
+                    self._read(client, "open_repairs")
+                    queue_due_at = time.monotonic() + QUEUE_PAUSE_SECONDS
                 rows = self._read(client, "device_latest", key=DEVICES[:20])
                 if rows and time.monotonic() >= self._stale_until:
                     self.delays.append(
