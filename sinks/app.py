@@ -354,7 +354,8 @@ class Sink:
             topic = self._topics[batches[0].topic]
             read = partial(_read_partitions, batches, topic)
             records = read() if are_small(batches) else await self._in_thread(read)
-            for part, errors in records.split_errors(await self._write_slices(records)):
+            all_errors = await self._write_slices(records, partial(self._acknowledge_part, topic, batches[0]))
+            for part, errors in records.split_errors(all_errors):
                 await self._publish_dead_letters(part, errors)
                 if len(part):
                     self.group_metrics.handled(topic.name, part.partition, int(part.timestamp[-1]))
@@ -370,6 +371,12 @@ class Sink:
             if not isinstance(e, FluvialError):
                 raise
 
+    def _acknowledge_part(self, topic: SinkTopic, first_batch: FetchedBatch, end_offset: int) -> None:
+        """If Cassandra is slow, a write takes minutes. Commands would see no progress, and each rebalance would undo it."""
+        prefix = self.app.consumer.prefixes.get(TP(topic.name, first_batch.partition))
+        if prefix is not None and not (topic.is_held or self._topics[topic.name].is_held):
+            prefix.finish_part(first_batch.first_offset, end_offset)
+
     def _report_progress(self, table: str) -> None:
         """Tell the watchdog: a single slice can take minutes while it yields to more urgent rows, or Cassandra is slow."""
         topics = [topic for topic, plan in self._plans.items() if plan.name == table]
@@ -381,8 +388,13 @@ class Sink:
             await asyncio.sleep(SLOW_WRITE_SECONDS)
             self.app.advancing_topics.add(topic)
 
-    async def _write_slices(self, taken: TopicRecords) -> list[RowError]:
-        """Write the records; return the errors of those that are invalid or that Cassandra rejects."""
+    async def _write_slices(
+        self, taken: TopicRecords, on_progress: Callable[[int], None] = lambda _: None
+    ) -> list[RowError]:
+        """Write the records; return the errors of those that are invalid or that Cassandra rejects.
+
+        ``on_progress`` gets offsets before which all records are written, and need no dead letter.
+        """
         errors: list[RowError] = []
         records = taken.joined
         if loaded_slices := await self._try_bulk_load(records, taken.slices):
@@ -391,7 +403,9 @@ class Sink:
                 errors += await self._finish_slice(records, prepared, [])
             return errors
         # Each slice is prepared just before its write, even after a failed load: its times to live count from then.
-        for rows in taken.slices:
+        for number, rows in enumerate(taken.slices):
+            if number and not errors and len(taken.parts) == 1:
+                on_progress(int(records.offset[min(unwritten.min() for unwritten in taken.slices[number:])]))
             prepared = await self._prepare_slice(records, rows)
             with contextlib.ExitStack() as spans:
                 if self._traces.on:

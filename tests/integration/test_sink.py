@@ -1,5 +1,6 @@
 """The sink on real servers: tables match their topics despite repeated, late and bad records."""
 
+import asyncio
 import random
 import time
 from collections.abc import Iterator
@@ -20,10 +21,11 @@ from fluvial.run.sink import DeadLetterWriter
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import prepare_insert, readings_target, result_target
+from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import close, connect, connected
 from fluvial.stream_apps.shipped import HASHTAG_MINUTE, NETWORK_MINUTE, SENSOR_MINUTE, TRENDING_HOUR
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.publisher import Publisher
+from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.oracle_tables import read_table
 from support.running_sink import (
     MINUTE_MS,
@@ -130,6 +132,41 @@ async def test_backlog_is_streamed_or_else_written_with_cql(kafka, tables, monke
     assert running.sink.counts.read == len(rows) + 2
     assert running.sink.counts.dead_lettered == 1
     assert means(tables) == newest(rows[1:])
+
+
+@pytest.mark.parametrize("has_dead_letter", [False, True])
+async def test_written_slices_are_committed_while_a_slow_one_waits(kafka, tables, monkeypatch, has_dead_letter) -> None:
+    write = CassandraWriter.try_write
+    written_slices = []
+    may_continue = asyncio.Event()
+
+    async def stall_at_third_slice(writer, rows, *arguments):
+        if rows.rows >= 9:
+            written_slices.append(rows)
+            if len(written_slices) == 3:
+                await may_continue.wait()
+        return await write(writer, rows, *arguments)
+
+    monkeypatch.setattr("fluvial.sinks.waiting_batches.SLICE_RECORDS", 10)
+    monkeypatch.setattr(CassandraWriter, "try_write", stall_at_third_slice)
+    # The keys of the first slices recur later, so these cover only half as many offsets as records.
+    rows = [(f"s{i % 20}", TODAY_MS - i * MINUTE_MS, float(i), 0, i) for i in range(40)]
+    values = encoded(MINUTES, minute_columns(rows))
+    records = [ProducerRecord(row[0].encode(), value) for row, value in zip(rows, values, strict=True)]
+    if has_dead_letter:
+        records[0] = ProducerRecord(b"s0", b"damaged")
+        del rows[0]
+    with fresh_topic(kafka) as topic, fresh_dead_letters(kafka, topic):
+        async with Publisher(kafka) as publisher:
+            await (await publisher.publish_records(topic, records))
+        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+            await eventually(lambda: len(written_slices) == 3)
+            [prefix] = running.sink.app.consumer.prefixes.values()
+            assert prefix.committable == (0 if has_dead_letter else 10)
+            await eventually(lambda: committed(kafka, running.group, topic) == [prefix.committable])
+            may_continue.set()
+            await running.catch_up()
+    assert means(tables) == newest(rows)
 
 
 async def test_watchdog_hears_of_progress_within_a_slow_slice(kafka, tables, monkeypatch) -> None:

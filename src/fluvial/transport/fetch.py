@@ -159,7 +159,7 @@ class FinishedPrefix:
     prefix ends, ``delivered`` where the deliveries do.
     """
 
-    __slots__ = ("_commit_limit", "_queue", "_unfinished", "delivered", "position")
+    __slots__ = ("_commit_limit", "_partial_end", "_queue", "_unfinished", "delivered", "position")
 
     def __init__(self, position: int) -> None:
         """Start at the first offset to read."""
@@ -168,11 +168,17 @@ class FinishedPrefix:
         self._queue: deque[_Delivery] = deque()
         self._unfinished: dict[Hashable, _Delivery] = {}
         self._commit_limit = sys.maxsize
+        self._partial_end = position
 
     @property
     def committable(self) -> int:
         """The offset to commit."""
-        return min(self.position, self._commit_limit)
+        return min(max(self.position, self._partial_end), self._commit_limit)
+
+    def finish_part(self, first: int, end: int) -> None:
+        """Let a finished range of offsets be committed before its deliveries, if it begins at the position."""
+        if first == self.position and end <= self.delivered:
+            self._partial_end = max(self._partial_end, end)
 
     def limit_commits(self, offset: int) -> None:
         """Let the records from an unfinished offset on be read again after the next rebalance, even if they are finished."""

@@ -43,3 +43,18 @@ def test_unknown_delivery_does_not_count() -> None:
     prefix = FinishedPrefix(7)
     assert not prefix.finish("stale")
     assert prefix.position == 7
+
+
+def test_part_of_a_delivery_only_counts_after_all_earlier_ones() -> None:
+    prefix = FinishedPrefix(0)
+    prefix.deliver("first", 10)
+    prefix.deliver("second", 20)
+    prefix.finish_part(10, 15)
+    assert prefix.committable == 0
+    prefix.finish_part(0, 5)
+    assert prefix.committable == 5
+    prefix.finish("first")
+    prefix.finish_part(10, 17)
+    assert (prefix.position, prefix.committable) == (10, 17)
+    prefix.limit_commits(10)
+    assert prefix.committable == 10
