@@ -13,6 +13,7 @@ from statistics import median
 
 from confluent_kafka.admin import NewPartitions
 
+from fluvial.cli.change import EXIT_UNFINISHED
 from fluvial.errors import FluvialError
 from fluvial.operations.cluster import LocalCluster
 from fluvial.serving.freshness import wait_for_views
@@ -373,6 +374,8 @@ class YearTrial(LongTrial):
                 self._counts["commands that had to be repeated"] += 1
                 attempts += 1
                 assert attempts <= ATTEMPTS, f"{name} keeps failing: {self.processes.last_log_lines(name)}"
+                if name == "storage" and status == EXIT_UNFINISHED:  # as its message advises
+                    self.processes.by_name[name].command = (FLUVIAL, "apply", "--yes")
                 self.start(name)
                 self.allow_exit(name)
             meanwhile()
