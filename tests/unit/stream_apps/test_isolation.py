@@ -204,8 +204,10 @@ async def test_an_endless_statement_holds_back_neither_views_nor_checkpoints_nor
 
 async def test_a_slow_view_publishes_from_its_lane_and_returns(partition, monkeypatch):
     def take_long(_):
-        partition.cpu_seconds += 1.5
-        partition.before_roots = None
+        # The reader has a copy of the statement, and may be refreshed first.
+        if partition.state.stage.stopwatch._lap.view == "roots":
+            partition.cpu_seconds += 1.5
+            partition.before_roots = None
 
     partition.before_roots = take_long
     await partition.sell()
