@@ -33,7 +33,12 @@ TURN_MS = 2 * MINUTE_MS
 
 
 class SteadyProducer(threading.Thread):
-    """Calls `step` ten times per second until it is stopped. ``sent`` has the events by topic, with their duplicates."""
+    """Calls `step` for ten moments per second until it is stopped.
+
+    Attributes:
+        sent: the events by topic, with their duplicates.
+        burst_ms: if not 0, events wait for the next multiple of this time, so that all producers send together.
+    """
 
     def __init__(self, settings: Settings, topics: Sequence[str], rng: random.Random) -> None:
         super().__init__(name="steady-producer", daemon=True)
@@ -49,6 +54,8 @@ class SteadyProducer(threading.Thread):
         )
         self.sent: dict[str, list[Event]] = {topic: [] for topic in topics}
         self.stopped = threading.Event()
+        self.burst_ms = 0
+        self._unsent_moments: list[int] = []
         self._stepping = threading.Lock()
         self._errors: list[str] = []
         self._delayed: list[tuple[int, int, str, Event]] = []
@@ -63,15 +70,24 @@ class SteadyProducer(threading.Thread):
         raise NotImplementedError
 
     def run(self) -> None:
-        """Send events at every step."""
+        """Send events at every step or burst."""
         while not self.stopped.wait(STEP_SECONDS):
             with self._stepping:
-                self.advance(time.time_ns() // 1_000_000)
+                now_ms = time.time_ns() // 1_000_000
+                self._unsent_moments.append(now_ms)
+                if not self.burst_ms or now_ms // self.burst_ms > self._unsent_moments[0] // self.burst_ms:
+                    self._send_burst()
+
+    def _send_burst(self) -> None:
+        for moment_ms in self._unsent_moments:
+            self.advance(moment_ms)
+        self._unsent_moments.clear()
 
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Send nothing during the block, in which Kafka has exactly the events in ``sent``."""
         with self._stepping:
+            self._send_burst()  # or its events could expire during the block
             self._flush()
             yield
 

@@ -13,7 +13,6 @@ import httpx
 
 from support.trials.year.traffic import DEVICES, RETIRED_DEVICE
 
-PAUSE_SECONDS = 1.0
 # Within an hour, the queue has so many tombstones that reading it all the time would occupy the nodes.
 QUEUE_PAUSE_SECONDS = 15.0
 # Clients need some time to notice that a server is back.
@@ -23,9 +22,10 @@ RECOVERY_SECONDS = 15.0
 class Dashboard(threading.Thread):
     """``delays`` has the age in seconds of the newest reading that each round has found."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, pause_seconds: float) -> None:
         super().__init__(name="dashboard", daemon=True)
         self._url = url
+        self._pause_seconds = pause_seconds
         self._outage_until = 0.0
         self._stale_until = 0.0
         self.stopped = threading.Event()
@@ -65,7 +65,7 @@ class Dashboard(threading.Thread):
     def run(self) -> None:
         queue_due_at = 0.0
         with httpx.Client(base_url=self._url, timeout=120, trust_env=False) as client:
-            while not self.stopped.wait(PAUSE_SECONDS):
+            while not self.stopped.wait(self._pause_seconds):
                 if any(totals := [row["total"] for row in self._read(client, "balance")]):
                     self._add_violation(f"the total is {totals}")
                 if devices := {row["device"] for row in self._read(client, "offline")} - {RETIRED_DEVICE}:

@@ -109,9 +109,9 @@ class OfficeProducer(AvroProducer):
         if len(self._open_repairs) > OPEN_REPAIRS:
             self.send("repairs", self._open_repairs.popleft() | {"revision": 2, "is_done": True})
         if self._rng.random() < 0.1:
-            self.send_visit(payer, self._rng.randrange(1, 10))
+            self.send_visit(payer, self._rng.randrange(1, 10), now_ms)
 
-    def send_visit(self, person: str, floors: int) -> None:
+    def send_visit(self, person: str, floors: int, time_ms: int | None = None) -> None:
         """It may be called in any thread."""
         visit = {"person": person, "building": BUILDINGS[floors % len(BUILDINGS)], "floors": floors}
-        self.send("visits", visit | {"event_time": time.time_ns() // 1_000_000})
+        self.send("visits", visit | {"event_time": time_ms or time.time_ns() // 1_000_000})

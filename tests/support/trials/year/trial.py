@@ -64,6 +64,7 @@ class Year:
         cache_mb: the disk cache of a worker.
         step_seconds: the time limit of a command, and of each wait. Beside other tests, a rebuild takes over ten minutes.
         old_program: the command `fluvial` of the release with which it begins, if any.
+        burst_seconds: if not 0, the producers send and the dashboard reads at this interval. The events are the same.
     """
 
     seconds: float
@@ -72,6 +73,7 @@ class Year:
     cache_mb: int = 8
     step_seconds: float = 1200.0
     old_program: Path | None = None
+    burst_seconds: int = 0
 
 
 class YearTrial(LongTrial):
@@ -137,7 +139,7 @@ class YearTrial(LongTrial):
         )
         self.commands = Commands(environment(self.settings), self.folder)
         self.catalog = load_catalog(self.settings)
-        self._dashboard = Dashboard(self.settings.api.url)
+        self._dashboard = Dashboard(self.settings.api.url, max(1, self._year.burst_seconds))
         if self._year.old_program is None:
             self.commands.run("init")
             self._start_first_producers(stack)
@@ -159,6 +161,7 @@ class YearTrial(LongTrial):
     def _start_traffic(self, stack: ExitStack, producer: SteadyProducer) -> None:
         self._producers.append(producer)
         stack.callback(producer.stopped.set)
+        producer.burst_ms = 1_000 * self._year.burst_seconds
         producer.start()
 
     def _upgrade_release(self, stack: ExitStack, program: Path, settings: Settings) -> None:
