@@ -85,7 +85,7 @@ class Processes:
         return self.is_running(name) and self._has_started(name)
 
     def stop(self, name: str, number: signal.Signals = signal.SIGTERM) -> None:
-        """Stop a process and wait until it has exited; a status other than 0 is a violation."""
+        """Stop a process and wait until it has exited; any failure but a planned kill is a violation."""
         with self._lock:
             m = self.by_name[name]
             m.stopped = True
@@ -105,7 +105,9 @@ class Processes:
             process.wait()
             self.violations.append(f"I6: {name} did not stop within {STOP_SECONDS:.0f} s of {number.name}")
             return
-        if status != 0:
+        if status == -signal.SIGKILL and m.kill_expected:  # its last work has reached the failpoint
+            self.on_killed(m)
+        elif status != 0:
             self.violations.append(
                 f"I6: {name} exited with status {status} after {number.name}: {self.last_log_lines(name)}"
             )

@@ -2,6 +2,7 @@
 
 import json
 import random
+import sys
 import time
 from unittest import mock
 
@@ -113,3 +114,23 @@ def test_a_run_gives_every_verdict_and_keeps_its_samples_although_a_comparison_f
     assert sum("wipe worker-1" in fault for fault in outcome.faults) > 2
     samples = [json.loads(line) for line in trial.levels.path.read_text().splitlines()]
     assert sum("arrays" in sample for sample in samples) > 20
+
+
+KILLED_WHILE_STOPPING = """
+import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print("starting worker", flush=True)
+signal.sigwait([signal.SIGTERM])
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.parametrize(("failpoints", "violations"), [("worker.between-repair-and-settle=kill", 0), ("", 1)])
+def test_only_a_failpoint_may_kill_a_stopping_service(failpoints, violations, tmp_path):
+    killed = []
+    processes = Processes(tmp_path, killed.append)
+    processes.add("worker", (sys.executable, "-c", KILLED_WHILE_STOPPING), {})
+    processes.start("worker", failpoints)
+    processes.stop("worker")
+    assert len(processes.violations) == violations
+    assert len(killed) == 1 - violations
