@@ -8,7 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial.errors import FluvialError
-from fluvial.operations.monitoring.doctor import check_stores, check_views
+from fluvial.operations.monitoring.doctor.state import check_stores, check_views
 from fluvial.stream_apps.views.rebuild import refill
 from fluvial.stream_apps.views.saved import saving
 from fluvial.stream_apps.views.scheduling import expiry_pacing as pacing

@@ -12,7 +12,7 @@ from fluvial import Fluvial
 from fluvial.declare.durations import DAY_MS
 from fluvial.diagnostics import failpoints
 from fluvial.formats.avro.registry import Registry
-from fluvial.operations.monitoring.doctor import check_views
+from fluvial.operations.monitoring.doctor.state import check_views
 from fluvial.operations.rebuild import ChangeError, UnfinishedError
 from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.run.applying import Application

@@ -15,7 +15,7 @@ from fluvial.errors import ClusterError, SettingsError
 
 if TYPE_CHECKING:
     from fluvial.operations.cluster import LocalCluster
-    from fluvial.operations.monitoring.doctor import Advice
+    from fluvial.operations.monitoring.doctor.advice import Advice
     from fluvial.operations.monitoring.observations import PipelineView
 
 COLOURS = {"ok": "green", "note": "blue", "warning": "yellow", "error": "red"}
@@ -229,7 +229,8 @@ def doctor(
 
     Example: fluvial doctor
     """
-    from fluvial.operations.monitoring.doctor import Advice, examine
+    from fluvial.operations.monitoring.doctor import examine
+    from fluvial.operations.monitoring.doctor.advice import Advice
     from fluvial.settings import cluster_dir
 
     try:

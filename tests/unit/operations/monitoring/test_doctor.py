@@ -14,18 +14,12 @@ from typer.testing import CliRunner
 from fluvial.cli import build_app
 from fluvial.formats.versions import MARK
 from fluvial.operations.monitoring import doctor
-from fluvial.operations.monitoring import doctor as doctor_settings
-from fluvial.operations.monitoring.doctor import (
-    Advice,
-    check_cache,
-    check_consistency,
-    check_groups,
-    check_keys,
-    check_packages,
-    check_pseudonyms,
-    check_settings,
-    loopback,
-)
+from fluvial.operations.monitoring.doctor.advice import Advice, check_skew, convert_findings
+from fluvial.operations.monitoring.doctor.cassandra import check_consistency, check_pseudonyms, replicas_for
+from fluvial.operations.monitoring.doctor.configuration import check_settings, loopback
+from fluvial.operations.monitoring.doctor.kafka import check_groups
+from fluvial.operations.monitoring.doctor.machine import check_disk, check_keys, check_packages
+from fluvial.operations.monitoring.doctor.state import check_cache
 from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import Settings
@@ -143,23 +137,23 @@ def test_pinned_packages_must_have_the_tested_version() -> None:
 
 
 def test_clock_difference_is_reported_with_direction() -> None:
-    assert doctor.check_skew("cassandra", 0.2).level == "ok"
-    assert doctor.check_skew("cassandra", -3).what == "its clock is 3.0 s behind this machine's"
-    assert doctor.check_skew("cassandra", 60).level == "error"
+    assert check_skew("cassandra", 0.2).level == "ok"
+    assert check_skew("cassandra", -3).what == "its clock is 3.0 s behind this machine's"
+    assert check_skew("cassandra", 60).level == "error"
 
 
 def test_full_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert [a.level for a in doctor.check_disk(tmp_path)] in (["ok"], ["warning"])
+    assert [a.level for a in check_disk(tmp_path)] in (["ok"], ["warning"])
     usage = namedtuple("usage", "total used free")
     monkeypatch.setattr("shutil.disk_usage", lambda _: usage(100 << 30, 99 << 30, 1 << 20))
-    assert [a.level for a in doctor.check_disk(tmp_path)] == ["error"]
-    assert list(doctor.check_disk(tmp_path / "none")) == []
+    assert [a.level for a in check_disk(tmp_path)] == ["error"]
+    assert list(check_disk(tmp_path / "none")) == []
 
 
 def test_loopback_addresses_are_recognised() -> None:
     assert loopback("127.0.0.1:9092, localhost:9093,[::1]:9")
     assert not loopback("127.0.0.1:9092,kafka:9092")
-    assert doctor_settings.replicas_for("EACH_QUORUM", 5) == 3
+    assert replicas_for("EACH_QUORUM", 5) == 3
 
 
 def test_unknown_setting_is_a_finding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -189,7 +183,7 @@ def test_equal_differences_are_reported_once() -> None:
     whole = compared_finding(
         "table", "x", [SettingDifference("table", "missing", "a long list of columns " * 9, "create it")]
     )
-    found = list(doctor._findings("topics", [*some, good, whole]))
+    found = list(convert_findings("topics", [*some, good, whole]))
     assert [a.what for a in found] == [
         "topics t0, t1, t2 and 2 more: partitions is 2, declared 4",
         "table x: missing",

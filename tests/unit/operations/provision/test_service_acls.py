@@ -10,7 +10,7 @@ from confluent_kafka.admin import AclBinding
 from fluvial import Declaration, Topic
 from fluvial.errors import PipelineError, ProvisioningError
 from fluvial.formats.division import Division
-from fluvial.operations.monitoring.doctor import check_permissions
+from fluvial.operations.monitoring.doctor.kafka import check_permissions
 from fluvial.operations.provision.rights import list_bindings, service_rights
 from fluvial.operations.provision.service_acls import require_worker_permissions
 from fluvial.plan.graph import Catalog

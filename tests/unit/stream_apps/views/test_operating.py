@@ -7,7 +7,7 @@ from fluvial.diagnostics.metrics import VIEW_FAILURES, VIEW_LAG, MetricSpec
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
 from fluvial.formats.division import Division
-from fluvial.operations.monitoring.doctor import check_tasks
+from fluvial.operations.monitoring.doctor.kafka import check_tasks
 from fluvial.operations.provision.rights import service_rights
 from fluvial.operations.provision.topics import topic_specs
 from fluvial.operations.rebuild.changes import Change, ChangePlan

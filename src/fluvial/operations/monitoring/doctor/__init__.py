@@ -1,0 +1,69 @@
+"""``fluvial doctor``: examine settings, packages and servers, compare them with the declarations, and recommend fixes."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from fluvial.errors import FluvialError
+from fluvial.operations.monitoring.doctor.advice import Advice
+from fluvial.operations.monitoring.doctor.cassandra import check_cassandra
+from fluvial.operations.monitoring.doctor.configuration import check_settings
+from fluvial.operations.monitoring.doctor.kafka import check_kafka
+from fluvial.operations.monitoring.doctor.machine import check_disk, check_keys, check_packages
+from fluvial.operations.monitoring.doctor.registry import check_registry
+from fluvial.operations.monitoring.doctor.state import check_functions, check_storage, check_stores, check_views
+from fluvial.operations.monitoring.servers import (
+    SERVER_NAMES,
+    SLOW_HINT,
+    next_step,
+    retry_slow,
+    unreachable,
+)
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.storage.cassandra import DRIVER_ERRORS
+from fluvial.transport.deployment import read_deployment
+
+
+def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -> list[Advice]:
+    """Return all findings. ``cluster`` is the local cluster's directory, if there is one. Blocking."""
+    found = [*check_settings(settings), *check_packages(), *_check_server("keys", lambda: list(check_keys(settings)))]
+    missing, slow_servers = retry_slow(settings, unreachable(settings, SERVER_NAMES))
+    found += [Advice("warning", name, "it answers slowly", "commands may time out", SLOW_HINT) for name in slow_servers]
+    if catalog.tables and "kafka" not in {m.server for m in missing}:
+        with suppress(FluvialError):  # the check of Kafka reports it
+            catalog = catalog.with_division(read_deployment(settings).division)
+    found += [Advice("error", m.server, f"cannot reach {m}", "most commands need it", next_step([m])) for m in missing]
+    for area, check in (
+        ("kafka", lambda: list(check_kafka(settings, catalog))),
+        ("registry", lambda: list(check_registry(settings, catalog))),
+        ("cassandra", lambda: list(check_cassandra(settings, catalog))),
+        ("disk", lambda: list(check_disk(cluster) if cluster else ())),
+    ):
+        if area not in {m.server for m in missing}:
+            found += _check_server(area, check)
+    if not missing:
+        found += _check_server("stores", lambda: list(check_stores(settings, catalog)))
+        found += _check_server("functions", lambda: list(check_functions(settings, catalog)))
+    if (catalog.tables or catalog.views) and "kafka" not in {m.server for m in missing}:
+        found += _check_server("views", lambda: list(check_views(settings, catalog)))
+        found += _check_server("storage", lambda: list(check_storage(settings)))
+    return found
+
+
+def _check_server(area: str, check: Callable[[], list[Advice]]) -> list[Advice]:
+    try:
+        return check()
+    except FluvialError as e:
+        return [Advice("error", area, e.message, "most commands need it", e.hint or "check it with `fluvial status`")]
+    except DRIVER_ERRORS as e:
+        message = f"Cassandra accepted the connection, but a query failed: {type(e).__name__}: {e}"
+        return [
+            Advice(
+                "error",
+                area,
+                message,
+                "rows cannot be written or read",
+                "check Cassandra's log, and the permissions of the role",
+            )
+        ]
