@@ -70,6 +70,7 @@ SELECTS = {
 }
 VIEW = "CREATE MATERIALIZED VIEW v AS "
 SITES = f"CREATE MATERIALIZED VIEW sites AS {SELECTS['aggregate']};"
+EXPIRING_TABLES = TABLES.replace("time = 't'", "time = 't', retention = '36500 days'")
 DECLARATIONS = {name: TABLES + VIEW + select for name, select in SELECTS.items()} | {
     "no identity": TABLES.replace(", identity = 'meter, t'", "") + VIEW + SELECTS["aggregate"],
     "fold, no identity": TABLES.replace(", identity = 'meter, t'", "") + VIEW + SELECTS["fold"],
@@ -77,6 +78,7 @@ DECLARATIONS = {name: TABLES + VIEW + select for name, select in SELECTS.items()
     "change data": SHOP_SQL.partition("CREATE MATERIALIZED")[0] + VIEW + "FROM orders",
     "view of a view": TABLES + SITES + VIEW + "SELECT max(typical) AS high FROM sites",
     "alert": TABLES + "CREATE MATERIALIZED VIEW v WITH (alert = true) AS SELECT id FROM orders WHERE amount > 0",
+    "kept events": f"{EXPIRING_TABLES} CREATE MATERIALIZED VIEW v WITH (on_expiry = 'keep') AS {SELECTS['aggregate']}",
 }
 # The input arrives in parts. An erasure follows one of them.
 PARTS = 4
