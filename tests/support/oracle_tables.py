@@ -22,6 +22,7 @@ def read_table(contact_points: list[str], port: int, keyspace: str, table: str) 
     Raises:
         ValueError: two cells of one row were written at different timestamps.
     """
+    from cassandra import ConsistencyLevel
     from cassandra.cluster import Cluster
 
     cluster = Cluster(
@@ -36,7 +37,9 @@ def read_table(contact_points: list[str], port: int, keyspace: str, table: str) 
         session = cluster.connect()
         cluster.refresh_keyspace_metadata(keyspace, max_schema_agreement_wait=0)
         cluster.refresh_table_metadata(keyspace, table, max_schema_agreement_wait=0)
-        return [_stamped(found) for found in TableReader(session, keyspace, table).rows()]
+        # The driver's default is one replica, which may have missed an acknowledged write.
+        reader = TableReader(session, keyspace, table, consistency=ConsistencyLevel.LOCAL_QUORUM)
+        return [_stamped(found) for found in reader.rows()]
     finally:
         cluster.shutdown()
 
