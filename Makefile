@@ -115,7 +115,7 @@ debezium: $(VENV)/.wheel ## compare tables with PostgreSQL through a real Debezi
 faults: $(VENV)/.wheel ## fault injection with a report: TRIALS=20 or MINUTES=60, ROW=4 SEED=17
 	$(BIN)/python tests/faults/run.py $(if $(ROW),--row $(ROW)) $(if $(SEED),--seed $(SEED)) $(if $(TRIALS),--trials $(TRIALS)) $(if $(MINUTES),--minutes $(MINUTES))
 
-faults-of-servers: $(VENV)/.wheel ## faults of three brokers and three nodes: processes, network, clocks, disks (20 minutes); SEED=17
+faults-of-servers: $(VENV)/.wheel ## faults of three brokers and three nodes: processes, network, clocks, disks (half an hour); SEED=17
 	SEED=$(SEED) $(BIN)/pytest -q -s tests/faults/trials_*.py
 
 faults-report: $(VENV)/.wheel ## update the fault report with the results in build/faults.ndjson
