@@ -9,7 +9,6 @@ pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.extended,
 
 
 def test_application_survives_the_changes_of_a_year(cluster_settings, tmp_path):
-    # Steady traffic would make the services fill two cores with small refreshes, and slow down every command.
-    year = Year(seconds=1, history=10_000, fleet=2_000, burst_seconds=5)
+    year = Year(seconds=1, history=10_000, fleet=2_000)
     outcome = YearTrial(year, SEED, cluster_settings, tmp_path).run()
     assert not outcome.violations, "\n".join(outcome.violations)

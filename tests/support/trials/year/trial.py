@@ -51,6 +51,8 @@ ATTEMPTS = 4
 RETENTIONS = 10
 # The changes count as this share of the run, however long they take, so that the levels afterwards can be compared.
 CHANGES_SHARE = 0.5
+# Until the last change, the producers send at this interval. Steady traffic would leave the changes too little of two cores.
+BURST_SECONDS = 5
 
 
 @dataclass(frozen=True)
@@ -64,7 +66,6 @@ class Year:
         cache_mb: the disk cache of a worker.
         step_seconds: the time limit of a command, and of each wait. Beside other tests, a rebuild takes over ten minutes.
         old_program: the command `fluvial` of the release with which it begins, if any.
-        burst_seconds: if not 0, the producers send and the dashboard reads at this interval. The events are the same.
     """
 
     seconds: float
@@ -73,7 +74,6 @@ class Year:
     cache_mb: int = 8
     step_seconds: float = 1200.0
     old_program: Path | None = None
-    burst_seconds: int = 0
 
 
 class YearTrial(LongTrial):
@@ -112,6 +112,8 @@ class YearTrial(LongTrial):
         self._loaded_since = time.monotonic() - self._share * self.size.seconds
         self._max_share = math.inf
         if self.cluster:  # no levels are compared on shared servers
+            for producer in self._producers:
+                producer.burst_ms = 0
             self._inject_faults_until(1.0)
         self._delete_old_records()
         checks = (self._check_dashboard, self._check_views, self._check_alerts, self._check_history, self._check_levels)
@@ -139,7 +141,7 @@ class YearTrial(LongTrial):
         )
         self.commands = Commands(environment(self.settings), self.folder)
         self.catalog = load_catalog(self.settings)
-        self._dashboard = Dashboard(self.settings.api.url, max(1, self._year.burst_seconds))
+        self._dashboard = Dashboard(self.settings.api.url, BURST_SECONDS)
         if self._year.old_program is None:
             self.commands.run("init")
             self._start_first_producers(stack)
@@ -161,7 +163,7 @@ class YearTrial(LongTrial):
     def _start_traffic(self, stack: ExitStack, producer: SteadyProducer) -> None:
         self._producers.append(producer)
         stack.callback(producer.stopped.set)
-        producer.burst_ms = 1_000 * self._year.burst_seconds
+        producer.burst_ms = 1_000 * BURST_SECONDS
         producer.start()
 
     def _upgrade_release(self, stack: ExitStack, program: Path, settings: Settings) -> None:
