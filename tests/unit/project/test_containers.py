@@ -125,6 +125,13 @@ def test_services_that_use_tables_share_their_storage() -> None:
         assert f"storage:{service['environment']['FLUVIAL_STORAGE__URL']}{mode}" in service["volumes"]
 
 
+@pytest.mark.parametrize("name", ["init", "gateway", "copier"])
+def test_services_that_compute_pseudonyms_share_their_keys(name: str) -> None:
+    service = _own_services()[name]
+    assert service["environment"]["FLUVIAL_GATEWAY__PSEUDONYM_KEYS"].startswith("keys/")
+    assert "keys:/home/fluvial/keys" in service["volumes"]
+
+
 def test_compose_file_and_chart_have_all_services() -> None:
     chart = yaml.safe_load((ROOT / "deploy" / "helm" / "values.yaml").read_text())["services"]
     expected = SERVICES - {"run", "feed"}  # `run` combines others, and a feed needs a source
