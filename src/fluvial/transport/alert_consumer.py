@@ -14,6 +14,7 @@ from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.connection import aiokafka_config
+from fluvial.transport.disconnecting import stop_consumer
 from fluvial.transport.fetch import FinishedPrefix
 from fluvial.transport.topic_creation import forbid_topic_creation
 
@@ -72,7 +73,7 @@ class AlertConsumer(ConsumerRebalanceListener):  # type: ignore[misc]
         try:
             await self.consumer.start()
         except KafkaError as e:
-            await self.consumer.stop()
+            await stop_consumer(self.consumer)
             raise TransportError(f"no answer from Kafka: {e}", hint="check it with `fluvial status`") from None
         forbid_topic_creation(self.consumer)
         correct_committed_offsets(self.consumer._coordinator)
@@ -94,7 +95,7 @@ class AlertConsumer(ConsumerRebalanceListener):  # type: ignore[misc]
                 await self._with_timeout(self.commit(), "delivered alerts will be posted again after the next start")
             finally:
                 await self._with_timeout(
-                    self.consumer.stop(), "the group will remove this member after its session timeout"
+                    stop_consumer(self.consumer), "the group will remove this member after its session timeout"
                 )
 
     async def commit(self) -> None:

@@ -20,6 +20,7 @@ from aiokafka.errors import KafkaError, OffsetOutOfRangeError, TopicAuthorizatio
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import aiokafka_config
+from fluvial.transport.disconnecting import stop_consumer
 from fluvial.transport.fetch import FetchedBatch, enable_batches
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.topic_creation import forbid_topic_creation
@@ -75,7 +76,7 @@ class LogReader:
         try:
             await _finish(self._consumer.start())
         except BaseException as e:
-            await self._consumer.stop()
+            await stop_consumer(self._consumer)
             if not isinstance(e, KafkaError):  # cancelled, because Kafka hangs
                 raise
             raise TransportError(
@@ -87,7 +88,7 @@ class LogReader:
 
     async def __aexit__(self, *_: object) -> None:
         """Disconnect."""
-        await _finish(self._open.stop())
+        await _finish(stop_consumer(self._open))
 
     async def bounds(self, places: Iterable[PartitionId]) -> dict[PartitionId, tuple[int, int]]:
         """Return the available offsets of each partition: the first one, and the one after the last readable one."""
@@ -153,6 +154,8 @@ async def read_batches(
         TransportError: Kafka does not answer, or retention has deleted records.
     """
     ends = {partition: end for partition, (begin, end) in ranges.items() if begin < end}
+    if not ends:  # aiokafka can hang if it is stopped directly after a new assignment
+        return
     reader.start({(topic, partition): ranges[partition][0] for partition in ends})
     advanced_at = time.monotonic()
     while ends:

@@ -148,7 +148,7 @@ class Routers(WorkerExtension):
         while not running.has_lost_task:
             try:
                 with suppress(_PartitionLostError):
-                    await work()
+                    await _report_stray_cancellation(work())
             except (TransportError, RegistryUnavailableError, ProvisioningError) as error:
                 # A broker that is starting may not know the topic yet.
                 if not isinstance(error, ProvisioningError) or clock() - failed_at > MISSING_SECONDS:
@@ -206,6 +206,16 @@ class Routers(WorkerExtension):
         finally:
             for running in list(self._running.values()):
                 await self._stop(running)
+
+
+async def _report_stray_cancellation(work: Awaitable[None]) -> None:
+    """Raise `TransportError` if a client cancels a request of its own. The router would end unnoticed otherwise."""
+    try:
+        await work
+    except asyncio.CancelledError as error:
+        if (task := asyncio.current_task()) is None or task.cancelling():
+            raise
+        raise TransportError("a request was cancelled", hint="check Kafka with `fluvial status`") from error
 
 
 def _is_permanent(error: Exception) -> bool:

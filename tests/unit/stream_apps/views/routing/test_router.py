@@ -1,5 +1,6 @@
 """When routers forward marks, and what they tell their worker."""
 
+import asyncio
 import random
 import time
 from unittest.mock import Mock
@@ -66,3 +67,25 @@ def test_worker_is_not_ready_while_a_router_stands_still():
 
 def test_starting_router_is_behind_any_end():
     assert list(open_routers(Mock(position=[])).list_positions().values()) == [-1]
+
+
+async def test_router_only_ends_by_its_own_cancellation(monkeypatch):
+    monkeypatch.setattr("fluvial.stream_apps.views.routing.extension.RETRY_SECONDS", 0)
+    routers = open_routers(Mock())
+    routers._context.clients.clock = time.monotonic
+    requests = asyncio.Queue()
+
+    async def route():
+        request = asyncio.Future()
+        requests.put_nowait(request)
+        await request
+
+    task = asyncio.create_task(routers._retry(routers._running["task"], route))
+    (await requests.get()).cancel()
+    repeated = asyncio.create_task(requests.get())
+    await asyncio.wait([task, repeated], return_when=asyncio.FIRST_COMPLETED)
+    assert not task.done()
+
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
