@@ -199,7 +199,10 @@ class _Restart:
 
     async def after(self, change: Callable[[], Awaitable[str]]) -> None:
         """Wait for a change, and stop the service. Cancel this call when it has stopped."""
-        reason = await change()
+        try:
+            reason = await change()
+        except Exception as error:  # noqa: BLE001 — a service that waits for this change would wait forever
+            reason = f"changes can no longer be noticed ({error})"
         while not _stop_events:  # noqa: ASYNC110 — the service is still starting
             await asyncio.sleep(0.5)
         if self._cancelled is not None or _stop_events[-1].is_set():
