@@ -189,7 +189,7 @@ services:
     restart: on-failure
     command: [init]
     # Other commands run here too. `erase` and `apply` need both the storage and the pseudonym keys.
-    volumes: [*declarations, "keys:/home/fluvial/keys", "views:/home/fluvial/views", "storage:/home/fluvial/storage"]
+    volumes: [*declarations, "keys:/home/fluvial/keys:ro", "views:/home/fluvial/views", "storage:/home/fluvial/storage"]
     depends_on:
       kafka-1: {condition: service_healthy}
       kafka-2: {condition: service_healthy, required: false}
@@ -242,7 +242,7 @@ services:
     profiles: [copy]
     command: [copier]
     depends_on: *after-init
-    volumes: [*declarations, "keys:/home/fluvial/keys", "views:/home/fluvial/views", "storage:/home/fluvial/storage"]
+    volumes: [*declarations, "keys:/home/fluvial/keys:ro", "views:/home/fluvial/views", "storage:/home/fluvial/storage"]
 
   # `WEBHOOK_URL=https://… docker compose --profile notify up`: posts every change of an alert on data there.
   notifier:

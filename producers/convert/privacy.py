@@ -135,10 +135,17 @@ def pseudonym_keys(path: Path) -> tuple[PseudonymKey, ...]:
     identify earlier pseudonyms.
 
     Raises:
-        SettingsError: the file cannot be read, or other users can read it.
+        SettingsError: the file cannot be created or read, or other users can read it.
     """
     if not path.exists():
-        _create_key_file(path)
+        try:
+            _create_key_file(path)
+        except OSError as error:
+            raise SettingsError(
+                f"cannot create the pseudonym keys in {path}: {error.strerror}",
+                hint="use the file of your gateways. If there is none, create it with mode 600 and one line: "
+                "a name, a space, and the output of `openssl rand -hex 32`",
+            ) from None
     status = path.stat()
     # Kubernetes mounts Secrets as files of root that the service's group can read.
     if status.st_mode & (0o037 if status.st_uid == 0 else 0o077):

@@ -86,7 +86,8 @@ def _services() -> dict[str, str]:
 
 
 def test_only_gateway_and_api_can_write_keys() -> None:
-    assert {name for name, block in _services().items() if "/home/fluvial/keys" in block} == {"gateway", "api"}
+    writers = {name for name, block in _services().items() if re.search("/home/fluvial/keys(?!:ro)", block)}
+    assert writers == {"gateway", "api"}
     assert "/home/fluvial/keys" not in _compose().partition("\nservices:\n")[0]
 
 
@@ -129,7 +130,7 @@ def test_services_that_use_tables_share_their_storage() -> None:
 def test_services_that_compute_pseudonyms_share_their_keys(name: str) -> None:
     service = _own_services()[name]
     assert service["environment"]["FLUVIAL_GATEWAY__PSEUDONYM_KEYS"].startswith("keys/")
-    assert "keys:/home/fluvial/keys" in service["volumes"]
+    assert "keys:/home/fluvial/keys" in [volume.removesuffix(":ro") for volume in service["volumes"]]
 
 
 def test_compose_file_and_chart_have_all_services() -> None:

@@ -143,3 +143,8 @@ def test_authors_are_hidden_in_topics_with_a_prefix(tmp_path: Path) -> None:
     assert [(v.topic, v.has_private_fields) for v in (posts, deletions)] == [
         ("team-a.social.posts", True), ("team-a.social.deletions", True),
     ]  # fmt: skip
+
+
+def test_key_file_that_cannot_be_created_is_explained(tmp_path):
+    with pytest.raises(SettingsError, match=r"cannot create the pseudonym keys in .*missing"):
+        pseudonym_keys(tmp_path / "missing" / "keys")
