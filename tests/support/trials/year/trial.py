@@ -214,9 +214,11 @@ class YearTrial(LongTrial):
             "view added, another left out, retention shortened": self._add_and_leave_out,
             "views changed": self._change_views,
             "person erased": self._erase_person,
-            "partitions added": self._grow_without_routers,
+            # The state of the view that is left out cannot move, so this rebuilds the tables.
+            "partitions added": lambda: self._add_partitions("readings", "transfers"),
             "view dropped, another back": self._drop_and_bring_back,
-            "partition added to a routed table": self._grow_with_routers,
+            "partition added, which causes a resize": lambda: self._grow_without_rebuild("visits"),
+            "partition added to a routed table": lambda: self._grow_without_rebuild("repairs"),
             "views added to routed tables": self._add_after_resize,
             "resized up": lambda: self._resize(3),
             "resized down": lambda: self._resize(2),
@@ -265,13 +267,9 @@ class YearTrial(LongTrial):
         self._start_command("erase", "--key", f"person={application.ERASED_PERSON}", "--yes")
         self._disturb_command("erase")
 
-    def _grow_without_routers(self) -> None:
-        """This causes a resize."""
-        self._add_partitions("readings", "transfers")
-
-    def _grow_with_routers(self) -> None:
+    def _grow_without_rebuild(self, table: str) -> None:
         before = read_deployment(self.settings)
-        self._add_partitions("repairs")
+        self._add_partitions(table)
         assert read_deployment(self.settings).division.is_routed, self.processes.last_log_lines("apply")
         self._require_no_rebuild(before)
 
