@@ -45,6 +45,7 @@ class BulkLoader:
         self._stream_times = deque([-math.inf] * SMALL_STREAMS, SMALL_STREAMS)
         self._paused_until = -math.inf
         self._logged_reason = ""
+        self._building = asyncio.Lock()
 
     def accepts(self, rows: int) -> bool:
         """Return whether that many rows should be streamed now."""
@@ -79,7 +80,8 @@ class BulkLoader:
         ring = await asyncio.to_thread(read_ring, self._session, self._plan.keyspace)
         self._share_of_node = ring.share_of_node
         schema = await asyncio.to_thread(read_schema, self._session, self._plan)
-        sstable = await asyncio.to_thread(build, schema)
+        async with self._building:  # sorting takes several times the memory of the finished file
+            sstable = await asyncio.to_thread(build, schema)
         streams = [
             stream_sstable(node, schema.id, sstable.select(is_replica), self._timeout_seconds)
             for node, is_replica in ring.assign(sstable.tokens).items()

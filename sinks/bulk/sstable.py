@@ -48,6 +48,8 @@ class SSTable:
 
     def select(self, is_selected: Mask) -> "SSTable":
         """Return the file with only some of the partitions."""
+        if is_selected.all():
+            return self
         order = self.order[np.repeat(is_selected, self.piece_counts)]
         return SSTable(self.header, self.tokens[is_selected], self.piece_counts[is_selected], self.pieces, order)
 

@@ -47,6 +47,21 @@ async def test_small_streams_are_rationed(bulk_loader, clock):
     assert await bulk_loader.try_load(SMALL, 0)
 
 
+async def test_files_are_built_one_after_the_other(bulk_loader, monkeypatch):
+    steps = []
+
+    async def run_in_thread(function, *arguments):
+        steps.append(("start", function))
+        await asyncio.sleep(0)
+        steps.append(("end", function))
+        return function(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", run_in_thread)
+    build = loader.build_sstable
+    assert all(await asyncio.gather(*(bulk_loader.try_stream(loader.LARGE_STREAM_ROWS, build) for _ in range(2))))
+    assert [step for step, function in steps if function is build] == ["start", "end"] * 2
+
+
 async def test_failure_of_one_replica_pauses_streams(bulk_loader, clock):
     loader.stream_sstable.side_effect = [None, NotLoadedError("down"), None, None]
     assert not await bulk_loader.try_load(SMALL, 0)
