@@ -3,6 +3,7 @@
 import math
 import random
 import re
+import signal
 import subprocess
 import time
 from collections.abc import Callable, Sequence
@@ -299,9 +300,12 @@ class YearTrial(LongTrial):
         with self._dashboard.expecting_outage(), self._dashboard.expecting_stale_rows():
             for name in sinks:
                 self.allow_exit(name)
+                self.pause(name)  # a concurrent write can make Cassandra fail in the middle of the drop
             self.note("drop keyspace")
             lost_at = time.monotonic()
             drop_keyspace(self.settings.cassandra, self.settings.cassandra.keyspace)
+            for name in sinks:
+                self.processes.send(name, signal.SIGCONT)
             self._require(lambda: not any(map(self.processes.is_running, sinks)), "the sinks have stopped")
             self._start_command("storage", "restore", "--yes")
             self._finish_command("storage", self._continue_faults)
