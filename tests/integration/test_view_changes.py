@@ -16,7 +16,9 @@ from fluvial.operations.monitoring.pipeline import PipelineObserver
 from fluvial.operations.provision.deployment import provision
 from fluvial.operations.provision.topics import delete_topics
 from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
-from fluvial.stream_apps.views.deployment.deployed_plans import record_digests
+from fluvial.run.following import require_rebuilt
+from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_running_catalog, record_digests
 from fluvial.transport.admin import KafkaAdmin, existing_topics
 from fluvial.transport.deployment import read_deployment
 from support.commands import Commands, environment
@@ -148,6 +150,37 @@ def test_views_with_a_faulty_plan_are_named_and_corrected_one_by_one(cluster_set
             shop.run("apply", "--rebuild", name, "--yes")
             assert shop.rows(name, "mean") == [(2.08,)]
         assert "wrong rows" not in shop.run("plan")
+
+
+@pytest.mark.extended
+def test_an_earlier_plan_is_not_taken_for_an_edit(cluster_settings, tmp_path):
+    select = "SELECT buyer, count(*) AS sales, sum(pieces) AS total, max(pieces) AS most FROM sales GROUP BY ALL"
+    with deployed_views(cluster_settings, tmp_path, sql_of(totals=select)) as views:
+        (view,) = views.catalog.views
+        earlier = view.in_version(5)
+        assert earlier.digest != view.digest
+        assert all(plan.route == view.route for plan in view.deployable_plans)
+        record_digests(views.settings, [earlier])
+        shop = Shop(views)
+        shop.sell(SALES)
+        views.catch_up()
+        views.add_partition([shop.topic("sales")])
+        shop.sell(SALES)
+        shop.run("apply", "--yes")
+        deployment = read_deployment(views.settings)
+        assert deployment.division.is_routed
+        assert deployment.raised_by("totals") == 0
+        assert views.differences() == {}
+        assert [one.version for one in read_running_catalog(views.settings, views.catalog).views] == [5]
+
+        shop.declare(totals=select, large="SELECT buyer, total FROM totals WHERE total > 6")
+        shop.run("apply", "--yes")
+        edited = load_catalog(views.settings)
+        assert read_deployment(views.settings).rebuilds["large"].digest != edited.views[-1].digest
+        require_rebuilt(views.settings, views.catalog, edited)  # or the API would keep its declarations
+
+        shop.run("erase", "--key", "buyer=d", "--yes")
+        assert shop.rows("large") == [("b", 8)]
 
 
 @pytest.mark.extended

@@ -96,11 +96,12 @@ def require_rebuilt(settings: Settings, current: Catalog, edited: Catalog) -> No
     """Raise `NotAppliedError` unless `fluvial apply` has finished with all changed views. Blocking."""
     rebuilds = read_deployment(settings).rebuilds
     current_views = {view.name: view.digest for view in current.views}
-    edited_views = {view.name: view.digest for view in edited.views}
+    changed_views = [view for view in edited.views if view.digest != current_views.get(view.name)]
     rebuilt = {name: rebuild.digest for name, rebuild in rebuilds.items() if rebuild.status == "done"}
     removed = {name for name, rebuild in rebuilds.items() if rebuild.status == "removed"}
-    to_rebuild = {name for name, _ in edited_views.items() - current_views.items() - rebuilt.items()}
-    to_remove = current_views.keys() - edited_views.keys() - removed
+    # A rebuild may have chosen another plan than the newest.
+    to_rebuild = {view.name for view in changed_views if not view.can_continue(rebuilt.get(view.name, ""))}
+    to_remove = current_views.keys() - {view.name for view in edited.views} - removed
     if pending := to_rebuild | to_remove:
         raise NotAppliedError(f"the change of view {min(pending)} is not finished", hint=APPLY_HINT)
 

@@ -16,6 +16,8 @@ from fluvial.transport.deployment import DeploymentRecord, open_worker_records, 
 def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: DeploymentRecord | None = None) -> Catalog:
     """Return a catalog whose views have the deployed topics. Blocking; needs no access to checkpoints.
 
+    A view whose versions all have the same topics keeps its newest plan; see `read_running_catalog`.
+
     Raises:
         TransportError: Kafka does not answer.
     """
@@ -32,6 +34,19 @@ def read_deployed_catalog(settings: Settings, catalog: Catalog, deployment: Depl
         own_topics = {view.original.shuffle_topic for view in unknown_views}
         topics = KafkaAdmin.connect(settings.kafka).find_partition_counts(own_topics)
         digests |= {view.name: view.original.digest for view in unknown_views if view.original.shuffle_topic in topics}
+    return catalog.with_versions(digests)
+
+
+def read_running_catalog(settings: Settings, catalog: Catalog) -> Catalog:
+    """Like `read_deployed_catalog`, but all views also have the deployed nodes and digests."""
+    if not catalog.tables:
+        return catalog
+    deployment = read_deployment(settings)
+    catalog = read_deployed_catalog(settings, catalog, deployment)
+    views = catalog.newest.views
+    recorded = read_recorded_digests(settings, views, deployment)
+    digests = {view.name: view.digest for view in catalog.views}
+    digests |= {view.name: recorded[view.name] for view in views if view.can_continue(recorded.get(view.name, ""))}
     return catalog.with_versions(digests)
 
 

@@ -44,7 +44,7 @@ from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.storage.log.sources import TopicSource, log_extent
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.deployment.deployed_plans import read_deployed_catalog
+from fluvial.stream_apps.views.deployment.deployed_plans import read_running_catalog
 from fluvial.stream_apps.views.deployment.marking import is_resized, route_acknowledged_records
 from fluvial.stream_apps.views.deployment.other_groups import list_unmarked_groups
 from fluvial.stream_apps.views.erase.former_folders import list_former_folders
@@ -111,7 +111,7 @@ class ViewErasure:
 
     def prepare(self) -> Division:
         """Learn what is deployed, before the topics are searched. Return the division."""
-        self._catalog = read_deployed_catalog(self._settings, self._catalog)
+        self._catalog = read_running_catalog(self._settings, self._catalog)
         return self._catalog.division
 
     def require_same_tasks(self) -> None:

@@ -104,7 +104,7 @@ class ResizePlanner:
                 yield table.name
         for view in self._catalog.select_views(names):
             states = self._deployed.current(view.name, view.name)
-            if not states or not all(view.matches(state.fingerprint) for state in states):
+            if not states or not all(view.can_continue(state.fingerprint) for state in states):
                 yield view.name
 
 
