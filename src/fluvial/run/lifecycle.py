@@ -34,6 +34,8 @@ ROTATION_SECONDS = 30.0
 EXIT_SECONDS = 90.0
 # Commands start with a high threshold. Running services need a low one, because a reference cycle can keep a whole batch.
 GC_THRESHOLD = 700
+# Each router has clients of its own, so the usual limit of 1,024 would restrict the number of tables.
+SERVICE_OPEN_FILES = 1 << 16
 # Open files of a server besides those of its clients: libraries, logs, Kafka and Cassandra.
 SPARE_FILES = 256
 # The settings with files that clients and servers only read when they are created: certificates, keys and Kafka's password.
@@ -155,6 +157,7 @@ def run_service(settings: Settings, service: Coroutine[Any, Any, None], *changes
                 watch.cancel()
             await asyncio.wait(watches)  # they close their connections
 
+    _allow_open_files(SERVICE_OPEN_FILES)
     restart = _Restart()
     exit_timer = threading.Timer(EXIT_SECONDS, lambda: _execute_again() if restart.is_due else _exit_at_once())
     try:
@@ -168,7 +171,7 @@ def run_service(settings: Settings, service: Coroutine[Any, Any, None], *changes
 def _execute_again() -> None:
     sys.stdout.flush()
     # Connections of C libraries would remain open. But their threads still run, and may abort if a descriptor is closed now.
-    for descriptor in range(3, 1 << 16):
+    for descriptor in range(3, SERVICE_OPEN_FILES):
         with suppress(OSError):
             os.set_inheritable(descriptor, False)
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 — the command that started this process
@@ -256,13 +259,18 @@ def cached(function: Callable[[], Awaitable[T]], seconds: float) -> Callable[[],
 
 def raise_open_file_limit(wanted: int) -> None:
     """Raise this process's limit to ``wanted`` or the allowed maximum; log a warning if that is less."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    if soft != resource.RLIM_INFINITY and soft < limit:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-    if limit < wanted:
+    if (limit := _allow_open_files(wanted)) < wanted:
         log.warning(
             "only %d files may be open here, but max_connections needs %d: lower it, or raise `ulimit -n`",
             limit,
             wanted,
         )
+
+
+def _allow_open_files(wanted: int) -> int:
+    """Raise the soft limit towards a number. Return how much of it is allowed."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    if soft != resource.RLIM_INFINITY and soft < limit:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+    return limit

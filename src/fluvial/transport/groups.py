@@ -95,9 +95,11 @@ def split_revision(metadata: str) -> tuple[str, int]:
 class GroupProgress:
     """Reads the progress of consumer groups. Methods raise `TransportError` if Kafka does not answer."""
 
-    def __init__(self, kafka: KafkaSettings, timeout_seconds: float = ANSWER_SECONDS) -> None:
+    def __init__(
+        self, kafka: KafkaSettings, timeout_seconds: float = ANSWER_SECONDS, admin: KafkaAdmin | None = None
+    ) -> None:
         self._timeout_seconds = timeout_seconds
-        self._admin = KafkaAdmin.connect(kafka, timeout_seconds)
+        self._admin = admin or KafkaAdmin.connect(kafka, timeout_seconds)
         self._kafka = kafka
         self._committed: dict[str, CommittedOffsets] = {}
 

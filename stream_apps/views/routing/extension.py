@@ -56,8 +56,8 @@ class _Running:
     router: "Router"
     state: PartitionState
     plan: TopicPlan
-    group: CommittedOffsets
     tasks: list[asyncio.Task[None]]
+    group: CommittedOffsets | None = None
     committed: Sequence[int] = ()
     has_lost_task: bool = False
 
@@ -136,8 +136,7 @@ class Routers(WorkerExtension):
         gaps = GapPolicy(self._accepted_gaps, hint=hint, readers=lambda _: [step.owner for step in plan.steps])
         route = Route(self._settings, self._registry, table, schema, operator.table.history, gaps)
         router = Router(route, partial(self._publish, state))
-        group = CommittedOffsets(self._settings.kafka, router_group(self._settings, table))
-        running = self._running[state] = _Running(router, state, plan, group, [])
+        running = self._running[state] = _Running(router, state, plan, [])
         for work in (router.run, partial(self._commit_regularly, running)):
             running.tasks.append(asyncio.create_task(self._context.stop_on_error(partial(self._retry, running, work))))
 
@@ -185,6 +184,8 @@ class Routers(WorkerExtension):
     async def _commit(self, running: _Running) -> None:
         route = running.router.route
         if position := running.router.position:
+            if running.group is None:  # only now, so that it gets the pooled client of the router's start
+                running.group = CommittedOffsets(self._settings.kafka, router_group(self._settings, route.table))
             await asyncio.to_thread(running.group.write, route.table.topic, position, route.history.router_generation)
             running.committed = position
 

@@ -179,7 +179,7 @@ class Router:
         generation = route.history.router_generation
         self._packer.schema_id = route.registry.schema_id(f"{route.table.task_topic}-value", PACK_SCHEMA)
         self._read_ends()
-        progress = GroupProgress(route.settings.kafka, REQUEST_SECONDS)
+        progress = GroupProgress(route.settings.kafka, REQUEST_SECONDS, self._admin)
         positions = progress.positions(router_group(route.settings, route.table), [self._topic])
         log_starts = np.array([at.begin for at in positions], np.int64)
         commits = [at.committed if at.revision == generation else -1 for at in positions]
