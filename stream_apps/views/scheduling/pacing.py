@@ -8,6 +8,7 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
@@ -25,8 +26,19 @@ MAX_RETRY_SECONDS = 60.0
 FOLLOWER_SECONDS = 1.0
 # Workers whose clocks disagree would otherwise move ``now()`` back and forth at each epoch.
 SET_BACK_PAUSE_SECONDS = 3_600.0
-# The name of a view, and its generation. While a view is changed, two of them run.
-_Generation = tuple[str, int]
+
+
+class _Run(NamedTuple):
+    """Has epochs of its own. While a view is changed, two generations run. A resize leaves unfinished barriers behind."""
+
+    view: str
+    generation: int
+    division: int
+
+    @classmethod
+    def of(cls, progress: ViewProgress) -> "_Run":
+        view = progress.view
+        return cls(view.name, progress.generations[view.name], view.division.number)
 
 
 @dataclass(slots=True)
@@ -66,7 +78,7 @@ class EpochPacer:
     def __init__(self, plans: Mapping[str, TopicPlan], partitions: Mapping[str, int]) -> None:
         self._plans = plans
         self._partitions = partitions
-        self._paces = defaultdict[_Generation, _Pace](_Pace)
+        self._paces = defaultdict[_Run, _Pace](_Pace)
         self._warned_tables: set[str] = set()
 
     def list_barriers(
@@ -86,13 +98,13 @@ class EpochPacer:
             waiting_views: the views whose clocks must not advance now.
             wall_ms: the worker's clock. Without one, it believes all timestamps.
         """
-        by_view = defaultdict[_Generation, list[ViewProgress]](list)
+        by_view = defaultdict[_Run, list[ViewProgress]](list)
         for progress in list_progress(stages):
             if progress.has_barriers and progress.view.name not in waiting_views:
-                by_view[progress.view.name, progress.generations[progress.view.name]].append(progress)
+                by_view[_Run.of(progress)].append(progress)
         for progress in list_progress(stage for stage in stages if stage.is_backlog):
             # Its barrier is behind that backlog. Each further one would cost every pair of tasks a record.
-            self._paces[progress.view.name, progress.generations[progress.view.name]].advanced_at = request.now
+            self._paces[_Run.of(progress)].advanced_at = request.now
         due = {
             view: own
             for view, own in by_view.items()
@@ -112,18 +124,18 @@ class EpochPacer:
         return [self._encode(topic, views, epoch) for topic, views in generations.items()]
 
     def _choose_epoch(
-        self, due: Mapping[_Generation, Sequence[ViewProgress]], now: float, earliest_ms: int, wall_ms: float
+        self, due: Mapping[_Run, Sequence[ViewProgress]], now: float, earliest_ms: int, wall_ms: float
     ) -> int:
         partitions = [progress for own in due.values() for progress in own]
         last_epochs = {self._paces[view].epoch for view in due}
         last_epochs |= {progress.newest_scanned_epoch for progress in partitions}
         time_ms = self._choose_time(partitions, last_epochs, earliest_ms, wall_ms)
         era = era_of(max(last_epochs))
-        for (name, generation), own in due.items():
-            pace = self._paces[name, generation]
+        for run, own in due.items():
+            pace = self._paces[run]
             if pace.must_set_back(own, now, wall_ms):
                 ahead_seconds = (time_of(pace.epoch) - time_ms) / 1000
-                log.warning("the clock of view %s is %.0f s ahead: setting it back", name, ahead_seconds)
+                log.warning("the clock of view %s is %.0f s ahead: setting it back", run.view, ahead_seconds)
                 pace.set_back_at = now
                 era = max(era, era_of(pace.epoch) + 1)
         return max(number_epoch(era, time_ms), max(last_epochs) + 1)
@@ -155,7 +167,7 @@ class EpochPacer:
 
     def list_started(self, since: float) -> dict[str, int]:
         """Return the epochs that have begun since a time, by the name of the view."""
-        return {name: pace.epoch for (name, _), pace in self._paces.items() if pace.started_at >= since}
+        return {run.view: pace.epoch for run, pace in self._paces.items() if pace.started_at >= since}
 
     def _is_due(
         self, pace: _Pace, own: Sequence[ViewProgress], request: Flush, earliest_ms: int, wall_ms: float

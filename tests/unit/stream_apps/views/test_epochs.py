@@ -2,10 +2,13 @@
 
 import random
 from contextlib import closing
+from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from fluvial import Declaration
+from fluvial.formats.division import Division
 from fluvial.settings.services import WorkerSettings
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.partition_state import PartitionState
@@ -137,6 +140,16 @@ def test_views_share_barriers_and_marks(books):
 
 def test_lost_barrier_is_replaced_ever_less_often(books):
     assert [second for second in range(200) if books.ask_pacer(second)] == [0, 4, 12, 28, 60, 120, 180]
+
+
+def test_new_tasks_do_not_wait_for_a_barrier_that_a_resize_has_left_behind(books):
+    assert books.ask_pacer(0.0)
+    assert not books.ask_pacer(1.0)
+
+    for operator in (one for stage in books._stages.values() for one in stage.operators_of(ViewOperator)):
+        operator.progress = replace(operator.progress, view=replace(operator.view, division=Division(1, PARTITIONS)))
+    books.pacer._encode = Mock()
+    assert books.ask_pacer(1.0)
 
 
 def test_barrier_behind_a_backlog_is_rarely_replaced(books):
