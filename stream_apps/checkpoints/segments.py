@@ -146,6 +146,7 @@ class SegmentStore:
     Attributes:
         keep: returns the segment of a file in a loaded checkpoint.
         copies_foreign_files: whether the files of backups and former deployments are all copied at once, not over time.
+        concurrent_batches: how many threads pack the files of a large checkpoint.
     """
 
     def __init__(
@@ -154,6 +155,7 @@ class SegmentStore:
         """``in_kafka`` has an item for each partition of the checkpoint topic."""
         self.keep: Callable[[StoredFile], Immutable] = RemoteSegment
         self.copies_foreign_files = False
+        self.concurrent_batches = CONCURRENT_BATCHES
         self._topic = checkpoint_topic
         self._index = index
         self._in_kafka = in_kafka
@@ -379,7 +381,7 @@ class SegmentStore:
         upload_remaining = partial(self._upload_batches, publisher, uploads, folders, iter(batches))
         if len(batches) <= 1 or self._storage is None:  # a file in Kafka has to predict its offset
             return await upload_remaining()
-        lanes = [asyncio.create_task(upload_remaining()) for _ in range(CONCURRENT_BATCHES)]
+        lanes = [asyncio.create_task(upload_remaining()) for _ in range(self.concurrent_batches)]
         try:
             return {segment: file for files in await asyncio.gather(*lanes) for segment, file in files.items()}
         finally:

@@ -195,6 +195,8 @@ class _Move:
         self._catalog = catalog
         self._admin = KafkaAdmin.connect(settings.kafka)
         self._store = open_checkpoints_for_writing(settings)
+        self._store.segments.concurrent_batches = 1  # workers on the same machine need the other cores
+        self._retained_stages: list[Stages] = []
         self.seal = max(now_ms(), deployment.seal + 1)
         plans = catalog.plans_with((), settings.worker.pipelines)
         deployed = read_deployed(settings, plans)
@@ -244,8 +246,7 @@ class _Move:
             await self.former.wait_until_stopped()
             if self._admin.find_partition_counts(self._counts) != self._counts:
                 raise ChangeError("partitions were added during the resize", hint=AGAIN_HINT)
-        # Kept until after the switch: dropping the stages deletes their cached files, while the views would wait.
-        settled = self._settled = await self.former.settle(publisher, grown_at_ms)
+        settled = await self.former.settle(publisher, grown_at_ms)
         await self.former.require_no_erasure()
         # After added partitions, the stages may end before the seals.
         ends = self._admin.end_offsets(list(settled.stages))
@@ -257,6 +258,8 @@ class _Move:
 
     async def _write_seeds(self, publisher: Publisher, settled: Settled) -> None:
         stages = self._mover.move(settled.stages, settled.origin_offsets)
+        # Dropping stages deletes their cached files, which must wait until the views continue.
+        self._retained_stages = [settled.stages, stages]
         tables = [operator.table for stage in stages.values() for operator in stage.operators_of(TableOperator)]
         origin_ids = self._admin.topic_ids({table.declared.topic for table in tables})
         for table in tables:

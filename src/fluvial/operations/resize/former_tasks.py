@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
@@ -33,6 +33,7 @@ from fluvial.stream_apps.views.routing.reading import read_merged
 from fluvial.stream_apps.views.runtime.table_operator import TableOperator
 from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.transport.admin import KafkaAdmin, partitions_of
+from fluvial.transport.groups import GroupProgress
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.publisher import Publisher
 from fluvial.transport.reading import LogReader, read_batches
@@ -43,6 +44,8 @@ POLL_SECONDS = 0.1
 FETCH_WAIT_MS = 5
 # Longer than it takes the group to replace a worker that has died.
 SEAL_SECONDS = 120.0
+# Workers get so long to finish the epoch in which their tables were sealed.
+LAST_EPOCH_SECONDS = 5.0
 # Far longer than an erasure takes from a table to its last view.
 ERASURE_MS = 300_000
 AGAIN_HINT = "run `fluvial apply` again"
@@ -123,14 +126,34 @@ class FormerTasks:
     # --- seals
 
     async def seal(self, publisher: Publisher, number: int) -> None:
-        """Write a seal into each partition."""
+        """Write a seal into each partition.
+
+        Those of tables come first, so that the workers can finish their epoch. With their warm caches, they are quicker
+        than `settle`.
+        """
+        shuffled_places = [place for place in self._places if place not in self._table_places]
+        await self._write_seals(publisher, self._table_places, number)
+        await self._wait_until_processed({topic for topic, _ in shuffled_places})
+        await self._write_seals(publisher, shuffled_places, number)
+
+    async def _write_seals(self, publisher: Publisher, places: Sequence[PartitionId], number: int) -> None:
         header = SEAL_HEADER + self._settings.worker.group
         plans = self._factory.plans
         seals = [
             EncodedRecords(topic, [mark_record(plans[topic], partition, header, b"%d" % number)])
-            for topic, partition in self._places
+            for topic, partition in places
         ]
         await wait_for_deliveries(await publish_output(seals, publisher))
+
+    async def _wait_until_processed(self, topics: Collection[str]) -> None:
+        """Return when the workers have committed all records of some topics, or after `LAST_EPOCH_SECONDS`."""
+        group = self._settings.worker.group
+        progress = GroupProgress(self._settings.kafka, admin=self._admin)
+        deadline = time.monotonic() + LAST_EPOCH_SECONDS
+        while topics and self._admin.describe_group(group).members and progress.lag(group, topics):
+            if time.monotonic() > deadline:
+                return
+            await asyncio.sleep(POLL_SECONDS)
 
     async def wait_until_stopped(self) -> None:
         """Return when the workers have checkpoints at the seals, or none is left. Those of 0.4 would read on."""
@@ -189,7 +212,8 @@ class FormerTasks:
             seal = find_seal(records, self._settings.worker.group, self._factory.deployment.lifted_seal)
             if seal is not None and place not in offsets and seal.offset >= stages[place].live_offset:
                 offsets[place] = seal.offset
-                time_ms = max(time_ms, int(records.timestamp[records.offset.searchsorted(seal.offset)]))
+                if place in self._table_places:
+                    time_ms = max(time_ms, int(records.timestamp[records.offset.searchsorted(seal.offset)]))
         for topic, partition in sorted(stages.keys() - offsets.keys()):
             raise ChangeError(
                 f"a worker has not stopped at the seal in {topic}[{partition}]",
