@@ -5,8 +5,9 @@ There, a mark is wrapped into one header. So all other readers of that topic tak
 
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 import numpy as np
 
@@ -15,7 +16,7 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.messages.expiry_marks import ROUTER_HEADER, TIME_HEADER
-from fluvial.stream_apps.views.messages.marks import MARK_KEY, mark_record
+from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, LOCAL_EPOCH, MARK_KEY, mark_record
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import header_value
 
@@ -27,10 +28,17 @@ FORWARD_HEADER = "fluvial-forward."
 
 @dataclass(frozen=True, slots=True)
 class ForwardedMark:
-    """A mark at an offset of the first partition, as the records for its tasks."""
+    """A mark at an offset of the first partition, as the records for its tasks.
+
+    Attributes:
+        epoch: the one that it ends, if it is a barrier.
+        purpose: all else that a barrier says. Those of different workers for the same views agree in it.
+    """
 
     offset: int
     records: list[ProducerRecord]
+    epoch: int = LOCAL_EPOCH
+    purpose: Hashable = None
 
 
 def via_router(plan: TopicPlan, marks: Sequence[ProducerRecord]) -> EncodedRecords:
@@ -54,8 +62,20 @@ def read_forwarded_marks(records: RecordColumns, table: SqlTable, generation: in
             texts = {**fields["headers"], TIME_HEADER: records.timestamp[row], ROUTER_HEADER: generation}
             headers = tuple((name, str(text).encode()) for name, text in texts.items())
             tasks = sorted(set(map(int, fields["tasks"])).intersection(range(table.division.tasks)))
+            epoch = int(texts.get(EPOCH_HEADER, LOCAL_EPOCH))
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
             log.warning("ignoring %s[0]@%d: it is no valid mark", records.topic, offset)
             continue
-        marks.append(ForwardedMark(offset, [ProducerRecord(MARK_KEY, None, headers, task) for task in tasks]))
+        task_records = [ProducerRecord(MARK_KEY, None, headers, task) for task in tasks]
+        other_headers = frozenset(header for header in headers if header[0] not in (EPOCH_HEADER, TIME_HEADER))
+        marks.append(ForwardedMark(offset, task_records, epoch, (other_headers, *tasks)))
     return marks
+
+
+def drop_superseded_barriers(marks: Sequence[ForwardedMark]) -> list[ForwardedMark]:
+    """Of the barriers with one purpose, keep only that of the latest epoch. The marks must have no records between them.
+
+    All workers write one when a burst of records ends a quiet time. Each would cost every pair of tasks a record.
+    """
+    latest = {mark.purpose: mark for mark in sorted(marks, key=attrgetter("epoch"))}
+    return [mark for mark in marks if mark.epoch == LOCAL_EPOCH or mark is latest[mark.purpose]]

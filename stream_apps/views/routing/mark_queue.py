@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from fluvial.stream_apps.views.messages.forwarded_marks import ForwardedMark
+from fluvial.stream_apps.views.messages.forwarded_marks import ForwardedMark, drop_superseded_barriers
 from fluvial.stream_apps.views.tables.origin_offsets import count_between
 from fluvial.transport.publisher import ProducerRecord
 
@@ -55,9 +55,9 @@ class MarkQueue:
 
     def take_due(self, routed_offsets: Sequence[int]) -> list[ProducerRecord]:
         """Remove the marks that may follow the packs up to some offsets, and return their records."""
-        records = []
+        due_marks = []
         while self._ends and not count_between(routed_offsets, self._ends[0].offsets):
             ends = self._ends.popleft()
             while self._marks and self.first_offset < ends.mark_offset:
-                records += self._marks.popleft().records
-        return records
+                due_marks.append(self._marks.popleft())
+        return [record for mark in drop_superseded_barriers(due_marks) for record in mark.records]

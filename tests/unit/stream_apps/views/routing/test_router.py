@@ -6,10 +6,14 @@ import time
 from unittest.mock import Mock
 
 from fluvial.settings import Settings
-from fluvial.stream_apps.views.messages.forwarded_marks import ForwardedMark
+from fluvial.stream_apps.views.messages.expiry_marks import RETENTION_HEADER
+from fluvial.stream_apps.views.messages.forwarded_marks import ForwardedMark, read_forwarded_marks, via_router
+from fluvial.stream_apps.views.messages.marks import EPOCH_HEADER, mark_record, refresh_mark
 from fluvial.stream_apps.views.routing.extension import STALLED_SECONDS, Routers
 from fluvial.stream_apps.views.routing.mark_queue import MarkQueue
 from fluvial.stream_apps.worker import Worker
+from fluvial.transport.messages import PlainRecord
+from support.routed_tasks import NOW_MS, Tasks, fetch
 
 
 def test_mark_does_not_wait_for_the_backlog_that_has_followed_it():
@@ -47,6 +51,26 @@ def test_marks_keep_their_order_and_follow_all_earlier_records():
     marks.note_ends([len(log), end])
 
     assert forwarded + marks.take_due([len(log), end]) == [mark.records[0] for mark in log]
+
+
+def test_barriers_that_are_due_together_become_one():
+    tasks = Tasks()
+    plan = tasks.stages[0].plan
+
+    def barrier(view, epoch):
+        return [refresh_mark(plan, task, {view: 0}, epoch) for task in range(3)]
+
+    expiry = [mark_record(plan, task, RETENTION_HEADER, b"1") for task in range(3)]
+    written = [barrier("v", 7), expiry, barrier("v", 9), barrier("other", 5), expiry, barrier("v", 8)]
+    wrapped = [via_router(plan, records).records[0] for records in written]
+    log = [PlainRecord(0, NOW_MS + number, one.key, None, one.headers) for number, one in enumerate(wrapped)]
+    marks = MarkQueue()
+    marks.extend(read_forwarded_marks(fetch(log), tasks.table))
+    marks.note_ends([len(log)])
+
+    forwarded = [(one.partition, dict(one.headers).get(EPOCH_HEADER)) for one in marks.take_due([len(log)])]
+
+    assert forwarded == [(task, epoch) for epoch in (None, b"9", b"5", None) for task in range(3)]
 
 
 def open_routers(router):
