@@ -11,6 +11,7 @@ from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.tasks.cpu_budget import CpuBudget
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.app import BatchApp
@@ -32,6 +33,7 @@ class WorkerContext:
         self.plans = dict(factory.plans)
         self.partitions = dict(factory.partitions)
         self.metrics = WorkerMetrics()
+        self.cpu_budget = CpuBudget(clients.clock, clients.process_clock)
         self.extensions: list[WorkerExtension] = []
         self.states: dict[TP, PartitionState] = {}
         #: False in a bounded run: it has no timed flushes and no ticks, so that its output follows from the log alone.

@@ -136,6 +136,7 @@ class Routers(WorkerExtension):
         gaps = GapPolicy(self._accepted_gaps, hint=hint, readers=lambda _: [step.owner for step in plan.steps])
         route = Route(self._settings, self._registry, table, schema, operator.table.history, gaps)
         router = Router(route, partial(self._publish, state))
+        router.has_spare_time = self._context.cpu_budget.has_spare_time
         running = self._running[state] = _Running(router, state, plan, [])
         for work in (router.run, partial(self._commit_regularly, running)):
             running.tasks.append(asyncio.create_task(self._context.stop_on_error(partial(self._retry, running, work))))

@@ -37,6 +37,8 @@ log = logging.getLogger(__name__)
 
 # Under traffic, records collect for so long, because each round costs every task a batch.
 ROUND_SECONDS = 0.1
+# A worker without spare time has about one epoch per second. Its tasks need no records while they compute that.
+BUSY_REST_SECONDS = 0.7
 # In a backlog, packs collect up to these limits. One fetch may let few records leave the merge, and each task gets only a part.
 TASK_ROUND_BYTES = 8 << 20
 MAX_ROUND_BYTES = 32 << 20
@@ -65,6 +67,7 @@ class Router:
         position: see `positions`. Empty until it is known.
         has_advanced: is set with each new position.
         is_urgent: set it to end the pause between two rounds.
+        has_spare_time: tells whether its process has CPU time to spare.
         unrouted: how many offsets it was behind in its last round.
         round_ended_at: when that has ended, or it was created, in epoch seconds.
     """
@@ -81,6 +84,7 @@ class Router:
         self.position: list[int] = []
         self.has_advanced = asyncio.Event()
         self.is_urgent = asyncio.Event()
+        self.has_spare_time: Callable[[], bool] = lambda: True
         self.unrouted = 0
         self.round_ended_at = time.time()
 
@@ -108,19 +112,37 @@ class Router:
                 self.round_ended_at = time.time()
 
     async def _run_round(self, reader: MergeReader) -> None:
-        merge = reader.merge
         self.is_urgent.clear()
-        await self._read_to_ends(reader)
-        is_idle = not self._marks and np.array_equal(merge.fetched_offsets, self._packer.next_offsets)
-        if is_idle and not await reader.fetch(range(len(merge.fetched_offsets)), IDLE_SECONDS):
+        if not await self._fetch_first_records(reader):
             return
-        await self._publish(await self._collect_round(reader))
+        records = await self._collect_round(reader)
+        await self._publish(records)
         failpoints.hit("worker.between-publish-and-ack")
         self._note_position()
         if not (self.unrouted or self._marks):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ROUND_SECONDS):
-                    await self.is_urgent.wait()
+            ends_with_mark = records[-1].value is None
+            await self._rest(BUSY_REST_SECONDS if ends_with_mark else ROUND_SECONDS)
+
+    async def _fetch_first_records(self, reader: MergeReader) -> bool:
+        """Return whether there is anything to route. If it holds nothing, a fetch shows that without a look at the ends."""
+        partitions = range(len(reader.merge.fetched_offsets))
+        if self._is_idle(reader.merge) and await reader.fetch(partitions, IDLE_SECONDS):
+            return True
+        await self._read_to_ends(reader)
+        return not self._is_idle(reader.merge)
+
+    def _is_idle(self, merge: Merge) -> bool:
+        return not self._marks and np.array_equal(merge.fetched_offsets, self._packer.next_offsets)
+
+    async def _rest(self, max_seconds: float) -> None:
+        """Let records collect for `ROUND_SECONDS`, or for longer while the process is busy."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max_seconds):
+                while not self.is_urgent.is_set():
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(self.is_urgent.wait(), ROUND_SECONDS)
+                    if self.has_spare_time():
+                        return
 
     async def _collect_round(self, reader: MergeReader) -> list[ProducerRecord]:
         """Return the next packs, and the marks that follow them."""
@@ -135,7 +157,8 @@ class Router:
             packs += new_packs
             free_bytes -= sum(len(pack.value or b"") for pack in new_packs)
             marks = self._marks.take_due(self._packer.next_offsets.tolist())
-            if marks or not self.unrouted or free_bytes <= 0 or clock() >= deadline:
+            is_done = not (self.unrouted or self._marks)
+            if marks or is_done or free_bytes <= 0 or clock() >= deadline:
                 # So the packs of a task arrive together.
                 return [*sorted(packs, key=attrgetter("partition")), *marks]
 

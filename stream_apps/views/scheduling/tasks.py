@@ -14,11 +14,11 @@ from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import EncodedRecords
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.tasks.cpu_budget import CpuBudget
 from fluvial.stream_apps.views.freshness.positions import ConfirmedPositions
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.views.runtime.progress import list_positions, list_progress
+from fluvial.stream_apps.views.scheduling.broker_clock import CLOCK_SKEW_SECONDS, BrokerClock
 from fluvial.stream_apps.views.scheduling.copier_watch import POLL_SECONDS, CopierWatch, list_clock_sources
 from fluvial.stream_apps.views.scheduling.expiry_pacing import ExpiryPacer
 from fluvial.stream_apps.views.scheduling.pacing import EpochPacer
@@ -40,8 +40,6 @@ MARK_DELAY_SECONDS = 1.0
 BATCH_DELAY_SECONDS = 0.15
 # How often views are flushed while the process has CPU time to spare. A change waits for a flush in each of the view's topics.
 FLUSH_SECONDS = 0.18
-# A worker's clock may be this far ahead of those of the brokers.
-CLOCK_SKEW_SECONDS = 1.0
 # How often views are flushed without spare time.
 BUSY_FLUSH_SECONDS = 1.0
 
@@ -54,13 +52,12 @@ class ViewTasks(WorkerExtension):
         self._flusher = worker.flusher
         self._publish_and_wait = worker.publishers.publish_and_wait
         self._has_views = any(plan.views for plan in context.factory.plans.values())
-        self._cpu_budget = CpuBudget(context.clients.clock, context.clients.process_clock)
         self._early_flush = Trigger(self._flush_early, FLUSH_SECONDS)
         self._pacer = EpochPacer(context.plans, context.partitions)
         self._expiry_pacer = ExpiryPacer()
         self._copiers = CopierWatch(context.kafka, context.clients.wall_clock)
         self._started_ms = int(1000 * context.clients.wall_clock())
-        self._newest_delayed_ms = 0
+        self._broker_clock = BrokerClock(context.clients.clock, context.clients.wall_clock)
         self._round = Round()
         self._is_round_overdue = False
         self._visits: dict[PartitionState, asyncio.Task[None]] = {}
@@ -100,16 +97,18 @@ class ViewTasks(WorkerExtension):
             records = batch.keep_columns()
         except CorruptRecordBatchError:  # processing reports it
             return 0.0
+        if not len(records):
+            return 0.0
+        if plan.views:
+            self._broker_clock.note_record(int(records.timestamp[-1]))
         may_have_mark = (records.value.length < 0).any()
-        if not len(records) or may_have_mark:
+        if may_have_mark:
             return 0.0
         has_pipelines = len(plan.steps) > len(plan.views) + len(plan.tables)
         if not plan.views or has_pipelines:
             return BATCH_DELAY_SECONDS
         if not all(progress.is_dirty for progress in list_progress([stage])):  # it may get no mark
             return 0.0
-        newest_ms = min(int(records.timestamp[-1]), int(1000 * self._context.clients.wall_clock()))
-        self._newest_delayed_ms = max(self._newest_delayed_ms, newest_ms)
         return MARK_DELAY_SECONDS
 
     def on_batch(self, state: PartitionState) -> None:
@@ -178,7 +177,7 @@ class ViewTasks(WorkerExtension):
         if not (states or self._is_clock_due_soon()) or not context.is_following:
             return
         self._early_flush.fire()  # until they are clean: an expensive view lets some flushes pass
-        is_due = self._cpu_budget.has_spare_time() or self._is_round_overdue
+        is_due = context.cpu_budget.has_spare_time() or self._is_round_overdue
         if is_due and self._round.is_worth_polling(context.clients.clock()):
             await self._write_marks()
 
@@ -215,7 +214,7 @@ class ViewTasks(WorkerExtension):
     def _list_barriers(self, reason: FlushReason) -> list[EncodedRecords]:
         clients = self._context.clients
         request = Flush(reason, clients.clock(), clients.is_simulated)
-        earliest_ms = max(int(1000 * (clients.wall_clock() - CLOCK_SKEW_SECONDS)), self._newest_delayed_ms)
+        earliest_ms = self._broker_clock.read_ms()
         waiting_views: set[str] = set()
         if reason is not FlushReason.TIMER:  # a bounded run has not copied what came later, and must end
             earliest_ms = min(earliest_ms, self._started_ms)

@@ -75,7 +75,7 @@ async def test_a_live_view_waits_for_the_timer_only_under_load(has_spare_time, l
     stages = Stages(Declaration.from_sql(SQL))
     worker = new_worker(stages.deployment, stages.new("sales"))
     tasks = worker.extension(ViewTasks)
-    tasks._cpu_budget = mock.Mock(has_spare_time=lambda: has_spare_time)
+    worker.context.cpu_budget = mock.Mock(has_spare_time=lambda: has_spare_time)
     tasks._early_flush = mock.Mock()
     worker.publishers._main = mock.AsyncMock()
     worker.publishers._main.publish_records.side_effect = lambda *_: asyncio.sleep(0)
