@@ -6,11 +6,15 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
-from fluvial.operations.rebuild.changes import PlanOptions
+from fluvial.operations.provision.alterations import TableChange
+from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.changes import Change, PlanOptions
 from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.run.applying import Application
 from fluvial.stream_apps.views.audit.reference import compare_rows, list_rows
 from fluvial.stream_apps.views.messages import expiry_marks
+from fluvial.stream_apps.views.rebuild.expired_input import ExpiredInput
+from fluvial.stream_apps.views.rebuild.view_history import ViewHistory
 from fluvial.stream_apps.views.saved.selection import list_views_with_horizon, read_manifests
 from fluvial.stream_apps.views.scheduling import expiry_pacing
 from fluvial.testing.view_checks import decode_rows
@@ -186,6 +190,26 @@ def test_new_views_see_the_frozen_rows_of_the_views_that_they_read(run_shop):
 
     assert not any(effect.startswith(("lack", "miss")) for change in changes.values() for effect in change.effects)
     assert "begin with the rows of view medians, and share its work" in changes["of_medians"].effects
+
+
+def test_seeds_refuse_to_freeze_open_rows_that_the_plan_has_not_shown():
+    views = {name: READERS[name][-1] for name in ("hours", "of_hours")}
+    catalog = declare(SQL_TABLES + declare_views(views, {})).catalog
+    no_frozen_states = mock.Mock(
+        table_name="orders",
+        horizon_ms=START_MS - 1000 * RETENTION_SECONDS,
+        find_frozen_times=lambda _: {},
+        find_lacks=lambda _: {},
+    )
+    histories = {"hours": ViewHistory(TableChange())}
+    for view in catalog.views:
+        expired = ExpiredInput(view, [no_frozen_states], histories)
+        [loss] = expired.list_losses(TableChange())
+        assert loss.startswith("further changes of")
+
+        expired.require_planned(Change(view.name, "rebuild", 1, losses=(loss,)))
+        with pytest.raises(ChangeError, match="since the plan was made"):
+            expired.require_planned(Change(view.name, "rebuild", 1))
 
 
 def test_both_work_with_tasks(run_shop):

@@ -281,9 +281,11 @@ class ExpiredInput:
         return f"in {rows}" + (f" whose {reached.column} is before {iso_from_ms(reached.before_ms)}" if reached else "")
 
     def require_planned(self, change: Change) -> None:
-        """Raise a `ChangeError` if a rebuilt view would lack events, which its plan has not shown."""
-        is_shown = change.action == "add" or any(loss.startswith(_LOST_SHARE) for loss in change.losses)
-        if (self.lacks_events or self._list_harmed_columns(self.lacks)) and not is_shown:
+        """Raise a `ChangeError` if a rebuilt view would lack events or miss changes, which its plan has not shown."""
+        is_lack_shown = any(loss.startswith(_LOST_SHARE) for loss in change.losses)
+        has_new_lack = (self.lacks_events or self._list_harmed_columns(self.lacks)) and not is_lack_shown
+        misses_changes = self._outdated_rows or self._has_changing_frozen_rows
+        if change.action != "add" and (has_new_lack or (misses_changes and not change.losses)):
             raise ChangeError(
                 f"events that view {change.name} needs have expired since the plan was made", hint=APPLY_HINT
             )

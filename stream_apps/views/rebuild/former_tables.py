@@ -18,6 +18,7 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.checkpoints.components import select_component
+from fluvial.stream_apps.checkpoints.frozen_states import FROZEN_AT
 from fluvial.stream_apps.checkpoints.keys import checkpoint_topic
 from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.checkpoints.reading import (
@@ -27,9 +28,11 @@ from fluvial.stream_apps.checkpoints.reading import (
     read_snapshots,
     read_topic,
 )
+from fluvial.stream_apps.checkpoints.snapshots import with_prefix
 from fluvial.stream_apps.checkpoints.store import CheckpointStore
 from fluvial.stream_apps.checkpoints.table_lists import ListedTable
 from fluvial.stream_apps.rebuilds import StageRebuilds, list_needed_seeds
+from fluvial.stream_apps.shared_state import SOURCE, SOURCE_HISTORY
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.deployment.first_state import TableSources, begin_table
 from fluvial.stream_apps.views.plan.step import TableStep
@@ -147,6 +150,8 @@ class FormerTable:
         self._plan = plan
         self._registry = registry
         self.restored = restored
+        # The stored states that `prefer_replayed` has replaced, by partition.
+        self._overtaken: dict[int, Mapping[str, Any]] = {}
         self.is_undone = restored is not None and restored.rebuild is not None
         self.snapshots = {} if restored else checkpoints.load_component(plan.topic, step.name)
         # After the checkpoints, so that none of them covers more than the log has.
@@ -179,6 +184,8 @@ class FormerTable:
             stored_offset = components.get(replayed.partition, {}).get("next_offset", -1)
             if logs == {(replayed.topic_id, generation)} and stored_offset < next_offset:
                 self.snapshots[replayed.partition] = replayed.as_checkpoint()
+                if replayed.partition in components:
+                    self._overtaken[replayed.partition] = components[replayed.partition]
 
     @property
     def last_rebuild(self) -> Rebuild:
@@ -322,12 +329,21 @@ class FormerTable:
                 raised_by = component.get("generation", 0) - stored.place.generation
                 if (number, name) not in seen and raised_by >= self._checkpoints.deployment.raised_by(name):
                     seen.add((number, name))
-                    yield number, name, component
+                    yield number, name, self._add_fork(number, component)
 
     def load_components(self, name: str) -> dict[int, Mapping[str, Any]]:
         """Return these states of one step with their arrays, by partition."""
         snapshots = self._checkpoints.load_component(self._plan.topic, name)
-        return {number: snapshot["components"][name] for number, snapshot in snapshots.items()}
+        return {number: self._add_fork(number, snapshot["components"][name]) for number, snapshot in snapshots.items()}
+
+    def _add_fork(self, number: int, component: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Give a view the table that it has shared, if a replay has overtaken both. Its frozen states catch up from there."""
+        table = self._overtaken.get(number)
+        has_shared_table = FROZEN_AT in component and SOURCE_HISTORY not in component
+        if table is None or not has_shared_table or component["next_offset"] != table["next_offset"]:
+            return component
+        arrays = {**component.get("arrays", {}), **with_prefix(SOURCE, table["arrays"])}
+        return {**component, SOURCE_HISTORY: table["history"], "arrays": arrays}
 
     def find_read_offset(self, number: int) -> int:
         """Return how far any view or pipeline has read a partition. The dead letters before that are published."""
