@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from fluvial.operations.cluster import ClusterSpec, LocalCluster
+from fluvial.operations.cluster.java import JAVA_OPTIONS, QUICK_START
 from support.deployment import configured
 from support.minio import minio_server
 from support.old_releases import RELEASE_0_4
-from support.servers import own_cluster
+from support.servers import OPTIMISING_COMPILER, own_cluster
 from support.trials.endurance import EnduranceTrial
 from support.trials.long_trial import LongTrial
 from support.trials.report import RECORD, ROOT, SEED
@@ -32,8 +33,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.timeout(P
 
 
 @pytest.fixture
-def replicated_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+def replicated_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
     assert PIPELINE_SECONDS >= 120, "the tables would have too few rows to compare; use MINUTES=2 or more"
+    monkeypatch.setenv(JAVA_OPTIONS, QUICK_START + OPTIMISING_COMPILER)
     spec = ClusterSpec(brokers=3, nodes=3, broker_heap_mb=512, node_heap_mb=768, ports="any")
     with own_cluster(tmp_path, spec) as cluster:
         yield cluster

@@ -47,8 +47,8 @@ _FEWER_SYSTEM_TABLES = (
 )
 # For servers that are never restarted.
 _DISPOSABLE_SERVERS = DISPOSABLE_DATA + _SHARED_TIMEOUTS + _UNSYNCED_COMMIT_LOG + _FEWER_SYSTEM_TABLES + _PLAIN_REGISTRY
-# It only pays for servers that live as long as the extended suite.
-_OPTIMISING_COMPILER = " -XX:TieredStopAtLevel=4"
+# It only pays for servers that live at least as long as the extended suite.
+OPTIMISING_COMPILER = " -XX:TieredStopAtLevel=4"
 
 
 class Servers(Protocol):
@@ -192,7 +192,7 @@ def servers(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactor
     elif kind == LOCAL:
         shared = os.environ.get(SHARED)
         is_long_run = pytestconfig.getoption("--suite") in ("extended", "all")
-        java_options = _DISPOSABLE_SERVERS + (_OPTIMISING_COMPILER if is_long_run else "")
+        java_options = _DISPOSABLE_SERVERS + (OPTIMISING_COMPILER if is_long_run else "")
         folder = Path(shared or tmp_path_factory.mktemp("cluster"))
         running = LocalServers(folder, shared=bool(shared), java_options=java_options)
     else:
