@@ -316,7 +316,7 @@ class YearTrial(LongTrial):
         self._counts["seconds to recover from the loss of Cassandra"] = round(time.monotonic() - lost_at)
 
     def _add_partitions(self, *tables: str) -> None:
-        """Follow docs/reference/sizing.md."""
+        """Follow docs/deployment.md."""
         self._wait_for_views()
         kafka = self.settings.kafka
         topics = set(map(kafka.topic, tables))
