@@ -363,6 +363,9 @@ def test_columns_of_a_table_change_unless_its_records_become_unreadable(shop):
     assert shop.views.differences() == {}
     assert shop.plan() == {}
 
+    shop.declare(TABLES.replace("pieces INTEGER", "till VARCHAR, pieces INTEGER"), items=ITEMS)
+    assert "BIGINT from INTEGER, but not the reverse" in shop.run("apply", "--yes", code=1)
+
 
 @pytest.mark.extended
 @pytest.mark.parametrize("shop", [sql_of(items=ITEMS, days=DAYS)], indirect=True, ids=["two views"])

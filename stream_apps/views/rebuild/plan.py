@@ -49,7 +49,8 @@ _FINISHED_REBUILD = "the end of that rebuild: run `fluvial apply` with its decla
 _FINISHED_RESTORE = "the end of that restore: repeat `fluvial storage restore`. With --incomplete, it is computed again"
 _NEEDS = {"deleted": ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
 _READABLE_RECORDS = (
-    "columns with which its existing records can be read: new ones must allow null, and types can only be widened. "
+    "columns with which its existing records can be read: new ones must allow null, and Avro must be able to read "
+    "a changed type from the former one, such as BIGINT from INTEGER, but not the reverse. "
     "A renamed column needs the option renamed_from. For other changes, publish the records again into a new table"
 )
 
