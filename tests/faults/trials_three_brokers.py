@@ -7,6 +7,8 @@ the log must contain all acknowledged records once and in order.
 import random
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +17,7 @@ import pytest
 from fluvial.errors import TransportError
 from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.admin import MANY_TOPICS, KafkaAdmin, verify_topics
 from support.transport import produce
 from support.trials.report import SEED, Outcome
 from support.trials.requests import LeaderOnlyWriter, Writer, compare_log
@@ -107,6 +109,26 @@ def test_old_admin_clients_get_offsets_from_a_new_leader(brokers: LocalCluster, 
         until(lambda: is_described(during, topic), 30, "another broker describes the topic")
         brokers.start_server("kafka-1")
         assert end_offset(after) == 3
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_starting_services_verify_their_topics_right_after_a_broker_has_failed(
+    brokers: LocalCluster, kafka: KafkaSettings, fault: str
+) -> None:
+    """Until the quorum has fenced that broker, a third of the responses name it as the controller."""
+    services = 20
+    # This takes longest if the quorum must first elect another leader.
+    server = f"kafka-{Quorum(brokers).wait().node}"
+    with ExitStack() as stack, ThreadPoolExecutor(services) as pool:
+        # Fewer topics are requested one by one, which hides the fault.
+        expected = {stack.enter_context(placed_topic(kafka, [[1, 2, 3]])): 1 for _ in range(MANY_TOPICS)}
+        topic_ids = verify_topics(kafka, expected)
+        getattr(brokers, fault)(server)
+        try:
+            answers = [pool.submit(verify_topics, kafka, expected) for _ in range(services)]
+            assert [answer.result() for answer in answers] == [topic_ids] * services
+        finally:
+            (brokers.start_server if fault == "kill" else brokers.resume)(server)
 
 
 def test_another_controller_is_elected_after_a_kill(

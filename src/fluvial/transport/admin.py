@@ -298,14 +298,15 @@ class KafkaAdmin:
             return list_offsets(self.client, specs, self.timeout_seconds, isolation)
 
 
-def verify_topics(config: Mapping[str, Any], expected: Mapping[str, int | None]) -> dict[str, str]:
+def verify_topics(kafka: KafkaSettings, expected: Mapping[str, int | None]) -> dict[str, str]:
     """Compare topics with their required partition counts (None: any), and return their ids. Blocking.
 
     Raises:
         ProvisioningError: a topic does not exist, or has another count.
         TransportError: Kafka is unavailable.
     """
-    admin = KafkaAdmin(AdminClient(dict(config)), config["bootstrap.servers"])
+    # A client of the pool may still be connected to a broker that has stopped answering.
+    admin = KafkaAdmin(admin_client(kafka), kafka.brokers)
     counts = admin.partition_counts(expected)
     for name, partitions in sorted(expected.items()):
         if partitions is not None and counts[name] != partitions:

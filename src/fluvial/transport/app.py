@@ -57,7 +57,6 @@ from fluvial.transport.connection import (
     bootstrap_servers,
     credentials,
     idle_ms,
-    librdkafka_config,
     oauth_tokens,
     ssl_context,
 )
@@ -214,7 +213,6 @@ class BatchApp(faust.App):  # type: ignore[misc]
     drain_seconds: float = 30.0
     fetch_options: FetchOptions = FetchOptions(2 << 20)
     buffered_batches: int = 8
-    admin_config: Mapping[str, Any] = {}
     stall_seconds: float = 120.0
     failure: BaseException | None = None
     #: The number of assignments, and for how many seconds the most delayed partition has had waiting records but no progress.
@@ -361,7 +359,7 @@ class BatchApp(faust.App):  # type: ignore[misc]
             TransportError: Kafka is unavailable.
         """
         expected = dict.fromkeys(self.list_subscribed_topics()) | {t.name: t.partitions for t in self.batch_topics}
-        self.topic_ids = await asyncio.to_thread(verify_topics, self.admin_config, expected)
+        self.topic_ids = await asyncio.to_thread(verify_topics, self.kafka, expected)
 
     def list_subscribed_topics(self) -> set[str]:
         """Return the batch topics, and those of per-event agents."""
@@ -501,7 +499,6 @@ def batch_app(
     app.drain_seconds = drain_seconds
     app.fetch_options = FetchOptions(fetch_bytes)
     app.buffered_batches = buffered_batches
-    app.admin_config = librdkafka_config(kafka)
     app.early_commit = Trigger(lambda: app.consumer.commit(), EARLY_COMMIT_SECONDS)
     app.task(app.early_commit.serve)
     return app

@@ -21,6 +21,7 @@ from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.diagnostics.running_code import describe_long_calls, format_thread_stacks, hanging_call_listeners
 from fluvial.errors import TransportError
+from fluvial.transport.admin import admin_client
 from fluvial.transport.stall_clock import StallClock
 
 PROBE_SECONDS = 2.0
@@ -221,7 +222,7 @@ class GroupMetrics:
             if time.monotonic() - checked_at < CACHE_SECONDS:
                 return reason
             if self._admin is None:
-                self._admin = AdminClient({**self._app.admin_config, "log_level": 0})
+                self._admin = admin_client(self._app.kafka, {"log_level": 0})
             try:
                 self._admin.list_topics(topic, timeout=PROBE_SECONDS)
                 reason = None

@@ -14,6 +14,7 @@ from faust.types import TP
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily, ServiceCollector
 from fluvial.formats.columnar.records import Doubles, EventColumns, Longs, RecordColumns, Spans
+from fluvial.settings import KafkaSettings
 from fluvial.sinks.sink_metrics import NO_TIME, SinkMetrics, row_ages
 from fluvial.sinks.writer import WriterCounts
 from fluvial.stream_apps.operators.protocol import StageOutput
@@ -240,7 +241,7 @@ def app() -> Iterator[Any]:
     yield SimpleNamespace(
         conf=SimpleNamespace(id="g"), loop=loop, started=True, should_stop=False, _consumer=Consumer(), failure=None,
         rebalancing=False, is_waiting=False, standing_seconds=0.0, stall_seconds=120.0, assignments=2,
-        admin_config={"bootstrap.servers": "127.0.0.1:1"},
+        kafka=KafkaSettings(brokers="127.0.0.1:1"),
     )  # fmt: skip
     loop.call_soon_threadsafe(loop.stop)
     running.join()
