@@ -17,7 +17,8 @@ OTHER = "@other"
 # The measured processes get one thread for numpy's linear algebra, which they do not use.
 ENVIRONMENT = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
 # Importing fluvial sets the first, for its own kernels. The second would make each start take seconds longer.
-NOT_INHERITED = ("NUMBA_CACHE", "PYTHONDONTWRITEBYTECODE", "FLUVIAL_CONFIG", "FLUVIAL_CLUSTER_DIR")
+# Old releases refuse the variables of the tests as unknown settings.
+NOT_INHERITED = ("NUMBA_CACHE", "PYTHONDONTWRITEBYTECODE", "FLUVIAL_CONFIG", "FLUVIAL_CLUSTER_DIR", "FLUVIAL_TEST_")
 
 
 @dataclass(frozen=True)

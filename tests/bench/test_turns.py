@@ -35,6 +35,11 @@ def test_a_release_gets_only_the_settings_of_the_benchmark(monkeypatch: pytest.M
     }
 
 
+def test_a_release_does_not_get_the_variables_of_the_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FLUVIAL_TEST_DATA", "data")
+    assert "FLUVIAL_TEST_DATA" not in THIS_RELEASE.environment(Settings())
+
+
 def test_an_unknown_release_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UnavailableError, match="is no git revision"):
         other_release(str(tmp_path / "missing"), tmp_path, print)
