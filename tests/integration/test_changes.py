@@ -17,9 +17,11 @@ from fluvial.formats.avro.schema import DatumWriter
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.topics import delete_topics
 from fluvial.producers.ticks import keyed_tick, partition_tick
+from fluvial.run.sink import build_sink
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
 from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config
 from support.commands import CommandOutput, Commands, environment
@@ -173,6 +175,25 @@ def test_added_aggregates_and_another_window_keep_late_events_and_leave_no_old_r
     assert site.rows("other") == other
     assert site.plan() == {}
     site.run("audit", "--recompute")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("change", ["new rollup", "raised generation"])
+def test_topics_that_apply_creates_again_are_no_loss_if_a_sink_has_started_before(site: Site, change: str) -> None:
+    if change == "new rollup":
+        site.declare(pipelines="FINE, OTHER")
+    site.produce(range(70))
+    site.close_windows(200)
+    site.run()
+    site.declare()
+    if change == "raised generation":
+        site.configure(generation=5)
+    with Registry(site.settings.registry) as registry:
+        build_sink(site.settings, load_catalog(site.settings), registry).close()
+
+    site.run("apply", "--rebuild", "fine")
+    assert site.differences("fine", 5, "sensor_id") == site.differences("hours", 60) == []
+    assert site.plan() == {}
 
 
 @pytest.mark.extended

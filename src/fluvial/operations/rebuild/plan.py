@@ -138,7 +138,7 @@ class _ChangePlanner:
         status: Status = "paused" if pauses or continuations else "log"
         for step in findings.steps.values():
             if step.name in reasons or step.name in findings.added:
-                rebuild = self._plan_rebuild(step, reasons.get(step.name, []))
+                rebuild = self._plan_rebuild(step, status)
                 rebuilds[step.name] = replace(
                     rebuild, status=status, is_held=self._options.waits and findings.keeps_table(step)
                 )
@@ -299,12 +299,12 @@ class _ChangePlanner:
                 digests[name] = {state.fingerprint for state in self._deployed.current(name, name)}
         return self._catalog.with_versions({name: view.digest for name, view in versions.items()})
 
-    def _plan_rebuild(self, step: Step, reasons: Sequence[str]) -> Rebuild:
+    def _plan_rebuild(self, step: Step, status: Status) -> Rebuild:
         pipeline = step.declared
         event_topic = self._findings.event_topic(step)
         if isinstance(pipeline, PlannedPipeline) and event_topic in self._findings.emptied:
             self._findings.summary(pipeline)
-        generation = self._next_generation(step)
+        generation = self._next_generation(step, status)
         rebuild = self._rebuilds.plan(step, generation - self._settings.worker.generation)
         copies = [
             self._findings.new_copies[t] for t in self._rebuilds.event_topics(step) if t in self._findings.new_copies
@@ -334,17 +334,20 @@ class _ChangePlanner:
             return replace(rebuild, horizon=None, lost_log=None, deletes_from=deletes_from)
         return replace(rebuild, horizon=limit, deletes_from=limit.complete_from)
 
-    def _next_generation(self, step: Step) -> int:
-        """Return a generation above all that the rows and the state of a step can have."""
+    def _next_generation(self, step: Step, status: Status) -> int:
+        """Return a generation above all that the rows, the marks and the state of a step can have."""
         name = step.name
         current = self._deployment.generation(step.name)
         used = [replay.generation for replay in self._rows.replays(name)]
         used += [summary.generation] if (summary := self._findings.summaries.get(name)) else []
         used += [self._findings.lost_generations.get(name, -1)]
         if self._deployed.is_generation_raised:
+            used += [self._rows.marked_generation(name)]
             return max(current, max(used) + 1)
         used += [self._settings.worker.generation + state.raised_by for state in self._deployed.stored(name)]
-        return max(current if name in self._findings.added else current + 1, max(used) + 1)
+        # Services may already run a new pipeline. A pause creates its topics again, which outdates its marks and offsets.
+        can_keep_generation = name in self._findings.added and status != "paused"
+        return max(current if can_keep_generation else current + 1, max(used) + 1)
 
     def _horizon_of_lost_log(self, pipeline: PlannedPipeline, topic: str, summary: TableSummary) -> Horizon:
         """Return the horizon that protects the rows of a lost log, unless their events were published again."""

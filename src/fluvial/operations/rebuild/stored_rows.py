@@ -12,6 +12,7 @@ from fluvial.formats.columnar.records import EARLIEST_MS, I64
 from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.operations.provision.alterations import TableChange, compare_table
 from fluvial.operations.provision.tables import TableDefinitions
+from fluvial.operations.stores.marks import has_marks_table, read_marks
 from fluvial.plan.results import TableSpec
 from fluvial.serving.query import describe_tables
 from fluvial.serving.query.key_ranges import KeyRange
@@ -101,6 +102,12 @@ class StoredRows:
         """Return the replays of a pipeline, newest first."""
         has_table = self._stored is not None and "replays" in self._stored.tables
         return ReplayRecords(self.session, self._keyspace).of(pipeline) if has_table else []
+
+    def marked_generation(self, pipeline: str) -> int:
+        """Return the highest generation with which a sink has started for a pipeline; −1 if none has."""
+        has_marks = has_marks_table(self.session, self._keyspace)
+        marks = read_marks(self.session, self._keyspace, pipeline) if has_marks else None
+        return marks.generation if marks else -1
 
     def window_ms(self, name: str) -> int | None:
         """Return the length of one row's window; None if the table is empty or missing."""
